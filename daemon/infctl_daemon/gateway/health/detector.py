@@ -34,8 +34,8 @@ from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
 # How an engine's exit looks. These go through the replay queue, which assigns the blame for a crash.
-_GONE = (Break.REFUSED, Break.EOF, Break.RESET)
-_CONNECTION = (*_GONE, Break.UNAUTHORIZED)
+_EXIT_BREAKS = (Break.REFUSED, Break.EOF, Break.RESET)
+_CONNECTION_BREAKS = (*_EXIT_BREAKS, Break.UNAUTHORIZED)
 
 
 @dataclass(eq=False)
@@ -60,9 +60,9 @@ class FailureDetector(StreamObserver):
         table = self.table
         self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
         self.prefills = PendingPrefill(self.registry.pending_prefill)
-        self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)
+        self.quarantine = Quarantine(context, table, self.breakers, self.records, self._poll_heartbeat)
         self.stalls = StallDetector(
-            context, self._heartbeat, self._stalled, self.last_seen.last, table.speeds.needs_sample
+            context, self._poll_heartbeat, self._on_stall, self.last_seen.last, table.speeds.needs_sample
         )
         self._handler = StallHandler(
             context, table, self.registry, self.router, self.replays, self.prefills, self._unsent_tokens
@@ -73,13 +73,13 @@ class FailureDetector(StreamObserver):
     def attempt_failed(self, attempt: Attempt, launch: str, kind: Break, why: str) -> None:
         """Quarantine the worker before the stream is told, so that the stream does not choose it again."""
         self.context.metrics.count(BROKEN, str(kind))
-        our_network = kind in _CONNECTION and self.quarantine.on_failure(launch, kind, why)
-        event = ev.AttemptBroken(attempt.epoch, launch, kind, why, spends=not our_network)
-        if not our_network:
+        is_local_fault = kind in _CONNECTION_BREAKS and self.quarantine.on_failure(launch, kind, why)
+        event = ev.AttemptBroken(attempt.epoch, launch, kind, why, spends=not is_local_fault)
+        if not is_local_fault:
             self.breakers.on_failure(launch, kind, why)
         if kind is Break.ABORTED:  # we did not send the abort, so another gateway may own the stream (R3)
             self.context.spawn(self.ownership.confirm(attempt.stream, event))
-        elif kind in _GONE:
+        elif kind in _EXIT_BREAKS:
             self.replays.on_failure(attempt.stream, event)
         elif kind is Break.ERROR_FRAME and self._may_try_peer(attempt.stream, launch):
             self._rejected_by[attempt.stream] = launch
@@ -121,7 +121,7 @@ class FailureDetector(StreamObserver):
         """Fail over the streams of a launch whose daemon has reported its end."""
         streams = [attempt.stream for attempt in self.registry.attempts_on(notice.launch)]
         fields = {**record_fields(self.table.record(notice.launch)), **record_fields(notice)}
-        self.replays.ended(notice, streams)
+        self.replays.on_launch_ended(notice, streams)
         self.breakers.succeeded(notice.launch)
         log.info("fault.seen", **fields, why=notice.evidence, streams=len(streams))
 
@@ -139,20 +139,20 @@ class FailureDetector(StreamObserver):
         """Return whether a silence may be our own, because we lack the CPU to read the frames."""
         return self.last_seen.delay > self.context.limits.stall / 2
 
-    def _stalled(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
+    def _on_stall(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
         if self._is_behind():
             return
         self.quarantine.frozen(launch, why)
         self._handler.handle(launch, why, seconds, unreachable)
 
-    async def _heartbeat(self, launch: str, timeout: float) -> float | None:
+    async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the launch's newest scheduler timestamp (by its own clock), or None on a timeout."""
         loads = await self.engines.loads(launch, timeout)
         if self.registry.attempts_on(launch):  # else nothing would forget it
             self.prefills.observe_load(launch, loads)
         self.table.prefixes.observe(launch, loads, self.context.now())
         if loads:
-            self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
+            self.table.observe_load(launch, kv_pressure=any(load.num_prealloc_ready_tokens for load in loads))
         if not self._is_behind():
             attempts = [attempt for attempt in self.registry.attempts_on(launch) if attempt.launch == launch]
             self._output.observe_load(launch, loads, attempts)
@@ -160,4 +160,4 @@ class FailureDetector(StreamObserver):
         if loads and (record := self.table.record(launch)) is not None:
             context_length = self.registry.context_tokens(launch) / max(1, len(self.registry.attempts_on(launch)))
             self.table.speeds.observe_load(record, loads, context_length, self.context.now())
-        return max(one.timestamp for one in loads) if loads else None
+        return max(load.timestamp for load in loads) if loads else None

@@ -68,7 +68,7 @@ class OutputStallDetector:
             self.forget(launch)
             return
         now = self._context.now()
-        stall = self._context.limits.stall
+        stall_limit = self._context.limits.stall
         record = self._table.record(launch)
         silent_steps = record.silent_steps if record else 0
         worker = self._workers.setdefault(launch, _WorkerProgress(silent_steps, prefilled_at=last_frame))
@@ -79,24 +79,28 @@ class OutputStallDetector:
 
         decoding = [attempt for attempt in attempts if attempt.stream.decoding]
         worker.count_steps(_new_steps(previous_loads, loads), last_frame, decoding)
-        before = worker.output
+        previous_output = worker.output
         steps = sum(map(_decode_steps, loads))
-        has_decoded = steps > before.steps
-        output_at = max(last_frame, before.heard)
+        has_decoded = steps > previous_output.steps
+        output_at = max(last_frame, previous_output.heard)
         if has_decoded and worker.gap.steps < worker.silent_steps:
             output_at = now  # no frame is due yet, so a decode step stands for one
         waiting = sum(load.num_waiting_reqs for load in loads)  # includes retracted requests
         idle = not waiting and not any(load.num_running_reqs for load in loads)
-        worker.output = before.looked(steps, output_at, len(decoding) - waiting, idle=idle)
-        others_advance = output_at > before.heard and has_decoded and not waiting
+        worker.output = previous_output.looked(steps, output_at, len(decoding) - waiting, idle=idle)
+        others_advance = output_at > previous_output.heard and has_decoded and not waiting
         self._check_streams(launch, worker, others_advance=others_advance and _is_one_batch(previous_loads, loads))
 
-        silent = now - last_frame
-        stalled = now - max(output_at, worker.prefilled_at)
-        if worker.output.muted(now, stall):
-            self._output_lost(launch, f"no token for {silent:.1f} s although its scheduler is running", silent)
-        elif record is not None and record.state in _UNHEALTHY and stalled >= stall and not has_decoded:
-            self._on_stall(launch, f"no token for {silent:.1f} s, and its daemon's checks fail too", stalled, 0.0)
+        silent_seconds = now - last_frame
+        stalled_seconds = now - max(output_at, worker.prefilled_at)
+        if worker.output.muted(now, stall_limit):
+            self._on_output_lost(
+                launch, f"no token for {silent_seconds:.1f} s although its scheduler is running", silent_seconds
+            )
+        elif record is not None and record.state in _UNHEALTHY and stalled_seconds >= stall_limit and not has_decoded:
+            self._on_stall(
+                launch, f"no token for {silent_seconds:.1f} s, and its daemon's checks fail too", stalled_seconds, 0.0
+            )
 
     def unsent_tokens(self, attempt: Attempt) -> int:
         """Estimate how many tokens the engine holds for the attempt's next frame."""
@@ -126,7 +130,7 @@ class OutputStallDetector:
             self._context.metrics.count(BROKEN, Break.FROZEN)
             attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, Break.FROZEN, why))
 
-    def _output_lost(self, launch: str, why: str, seconds: float) -> None:
+    def _on_output_lost(self, launch: str, why: str, seconds: float) -> None:
         if self._table.quarantine(launch, why, silent=True):
             asyncio.get_running_loop().call_later(QUARANTINE_SECONDS, self._table.release, launch, why)
         self._on_stall(launch, why, seconds, seconds)  # its output does not reach us

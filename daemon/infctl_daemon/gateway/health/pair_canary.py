@@ -34,11 +34,11 @@ from infctl_daemon.gateway.upstream.frames import read_cumulative
 from infctl_daemon.gateway.upstream.request import NO_TRANSFER, bootstrap_fields
 
 log = structlog.get_logger()
-TICK = 0.2
-TOKENS = 5  # of one answer; the first comes from the prefill worker, the others depend on the transferred KV
-PER_WORKER = 4  # checks at once
-TIMEOUT, LONGEST_TIMEOUT = 10.0, 160.0  # it doubles with each failure, because a canary queues like any request
-LONGEST_PAUSE = 30.0
+TICK_SECONDS = 0.2
+ANSWER_TOKENS = 5  # of one answer; the first comes from the prefill worker, the others depend on the transferred KV
+MAX_CHECKS_PER_WORKER = 4  # checks at once
+FIRST_TIMEOUT, MAX_TIMEOUT = 10.0, 160.0  # it doubles with each failure, because a canary queues like any request
+MAX_RETRY_SECONDS = 30.0
 
 Pair = tuple[str, str]  # the prefill launch and the decode launch
 
@@ -84,7 +84,7 @@ class PairCanary:
         self._records = records
         self._http = http
         self._checks: dict[Pair, _Check] = {}
-        self._known: dict[str, _KnownAnswer] = defaultdict(_KnownAnswer)  # by prefill launch
+        self._known_answers: dict[str, _KnownAnswer] = defaultdict(_KnownAnswer)  # by prefill launch
         self._running: Counter[str] = Counter()
 
     def transfer_failed(self, prefill: str, decode: str) -> None:
@@ -97,60 +97,62 @@ class PairCanary:
     def unpaired(self) -> set[str]:
         """Return the launches that have a possible partner, but have passed with none."""
         waiting = {launch for pair in self._checks for launch in pair}
-        decodes = [e for e in self._table.endpoints() if e.passed] if waiting else []
-        return waiting.difference((e.launch for e in decodes), *(e.passed or () for e in decodes))
+        decodes = [endpoint for endpoint in self._table.endpoints() if endpoint.passed] if waiting else []
+        return waiting.difference(
+            (endpoint.launch for endpoint in decodes), *(endpoint.passed or () for endpoint in decodes)
+        )
 
     async def run(self) -> None:
         table = self._table
         await table.ready.wait()
-        older = {record.launch for record in table.records()}
-        seen = None
+        older_launches = {record.launch for record in table.records()}
+        last_candidates = None
         async with asyncio.TaskGroup() as tasks:
             while True:
-                if (candidates := table.candidates()) is not seen:
-                    seen = candidates
-                    self._find_pairs(older)
-                for pair, check in self._due():
+                if (candidates := table.candidates()) is not last_candidates:
+                    last_candidates = candidates
+                    self._find_pairs(older_launches)
+                for pair, check in self._find_due_checks():
                     check.running = True
                     self._running.update(pair)
                     tasks.create_task(self._check(pair, check))
-                await asyncio.sleep(TICK)
+                await asyncio.sleep(TICK_SECONDS)
 
-    def _find_pairs(self, older: set[str]) -> None:
+    def _find_pairs(self, older_launches: set[str]) -> None:
         """Add the new pairs, and forget launches that have ended."""
         table = self._table
         self._checks = {pair: check for pair, check in self._checks.items() if all(map(table.record, pair))}
-        for launch in [launch for launch in self._known if table.record(launch) is None]:
-            del self._known[launch]
+        for launch in [launch for launch in self._known_answers if table.record(launch) is None]:
+            del self._known_answers[launch]
         for pair in possible_pairs(table.endpoints()):
             if pair not in self._checks and table.pair_state(*pair) is PairState.UNCHECKED:
                 self._checks[pair] = _Check()
-                if older.issuperset(pair):
+                if older_launches.issuperset(pair):
                     table.set_pair(*pair, PairState.PASSED)
 
-    def _due(self) -> Iterator[tuple[Pair, _Check]]:
+    def _find_due_checks(self) -> Iterator[tuple[Pair, _Check]]:
         if not self._checks:
             return
         now = self._context.now()
-        ready = {e.launch for e in self._table.endpoints() if e.state is EndpointState.READY}
+        ready = {endpoint.launch for endpoint in self._table.endpoints() if endpoint.state is EndpointState.READY}
         for pair, check in sorted(self._checks.items(), key=lambda item: item[1].due):
-            free = all(launch in ready and self._running[launch] < PER_WORKER for launch in pair)
-            if free and not check.running and check.due <= now:
+            has_room = all(launch in ready and self._running[launch] < MAX_CHECKS_PER_WORKER for launch in pair)
+            if has_room and not check.running and check.due <= now:
                 yield pair, check
 
     async def _check(self, pair: Pair, check: _Check) -> None:
         prefill, decode = map(self._table.record, pair)
         if prefill is not None and decode is not None:
-            timeout = min(LONGEST_TIMEOUT, TIMEOUT * 2 ** min(check.failures, 10))
-            self._conclude(prefill, decode, check, *await self._outcome(prefill, decode, timeout))
+            timeout = min(MAX_TIMEOUT, FIRST_TIMEOUT * 2 ** min(check.failures, 10))
+            self._record_outcome(prefill, decode, check, *await self._run_canary(prefill, decode, timeout))
         check.running = False
         self._running -= Counter(pair)
 
-    async def _outcome(self, prefill: EndpointRecord, decode: EndpointRecord, timeout: float) -> tuple[str, str]:
+    async def _run_canary(self, prefill: EndpointRecord, decode: EndpointRecord, timeout: float) -> tuple[str, str]:
         """Return the outcome and its reason. It never raises, because that would end the gateway."""
         try:
             async with asyncio.timeout(timeout):
-                why = await self._wrong_answer(prefill, decode)
+                why = await self._check_answer(prefill, decode)
         except (_NoAnswer, TimeoutError) as error:
             return "failed", str(error) or f"no answer within {timeout:g} s"
         except Exception:
@@ -158,11 +160,13 @@ class PairCanary:
             return "failed", INTERNAL_ERROR
         return "wrong" if why else "passed", why
 
-    def _conclude(self, prefill: EndpointRecord, decode: EndpointRecord, check: _Check, outcome: str, why: str) -> None:
+    def _record_outcome(
+        self, prefill: EndpointRecord, decode: EndpointRecord, check: _Check, outcome: str, why: str
+    ) -> None:
         table = self._table
         pair = (prefill.launch, decode.launch)
         self._context.metrics.count(PAIR_CANARIES, outcome)
-        known = table.pair_state(*pair)
+        previous_state = table.pair_state(*pair)
         if outcome == "passed":
             self._checks.pop(pair, None)
             table.set_pair(*pair, PairState.PASSED)
@@ -170,11 +174,11 @@ class PairCanary:
             if check.reported:
                 self._announce("pair.recovered", prefill, decode, "passed")
             return
-        check.due = self._context.now() + min(LONGEST_PAUSE, 2.0 ** min(check.failures, 10))
+        check.due = self._context.now() + min(MAX_RETRY_SECONDS, 2.0 ** min(check.failures, 10))
         check.failures += 1
-        state = PairState.WRONG if outcome == "wrong" or known is PairState.WRONG else PairState.UNCHECKED
+        state = PairState.WRONG if outcome == "wrong" or previous_state is PairState.WRONG else PairState.UNCHECKED
         table.set_pair(*pair, state)
-        if (not check.reported or state is not known) and not any(map(table.faulted, pair)):
+        if (not check.reported or state is not previous_state) and not any(map(table.faulted, pair)):
             check.reported = True
             log.warning("pair.failed", prefill=prefill.launch, decode=decode.launch, why=why)
             self._announce("pair.failed", prefill, decode, f"failed: {why}")
@@ -183,23 +187,23 @@ class PairCanary:
         message = f"the canary from group/{prefill.group} {result}"
         self._records.announce(kind, f"group/{decode.group}", decode.launch, message, {"prefill": prefill.launch})
 
-    async def _wrong_answer(self, prefill: EndpointRecord, decode: EndpointRecord) -> str:
+    async def _check_answer(self, prefill: EndpointRecord, decode: EndpointRecord) -> str:
         """Describe the pair's wrong answer, or return ""."""
-        prompt = self._prompt(prefill)
+        prompt = self._encode_prompt(prefill)
 
         async def generate(prefix: TokenIds) -> TokenIds:
-            return tuple(await self._generate([*prompt, *prefix], TOKENS - len(prefix), prefill, decode))
+            return tuple(await self._generate([*prompt, *prefix], ANSWER_TOKENS - len(prefix), prefill, decode))
 
         async def sample(prefix: TokenIds, sampling: Mapping[str, Any]) -> int:
             fields = {"sampling_params": {**sampling, "max_new_tokens": 1, "ignore_eos": True}}
             raw = await self._request([*prompt, *prefix], 1, fields, prefill)
             return (read_cumulative(raw).output_ids or [])[0]
 
-        known = await self._known_answer(prefill, prompt)
+        known_answer = await self._fetch_known_answer(prefill, prompt)
         answer = await generate(())
-        if await matches_known(answer, tuple(known), generate, partial(self._score, prefill, prompt), sample):
+        if await matches_known(answer, tuple(known_answer), generate, partial(self._score, prefill, prompt), sample):
             return ""
-        return f"it answered {list(answer)}, the known answer is {known}"
+        return f"it answered {list(answer)}, the known answer is {known_answer}"
 
     async def _score(self, prefill: EndpointRecord, prompt: list[int], prefix: TokenIds) -> TopLogprobs | None:
         """Return the prefill worker's own top log probabilities for the next token, if it gives any."""
@@ -209,21 +213,21 @@ class PairCanary:
             return None
         return read_top_logprobs(msgspec.json.decode(raw).get("meta_info") or {})
 
-    def _prompt(self, prefill: EndpointRecord) -> list[int]:
+    def _encode_prompt(self, prefill: EndpointRecord) -> list[int]:
         tokenizer = self._table.tokenizer(prefill.tokenizer_digest)
         pool = self._table.pool(prefill.pool)
         ids = tokenizer.encode(pool.canary_prompt, add_special_tokens=False).ids if tokenizer and pool else []
         return [token for token in ids if token < prefill.vocab_size] or [1]
 
-    async def _known_answer(self, prefill: EndpointRecord, prompt: list[int]) -> list[int]:
+    async def _fetch_known_answer(self, prefill: EndpointRecord, prompt: list[int]) -> list[int]:
         """Return the prefill worker's own first tokens after the prompt."""
-        known = self._known[prefill.launch]
-        async with known.lock:
-            if known.ids[: len(prompt)] != prompt:  # the first use, or the pool has a new prompt
-                known.ids = list(prompt)
-            while len(known.ids) < len(prompt) + TOKENS:
-                known.ids += await self._generate(known.ids, 1, prefill)
-            return known.ids[len(prompt) : len(prompt) + TOKENS]
+        known_answer = self._known_answers[prefill.launch]
+        async with known_answer.lock:
+            if known_answer.ids[: len(prompt)] != prompt:  # the first use, or the pool has a new prompt
+                known_answer.ids = list(prompt)
+            while len(known_answer.ids) < len(prompt) + ANSWER_TOKENS:
+                known_answer.ids += await self._generate(known_answer.ids, 1, prefill)
+            return known_answer.ids[len(prompt) : len(prompt) + ANSWER_TOKENS]
 
     async def _generate(
         self, ids: list[int], tokens: int, prefill: EndpointRecord, decode: EndpointRecord | None = None

@@ -39,7 +39,7 @@ class Quarantine:
         self._records = records
         self._heartbeat = heartbeat
         self._network = PartitionDetector()
-        self._fresh: set[str] = set()  # just quarantined, not yet reported
+        self._unreported: set[str] = set()  # just quarantined, not yet reported
 
     def on_failure(self, launch: str, kind: Break, why: str) -> bool:
         """Handle a failed connection. Return True if our network is to blame rather than the worker."""
@@ -50,21 +50,21 @@ class Quarantine:
             if table.quarantine(launch, f"{kind}: {why}"):
                 self._records.suspicion(launch, kind, why, stamp.now_ms())
             return False
-        if self._ours(launch):
+        if self._suspect_own_network(launch):
             return True
         if table.quarantine(launch, f"{kind}: {why}"):
-            self._fresh.add(launch)
-            asyncio.get_running_loop().call_later(AT_ONCE, self._settle, launch, kind, why, stamp.now_ms())
-            self._context.spawn(self._until_proven(launch, f"{kind}: {why}"))
+            self._unreported.add(launch)
+            asyncio.get_running_loop().call_later(AT_ONCE, self._report_worker, launch, kind, why, stamp.now_ms())
+            self._context.spawn(self._release_when_alive(launch, f"{kind}: {why}"))
         return False
 
     def frozen(self, launch: str, why: str) -> None:
         """Make a stalled launch the last resort until its heartbeat advances, and tell its daemon."""
         if self._table.quarantine(launch, why, silent=True):
             self._records.suspicion(launch, Break.FROZEN, why, stamp.now_ms())
-            self._context.spawn(self._until_proven(launch, why))
+            self._context.spawn(self._release_when_alive(launch, why))
 
-    def _ours(self, launch: str) -> bool:
+    def _suspect_own_network(self, launch: str) -> bool:
         """Return whether our network is at fault, and if so release the launches that were just quarantined."""
         if (record := self._table.record(launch)) is None:
             return False
@@ -80,30 +80,30 @@ class Quarantine:
                 groups=sorted(self._network.lately),
                 why="suspecting this gateway's network: no worker is blamed",
             )
-            fresh = self._fresh
-            self._fresh = set()
-            for one in fresh:
-                self._breakers.succeeded(one)
-                self._table.release(one)
+            unreported = self._unreported
+            self._unreported = set()
+            for quarantined in unreported:
+                self._breakers.succeeded(quarantined)
+                self._table.release(quarantined)
         return True
 
-    def _settle(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
+    def _report_worker(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
         """Report the worker, unless its failure turned out to be our network's."""
-        if launch in self._fresh:
-            self._fresh.discard(launch)
+        if launch in self._unreported:
+            self._unreported.discard(launch)
             if self._table.faulted(launch) is None:  # otherwise it is already known
                 self._records.suspicion(launch, kind, why, at_ms)
 
-    async def _until_proven(self, launch: str, why: str) -> None:
+    async def _release_when_alive(self, launch: str, why: str) -> None:
         """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
         delay = 0.5
         while self._table.quarantined().get(launch) == why and self._table.faulted(launch) is None:
             await asyncio.sleep(delay)
-            first = await self._heartbeat(launch, self._context.limits.probe)
-            if first is not None:
+            first_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
+            if first_heartbeat is not None:
                 await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
-                second = await self._heartbeat(launch, self._context.limits.probe)
-                if second is not None and second != first:
+                second_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
+                if second_heartbeat is not None and second_heartbeat != first_heartbeat:
                     self._table.release(launch, why)
                     return
             delay = min(2.0, delay * 2)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from infctl.domain.request.stall import StallVerdict, WorkerActivity
 from infctl_daemon.gateway.context import GatewayContext
 
-TICK = 0.25
+TICK_SECONDS = 0.25
 
 
 class StallDetector:
@@ -37,14 +37,14 @@ class StallDetector:
         self._activity: dict[str, WorkerActivity] = {}
         self.last = last
         self._probes: dict[str, asyncio.Task[None]] = {}
-        self._polled: dict[str, float] = {}
+        self._polled_at: dict[str, float] = {}
 
     def streams(self, launch: str, count: int) -> None:
         """Start or stop watching a launch as its number of streams changes."""
         if count == 0:
             self._activity.pop(launch, None)
             self.last.pop(launch, None)
-            self._polled.pop(launch, None)
+            self._polled_at.pop(launch, None)
         elif launch not in self._activity:  # only zero or non-zero matters
             self.last[launch] = now = asyncio.get_running_loop().time()
             self._activity[launch] = WorkerActivity(last_token=now).streams_now(count, now)
@@ -52,39 +52,39 @@ class StallDetector:
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK_SECONDS)
             now = loop.time()
             for launch, activity in list(self._activity.items()):
-                seen = self.last.get(launch, activity.last_token)
-                if seen > activity.last_token:
-                    activity = self._activity[launch] = replace(activity, last_token=seen, asked_at=None)
+                last_frame_at = self.last.get(launch, activity.last_token)
+                if last_frame_at > activity.last_token:
+                    activity = self._activity[launch] = replace(activity, last_token=last_frame_at, asked_at=None)
                 if launch in self._probes:
                     continue
-                is_poll_due = now - self._polled.get(launch, 0.0) >= self._context.limits.loads_poll
+                is_poll_due = now - self._polled_at.get(launch, 0.0) >= self._context.limits.loads_poll
                 if activity.check(now, self._context.limits.stall) is StallVerdict.ASK:
                     self._activity[launch] = activity.asked(now)
                     self._start_probe(launch)
-                elif is_poll_due or now - activity.last_token >= TICK or self._needs_poll(launch):
+                elif is_poll_due or now - activity.last_token >= TICK_SECONDS or self._needs_poll(launch):
                     self._start_probe(launch)
 
     def _start_probe(self, launch: str) -> None:
-        self._polled[launch] = asyncio.get_running_loop().time()
+        self._polled_at[launch] = asyncio.get_running_loop().time()
         task = self._probes[launch] = asyncio.create_task(self._check(launch))
         task.add_done_callback(lambda _: self._probes.pop(launch, None))
 
     async def _check(self, launch: str) -> None:
-        value = await self._probe(launch, self._context.limits.probe)
+        timestamp = await self._probe(launch, self._context.limits.probe)
         activity = self._activity.get(launch)
         if activity is None:
             return
         now = asyncio.get_running_loop().time()
-        seen = self.last.get(launch, activity.last_token)
-        if seen > activity.last_token:
-            activity = replace(activity, last_token=seen, asked_at=None)
-        activity, verdict = activity.beat(value, now, self._context.limits.stall)
+        last_frame_at = self.last.get(launch, activity.last_token)
+        if last_frame_at > activity.last_token:
+            activity = replace(activity, last_token=last_frame_at, asked_at=None)
+        activity, verdict = activity.beat(timestamp, now, self._context.limits.stall)
         self._activity[launch] = activity
         if verdict is StallVerdict.FROZEN:
-            heartbeat = "did not answer" if value is None else "did not move"
+            heartbeat = "did not answer" if timestamp is None else "did not move"
             why = f"no token for {now - activity.last_token:.1f} s and its heartbeat {heartbeat}"
             seconds = now - max(activity.last_token, activity.heartbeat_at)
             self._on_stall(launch, why, seconds, now - max(activity.last_token, activity.answered_at))

@@ -51,21 +51,25 @@ class StallHandler:
     def handle(self, launch: str, why: str, seconds: float, unreachable: float = 0.0) -> None:
         """Act on a stall that has lasted `seconds`; called repeatedly while it lasts."""
         record = self._table.record(launch)
-        rate = self._prefills.stats(launch)[0] or SLOW_PREFILL
+        prefill_rate = self._prefills.stats(launch)[0] or SLOW_PREFILL
         # a launch that has left the routing table is not waited for
-        hang = record.hang_seconds if record else 0.0
+        hang_seconds = record.hang_seconds if record else 0.0
         unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
-        stall = Stall(seconds, self._context.limits.stall, hang, unreachable, self._prefills.step(launch), unfit)
+        stall = Stall(
+            seconds, self._context.limits.stall, hang_seconds, unreachable, self._prefills.step(launch), unfit
+        )
         unsent = {attempt.stream: self._unsent_tokens(attempt) for attempt in self._registry.attempts_on(launch)}
         for stream in self._replays.in_order(unsent):
             if (attempt := stream.attempt) is None:
                 continue
-            action = decide(stall, _affected(stream, attempt, rate, unsent[stream]))
+            action = decide(stall, _describe_request(stream, attempt, prefill_rate, unsent[stream]))
             if action is Action.FAIL:
                 self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
-                stream.feed(ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang:g} s"))
-            elif seconds >= hang or self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
+                stream.feed(
+                    ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s")
+                )
+            elif seconds >= hang_seconds or self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
                 stream.moved_as_suspect |= action in (Action.MOVE_SUSPECT, Action.MOVE_UNUSUAL)
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(ev.LaunchLost(launch, Break.FROZEN, why))
@@ -79,14 +83,14 @@ class StallHandler:
         # one at a time, so that the stall it may cause is seen before the next one takes another group
         if self._context.now() - self._unusual_moved_at < 2 * self._context.limits.stall:
             return False
-        taken = (route.prefill or route.speaker).launch
-        if self._router.alternative(stream, (launch, taken), urgent=True) is None:
+        target_launch = (route.prefill or route.speaker).launch
+        if self._router.alternative(stream, (launch, target_launch), urgent=True) is None:
             return False
         self._unusual_moved_at = self._context.now()
         return True
 
 
-def _affected(stream: Stream, attempt: LiveAttempt, rate: float, unsent_tokens: int) -> Affected:
+def _describe_request(stream: Stream, attempt: LiveAttempt, prefill_rate: float, unsent_tokens: int) -> Affected:
     job = stream.job
     state = stream.state
     sampling = job.sampling
@@ -94,7 +98,7 @@ def _affected(stream: Stream, attempt: LiveAttempt, rate: float, unsent_tokens: 
     return Affected(
         tokens=state.committed - attempt.base + unsent_tokens,
         age=stream.waited(),
-        prefill=(job.prompt_tokens + state.committed) / rate,
+        prefill=(job.prompt_tokens + state.committed) / prefill_rate,
         compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
         movable=(movable(state) or state.restartable) and state.migrations < state.migration_limit,
         moved=stream.moved_as_suspect,

@@ -30,27 +30,41 @@ class TransferStallDetector:
 
     def observe_load(self, launch: str, loads: Sequence[EngineLoad]) -> None:
         attempts = self._registry.attempts_on(launch)
-        pair = loads[0].disaggregation if loads else None
-        if not attempts or pair is None or pair.mode not in ("prefill", "decode"):
+        pair_load = loads[0].disaggregation if loads else None
+        if not attempts or pair_load is None or pair_load.mode not in ("prefill", "decode"):
             return
         load = loads[0]
-        before = self._loads.get(launch)
+        previous_load = self._loads.get(launch)
         self._loads[launch] = load
-        if pair.mode != "prefill" or (before is not None and before.timestamp == load.timestamp):
+        if pair_load.mode != "prefill" or (previous_load is not None and previous_load.timestamp == load.timestamp):
             return
         now = self._context.now()
-        holds = (pair.prefill_bootstrap_queue_reqs or pair.prefill_inflight_queue_reqs) and not _compiles(load)
-        waiting = {a: None for a in attempts if holds and a.silent and self._can_receive(a.launch)}
+        has_transfers = (
+            pair_load.prefill_bootstrap_queue_reqs or pair_load.prefill_inflight_queue_reqs
+        ) and not _is_compiling(load)
+        waiting = {
+            attempt: None
+            for attempt in attempts
+            if has_transfers and attempt.silent and self._can_receive(attempt.launch)
+        }
         prefilled = load.total_prefill_uncached_tokens or 0
         queued = load.num_waiting_uncached_tokens or 0
-        known = self._transfers.get(launch, {})
-        seen = {a: one.looked(prefilled, load.num_running_reqs, now) for a, one in known.items() if a in waiting}
-        seen |= {a: TransferStall.begin(prefilled, queued, _tokens(a)) for a in waiting if a not in known}
-        self._transfers[launch] = seen
-        ahead = 0
-        for attempt, progress in list(seen.items()):
-            ahead += _tokens(attempt) if progress.looks else 0
-            stalled = progress.stalled(now, self._context.limits.stall, ahead, attempt.stream.state.migrations)
+        previous = self._transfers.get(launch, {})
+        transfers = {
+            attempt: progress.looked(prefilled, load.num_running_reqs, now)
+            for attempt, progress in previous.items()
+            if attempt in waiting
+        }
+        transfers |= {
+            attempt: TransferStall.begin(prefilled, queued, _count_input_tokens(attempt))
+            for attempt in waiting
+            if attempt not in previous
+        }
+        self._transfers[launch] = transfers
+        tokens_ahead = 0
+        for attempt, progress in list(transfers.items()):
+            tokens_ahead += _count_input_tokens(attempt) if progress.looks else 0
+            stalled = progress.stalled(now, self._context.limits.stall, tokens_ahead, attempt.stream.state.migrations)
             if stalled and self._may_move(attempt, launch):
                 attempt.transfer_failed("stalled", f"no KV cache arrived for {now - progress.since:.1f} s")
 
@@ -62,7 +76,7 @@ class TransferStallDetector:
     def _can_receive(self, decode: str) -> bool:
         """Return whether the decode worker is running and has memory. A stalled one is left to the stall policy."""
         load = self._loads.get(decode)
-        if load is None or load.num_prealloc_ready_tokens or _compiles(load):
+        if load is None or load.num_prealloc_ready_tokens or _is_compiling(load):
             return False
         return decode not in self._table.quarantined()
 
@@ -74,9 +88,9 @@ class TransferStallDetector:
         return any(route is not None and route.checked for route in routes)
 
 
-def _compiles(load: EngineLoad) -> bool:
+def _is_compiling(load: EngineLoad) -> bool:
     return load.queues is not None and load.queues.grammar > 0
 
 
-def _tokens(attempt: Attempt) -> int:
+def _count_input_tokens(attempt: Attempt) -> int:
     return attempt.stream.job.prompt_tokens + attempt.base

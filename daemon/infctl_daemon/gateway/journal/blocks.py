@@ -30,7 +30,7 @@ from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
 
 BLOCKS_PER_TXN = 60  # with their links, within etcd's 128 operations
 EXTRA_TTL = 0.5  # of a record's; for so long, later records can use its blocks without writing them again
-TRIES = 20  # of a change that loses a race
+MAX_TRIES = 20  # of a change that loses a race
 
 
 @dataclass(eq=False)
@@ -75,7 +75,7 @@ class BlockStore:
         if (record := _decode_split(value)) is None:
             return
         for digests in record.blocks.values():
-            for _ in range(TRIES):
+            for _ in range(MAX_TRIES):
                 if await self._release_field(key, record.principal, digests):
                     break
             else:
@@ -83,7 +83,7 @@ class BlockStore:
 
     async def _put_fields(self, key: str, content: Content, ttl: float, *, started: bool) -> None:
         for digests in sorted(content.record.blocks.values(), key=len):  # little is wasted if the largest is refused
-            for _ in range(TRIES):
+            for _ in range(MAX_TRIES):
                 if await self._put_field(key, content.record.principal, digests, content.blocks, ttl, started=started):
                     break
             else:
@@ -101,9 +101,11 @@ class BlockStore:
         """Write from the first block that is missing or expires too soon. Return False after a lost race."""
         tree, links = self._locate(key, principal, digests)
         stored_links = await self._read([Get(link) for link in links])
-        found = {kv.key: kv for kvs in stored_links for kv in kvs if kv.mod_revision >= self.min_revision}
+        usable_links = {kv.key: kv for kvs in stored_links for kv in kvs if kv.mod_revision >= self.min_revision}
         needed_until = time.time() + ttl
-        stale = [index for index, link in enumerate(links) if read_charge(found.get(link)).expires_at < needed_until]
+        stale = [
+            index for index, link in enumerate(links) if read_charge(usable_links.get(link)).expires_at < needed_until
+        ]
         if not stale:
             return True
         sizes = [*(len(blocks[digest]) + 2 * KEY_BYTES for digest in digests), KEY_BYTES]
@@ -111,12 +113,12 @@ class BlockStore:
         if not self.budget.has_room(principal, needed, started=started):
             raise BudgetExceeded(principal, needed)
         expires_at = int(needed_until + EXTRA_TTL * ttl)
-        values = {link: kv.value for link, kv in found.items()}
+        values = {link: kv.value for link, kv in usable_links.items()}
         for start in range(stale[0], len(links), BLOCKS_PER_TXN):
             indexes = range(start, min(start + BLOCKS_PER_TXN, len(links)))
             lease = (await self.store.grant((1 + EXTRA_TTL) * ttl)).id
-            first = found.get(links[start])
-            compares = [Compare.unchanged(links[start], first.mod_revision if first else 0)]
+            first_link = usable_links.get(links[start])
+            compares = [Compare.unchanged(links[start], first_link.mod_revision if first_link else 0)]
             puts = []
             if start:
                 parent = links[start - 1]
@@ -131,7 +133,7 @@ class BlockStore:
                 return False
             for index in indexes:
                 self.budget.charge(principal, sizes[index], expires_at)
-                self.refund(principal, found.get(links[index]))
+                self.refund(principal, usable_links.get(links[index]))
         return True
 
     async def _release_field(self, key: str, principal: str, digests: list[str]) -> bool:
@@ -140,15 +142,15 @@ class BlockStore:
         for link in (await self.store.txn([], [Get(links[-1]), Delete(links[-1])])).gets[0]:
             self.refund(principal, link)
         end = len(digests)
-        count = 4  # a step of a conversation usually has few blocks of its own
+        batch_size = 4  # a step of a conversation usually has few blocks of its own
         while end:  # looks again after each deletion, or two deleters could leave their common blocks to each other
-            indexes = range(max(0, end - count), end)[::-1]
+            indexes = range(max(0, end - batch_size), end)[::-1]
             reads = []
             for index in indexes:
                 reads += [Get(links[index]), Get(f"{tree}links/{digests[index]}/", prefix=True, limit=2)]
-            found = await self._read(reads)
+            link_reads = await self._read(reads)
             unused: dict[int, KeyValue | None] = {}
-            for index, own_link, followers in zip(indexes, found[::2], found[1::2], strict=True):
+            for index, own_link, followers in zip(indexes, link_reads[::2], link_reads[1::2], strict=True):
                 deleted_follower = links[index + 1] if unused else None
                 if any(follower.key != deleted_follower for follower in followers):
                     break
@@ -162,8 +164,8 @@ class BlockStore:
             for kv in unused.values():
                 self.refund(principal, kv)
             end -= len(unused)
-            if len(unused) == count:
-                count = BLOCKS_PER_TXN
+            if len(unused) == batch_size:
+                batch_size = BLOCKS_PER_TXN
         return True
 
     def refund(self, principal: str, stored_charge: KeyValue | None) -> None:
@@ -174,15 +176,15 @@ class BlockStore:
         blocks: dict[str, bytes] = {}
         for digests in record.blocks.values():
             tree = self.keys.blocks(record.principal, digests[0])
-            found = await self._read([Get(f"{tree}data/{digest}") for digest in digests])
-            blocks |= {digest: kvs[0].value if kvs else b"" for digest, kvs in zip(digests, found, strict=True)}
+            block_reads = await self._read([Get(f"{tree}data/{digest}") for digest in digests])
+            blocks |= {digest: kvs[0].value if kvs else b"" for digest, kvs in zip(digests, block_reads, strict=True)}
         return Content(record, blocks)
 
     async def _read(self, reads: Sequence[Get]) -> list[tuple[KeyValue, ...]]:
-        found: list[tuple[KeyValue, ...]] = []
+        gets: list[tuple[KeyValue, ...]] = []
         for start in range(0, len(reads), BATCH):
-            found += (await self.store.txn([], reads[start : start + BATCH])).gets
-        return found
+            gets += (await self.store.txn([], reads[start : start + BATCH])).gets
+        return gets
 
 
 def read_charge(stored: KeyValue | None) -> Charge:

@@ -62,15 +62,15 @@ class StorageBudget:
         self._settings = settings
         self._quota = quota
         self._compactor = compactor
-        self._process = os.urandom(8).hex()
+        self._process_id = os.urandom(8).hex()
         self._local: defaultdict[str, Counter[int]] = defaultdict(Counter)  # bytes by principal and expiry
         self._remote: list[StorageUsage] = []
         self._used: Counter[str] = Counter()
         self._unpublished: Counter[str] = Counter()
         self._reserved: Counter[str] = Counter()
-        self._measured = 0
-        self._unmeasured = 0  # written since the check before the last, because etcd reports its size late
-        self._unchecked = 0  # written since the last check
+        self._measured_bytes = 0
+        self._unmeasured_bytes = 0  # written since the check before the last, because etcd reports its size late
+        self._unchecked_bytes = 0  # written since the last check
         self._wake = asyncio.Event()
         self._set_capacity(quota)
 
@@ -83,7 +83,7 @@ class StorageBudget:
         """Return whether `size` more bytes fit; with `started`, for work that was admitted earlier."""
         factor = OVERDRAFT if started else 1
         in_share = self._used[principal] + self._reserved[principal] + size
-        in_total = self._measured + self._unmeasured + self._reserved.total() + size
+        in_total = self._measured_bytes + self._unmeasured_bytes + self._reserved.total() + size
         return in_share <= factor * self.share and in_total <= factor * self.total
 
     def reserve(self, principal: str, size: int) -> None:
@@ -93,9 +93,9 @@ class StorageBudget:
     def charge(self, principal: str, size: int, expires_at: float) -> None:
         """Count a write."""
         self._count(principal, size, expires_at)
-        self._unmeasured += size
-        self._unchecked += size
-        if self._unchecked * PRECISION >= self.share:
+        self._unmeasured_bytes += size
+        self._unchecked_bytes += size
+        if self._unchecked_bytes * PRECISION >= self.share:
             self._wake.set()
 
     def charge_history(self, principal: str, size: int) -> None:
@@ -148,10 +148,10 @@ class StorageBudget:
             await self._measure()
 
     async def _read_counts(self) -> None:
-        (found,) = (await self._store.txn([], [Get(self._prefix, prefix=True)], timeout=2.0)).gets
+        (kvs,) = (await self._store.txn([], [Get(self._prefix, prefix=True)], timeout=2.0)).gets
         self._remote = []
-        for kv in found:
-            if not kv.key.endswith(self._process):
+        for kv in kvs:
+            if not kv.key.endswith(self._process_id):
                 with contextlib.suppress(BadRecord):
                     self._remote.append(decode(StorageUsage, kv.value))
 
@@ -160,23 +160,25 @@ class StorageBudget:
             if change * PRECISION >= self.share:
                 usage = StorageUsage(principal=principal, bytes_until=dict(self._local[principal]))
                 lease = await self._store.grant(max(EXPIRY_STEP, max(usage.bytes_until) - oldest))
-                key = f"{self._prefix}{principal}/{self._process}"
+                key = f"{self._prefix}{principal}/{self._process_id}"
                 await self._store.txn([], [Put(key, encode(usage), lease.id)])
                 self._unpublished[principal] -= change
 
     async def _measure(self) -> None:
         status = await self._store.status(timeout=2.0)
-        was_full = self._measured > self.total
+        was_full = self._measured_bytes > self.total
         capacity = status.quota or self._quota
         self._set_capacity(min(capacity, self._quota) if self._compactor else capacity)
-        self._measured = status.db_size_in_use or self._used.total()  # if it is not reported, `infctl doctor` says so
-        self._unmeasured = self._unchecked
-        self._unchecked = 0
-        if was_full != (self._measured > self.total):
+        self._measured_bytes = (
+            status.db_size_in_use or self._used.total()
+        )  # if it is not reported, `infctl doctor` says so
+        self._unmeasured_bytes = self._unchecked_bytes
+        self._unchecked_bytes = 0
+        if was_full != (self._measured_bytes > self.total):
             hint = "run infctl doctor"
-            log.warning("journal.space", full=not was_full, in_use=self._measured, budget=self.total, hint=hint)
+            log.warning("journal.space", full=not was_full, in_use=self._measured_bytes, budget=self.total, hint=hint)
         if self._compactor is not None:
-            await self._compactor.check(status.revision, is_due=self._measured > COMPACT_ABOVE * self.total)
+            await self._compactor.check(status.revision, is_due=self._measured_bytes > COMPACT_ABOVE * self.total)
 
 
 def _sum_after(bytes_until: dict[int, int], moment: float) -> int:

@@ -12,7 +12,7 @@ from infctl.domain.errors import Compacted, StoreDenied
 from infctl.ports.store import Store
 from infctl.store.keys import ALL_CLUSTERS, Keys
 
-UNMANAGED_HISTORY = 600.0  # the most that `--auto-compaction-retention=5m` leaves
+UNMANAGED_HISTORY_SECONDS = 600.0  # the most that `--auto-compaction-retention=5m` leaves
 HISTORY = 60.0  # seconds of history that compaction leaves for watchers
 CHECK_INTERVAL = 10.0
 log = structlog.get_logger()
@@ -31,7 +31,7 @@ class Compactor:
     @property
     def history_seconds(self) -> float:
         """For how long a deleted value takes space."""
-        return HISTORY + CHECK_INTERVAL if self.compacts else UNMANAGED_HISTORY
+        return HISTORY + CHECK_INTERVAL if self.compacts else UNMANAGED_HISTORY_SECONDS
 
     async def check(self, revision: int, *, is_due: bool) -> None:
         """Note etcd's current revision, and compact if that `is_due`. Raises StoreError."""
@@ -41,9 +41,9 @@ class Compactor:
         if is_due or not self._history:
             self.compacts = await self._may_compact()
         self._history.append((now, revision))
-        old = [revision for at, revision in self._history if at <= now - HISTORY]
-        if is_due and self.compacts and old:
-            await self._compact_to(old[-1])
+        old_revisions = [revision for at, revision in self._history if at <= now - HISTORY]
+        if is_due and self.compacts and old_revisions:
+            await self._compact_to(old_revisions[-1])
 
     async def _may_compact(self) -> bool:
         if self._compact != "auto":

@@ -19,7 +19,7 @@ from infctl.ports.request_store import RequestStore
 from infctl.store.lease_keeper import LeaseKeeper
 
 log = structlog.get_logger()
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 KEYS_PER_LEASE = 128
 
 
@@ -43,19 +43,19 @@ class HeldLease:
         return bool(self.id) and self._keeper is not None and self._keeper.holding is LeaseState.HELD
 
     async def run(self) -> None:
-        first = True
+        is_first = True
         while True:
             keeper = LeaseKeeper(self._store, self._ttl)
             try:
                 self.id = await keeper.start()
             except StoreError:
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
             self._keeper = keeper
-            if not first:
+            if not is_first:
                 log.warning("lease.replaced", lease=f"{self.id:x}")
                 self._on_new()
-            first = False
+            is_first = False
             try:
                 await keeper.lost.wait()
                 self.id = 0
@@ -75,35 +75,35 @@ class LeasePool:
     """Held leases for up to KEYS_PER_LEASE streams each. It grows with the peak of streams, one lease ahead."""
 
     def __init__(self, store: RequestStore, ttl: float, on_new: Callable[[], None]) -> None:
-        self._new = partial(HeldLease, store, ttl, on_new)
+        self._make_lease = partial(HeldLease, store, ttl, on_new)
         self._streams: dict[HeldLease, set[str]] = {}
         self._lease_of: dict[str, HeldLease] = {}
         self._unstarted: asyncio.Queue[HeldLease] = asyncio.Queue()
-        self._grow()
+        self._add_lease()
 
-    def _grow(self) -> None:
-        self._streams[lease := self._new()] = set()
+    def _add_lease(self) -> None:
+        self._streams[lease := self._make_lease()] = set()
         self._unstarted.put_nowait(lease)
 
-    def _with_room(self) -> HeldLease:
+    def _find_lease_with_room(self) -> HeldLease:
         return next(lease for lease, streams in self._streams.items() if len(streams) < KEYS_PER_LEASE)
 
     def current(self) -> int:
         """Return the lease that the next stream would get."""
-        return self._with_room().id
+        return self._find_lease_with_room().id
 
-    def assign(self, stream: str) -> HeldLease:
+    def assign(self, stream_id: str) -> HeldLease:
         """Return the stream's lease, which stays the same until `release`."""
-        if stream not in self._lease_of:
-            self._lease_of[stream] = lease = self._with_room()
-            self._streams[lease].add(stream)
+        if stream_id not in self._lease_of:
+            self._lease_of[stream_id] = lease = self._find_lease_with_room()
+            self._streams[lease].add(stream_id)
             if len(self._lease_of) > (len(self._streams) - 0.5) * KEYS_PER_LEASE:
-                self._grow()
-        return self._lease_of[stream]
+                self._add_lease()
+        return self._lease_of[stream_id]
 
-    def release(self, stream: str) -> None:
-        if (lease := self._lease_of.pop(stream, None)) is not None:
-            self._streams[lease].discard(stream)
+    def release(self, stream_id: str) -> None:
+        if (lease := self._lease_of.pop(stream_id, None)) is not None:
+            self._streams[lease].discard(stream_id)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -120,7 +120,7 @@ class RotatingLease:
     def __init__(self, store: RequestStore, *, ttl: float, every: float) -> None:
         self._store = store
         self.ttl = ttl
-        self._every = every
+        self._interval = every
         self._uses = 0
         self._used_up = asyncio.Event()
         self.id = 0
@@ -140,11 +140,11 @@ class RotatingLease:
                 if isinstance(error, RequestStoreUnavailable) and not is_failing:  # etcd's watcher reports etcd
                     log.warning("request_store.unavailable", why=error.message, hint=error.hint)
                 is_failing = True
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
             is_failing = False
             self._uses = 0
             self._used_up.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._every):
+                async with asyncio.timeout(self._interval):
                     await self._used_up.wait()

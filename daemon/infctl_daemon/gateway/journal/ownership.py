@@ -20,7 +20,7 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
-TICK = 0.5
+TICK_SECONDS = 0.5
 CHECK_TIMEOUT = 2.0
 log = structlog.get_logger()
 
@@ -40,8 +40,8 @@ class OwnershipCheck:
         self._registry = registry
         self._last_seen = last_seen
         self._journal = journal
-        self._own = own
-        self._check: asyncio.Task[None] | None = None
+        self._own_lease = own
+        self._check_task: asyncio.Task[None] | None = None
         self._unconfirmed: list[Stream] = []
         self._max_pause = self._context.limits.lease_ttl / 3  # a regularly renewed lease survives a pause this long
         self._last_seen.on_wake = self.on_pause
@@ -49,7 +49,7 @@ class OwnershipCheck:
     async def run(self) -> None:
         self._last_seen.awake_until = self._context.now() + self._max_pause
         while True:
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK_SECONDS)
             now = self._context.now()
             if now > self._last_seen.awake_until:
                 self.on_pause()
@@ -57,16 +57,16 @@ class OwnershipCheck:
 
     def on_pause(self) -> None:
         """Buffer all output and start the check. Called by the first frame or timer after a pause."""
-        paused = self._context.now() - self._last_seen.awake_until + self._max_pause
+        paused_seconds = self._context.now() - self._last_seen.awake_until + self._max_pause
         self._last_seen.awake_until = self._context.now() + self._max_pause
         streams = [stream for stream in self._registry.streams.values() if stream.buffer is None]
-        log.warning("gateway.stood_still", seconds=round(paused, 1), streams=len(streams))
+        log.warning("gateway.stood_still", seconds=round(paused_seconds, 1), streams=len(streams))
         for stream in streams:
             stream.held(lambda: None)
         self._unconfirmed += streams
-        if self._check is not None:
-            self._check.cancel()  # a response from before this pause is stale
-        self._check = asyncio.get_running_loop().create_task(self._check_owners(), name="ownership check")
+        if self._check_task is not None:
+            self._check_task.cancel()  # a response from before this pause is stale
+        self._check_task = asyncio.get_running_loop().create_task(self._check_owners(), name="ownership check")
 
     async def _check_owners(self) -> None:
         try:
@@ -95,7 +95,7 @@ class OwnershipCheck:
                     await self._journal.check_fences([stream.fence])
                 break
             except (StoreError, TimeoutError):
-                if self._own.holds:
+                if self._own_lease.holds:
                     break
-                await asyncio.sleep(TICK)
+                await asyncio.sleep(TICK_SECONDS)
         stream.feed(event)

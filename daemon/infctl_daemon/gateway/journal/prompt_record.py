@@ -35,7 +35,7 @@ def blocker(batch: RequestBatch, jobs: Sequence[GenerationJob], contract: Contra
     """Return a stable code for why a takeover is impossible, or "". `contract` is the request's weakest."""
     if contract not in CONTINUED:
         return "not-continuable"
-    if len(jobs) > MAX_CHOICES or not all(map(_can_be_listed, jobs[:: batch.per_prompt])):
+    if len(jobs) > MAX_CHOICES or not all(map(_can_journal_logprobs, jobs[:: batch.per_prompt])):
         return "too-large"
     return ""
 
@@ -54,18 +54,18 @@ def estimate_size(prepared: PreparedRequest) -> int:
     return size
 
 
-def _can_be_listed(job: GenerationJob) -> bool:
+def _can_journal_logprobs(job: GenerationJob) -> bool:
     """Return whether its log probabilities, if any, are small enough to be journalled."""
     if job.logprobs is None:
         return True
-    request = job.request.extra
-    each = 1 + (request.get("top_logprobs_num") or 0) + len(request.get("token_ids_logprob") or ())
-    start = request.get("logprob_start_len")
-    listed = len(job.prompt_ids) - start if start is not None and start >= 0 else 0
-    return each <= MAX_LOGPROBS and each * listed <= MAX_PROMPT_LOGPROBS
+    extra = job.request.extra
+    per_token = 1 + (extra.get("top_logprobs_num") or 0) + len(extra.get("token_ids_logprob") or ())
+    start = extra.get("logprob_start_len")
+    prompt_tokens = len(job.prompt_ids) - start if start is not None and start >= 0 else 0
+    return per_token <= MAX_LOGPROBS and per_token * prompt_tokens <= MAX_PROMPT_LOGPROBS
 
 
-def prompt_record_of(request: str, created: int, prepared: PreparedRequest, *, sync: bool) -> PromptRecord:
+def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *, sync: bool) -> PromptRecord:
     batch = prepared.batch
     jobs = prepared.jobs
     first, *further = [
@@ -78,7 +78,7 @@ def prompt_record_of(request: str, created: int, prepared: PreparedRequest, *, s
     if batch.incremental or jobs[0].request.parser_state:
         surface += DELTAS
     return PromptRecord(
-        stream=request,
+        stream=request_id,
         surface=surface,
         created=created,
         ids=first.ids,
@@ -104,7 +104,7 @@ def restore_jobs(prompt_record: PromptRecord, record: EndpointRecord) -> tuple[R
                 Prompt(ids=prompt_record.ids, text=prompt_record.text, asked=prompt_record.asked),
                 *prompt_record.further,
             )
-            for job in _jobs(prompt, batch.per_prompt, record)
+            for job in _restore_prompt_jobs(prompt, batch.per_prompt, record)
         ]
     except (msgspec.MsgspecError, ValueError) as error:
         raise UnreadablePromptRecord(str(error)) from None
@@ -113,7 +113,7 @@ def restore_jobs(prompt_record: PromptRecord, record: EndpointRecord) -> tuple[R
     return replace(batch, answers=[job.request for job in jobs]), jobs
 
 
-def _jobs(prompt: Prompt, count: int, record: EndpointRecord) -> list[GenerationJob]:
+def _restore_prompt_jobs(prompt: Prompt, count: int, record: EndpointRecord) -> list[GenerationJob]:
     """Raises ClientError and MsgspecError."""
     request = replace(msgspec.convert(prompt.asked, GenerationRequest), prompt=prompt.ids)
     jobs = validate_all(multiply(request, count), prompt.ids, record, DEFAULT_SEED)

@@ -62,7 +62,7 @@ class RecordPublisher(StreamObserver):
         self._etcd_writer = etcd_writer
         self._token_log = token_log
         self._leases = leases
-        self._held_against = held_against
+        self._get_crash_marks = held_against
 
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
@@ -79,21 +79,23 @@ class RecordPublisher(StreamObserver):
             return  # recovery from a worker's failure needs no record
         if stream.state.phase in TERMINAL:
             self._token_log.ended(stream, self._context.limits.resume_window)
-            self._journal.put(key, self._record(stream), self._leases.expiring, stream.fence, last=True, soon=soon)
+            self._journal.put(
+                key, self._encode_record(stream), self._leases.expiring, stream.fence, last=True, soon=soon
+            )
         else:
             lease = self._leases.live.assign(stream.id).current
-            self._journal.put(key, partial(self._record, stream), lease, stream.fence, soon=soon)
+            self._journal.put(key, partial(self._encode_record, stream), lease, stream.fence, soon=soon)
 
     def closed(self, stream: Stream) -> None:
         self._leases.live.release(stream.id)
 
-    async def flush(self, named: str, seconds: float) -> None:
+    async def flush(self, request_id: str, seconds: float) -> None:
         """Wait up to `seconds` until the queued records of a stream or request are in etcd."""
-        await self._journal.settled(self._context.keys.stream(named), seconds)
+        await self._journal.settled(self._context.keys.stream(request_id), seconds)
 
-    def _record(self, stream: Stream) -> bytes:
+    def _encode_record(self, stream: Stream) -> bytes:
         state = stream.state
-        ends, tokens_at_crash = self._held_against(stream)
+        marks, tokens_at_crash = self._get_crash_marks(stream)
         record = StreamRecord(
             stream=stream.id,
             owner=self._context.name,
@@ -121,7 +123,7 @@ class RecordPublisher(StreamObserver):
             cached_tokens=stream.job.cached,
             routing=stream.placement.routing,
             transfer=stream.placement.transfer,
-            ends=ends,
+            ends=marks,
             said=tokens_at_crash,
             finish_reason=stream.finish_reason,
             matched=stream.matched if stream.finish_reason else None,

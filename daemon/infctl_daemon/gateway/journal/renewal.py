@@ -50,14 +50,14 @@ class JournalRenewal:
     async def renew_due(self, now: float) -> None:
         """Renew the requests whose keys are RENEW_AFTER old. After a failure, the next call tries again."""
         running = self.requests.resumable()
-        self._renewed_at = {one.id: self._renewed_at.get(one.id, now) for one in running}
-        for one in running:
+        self._renewed_at = {request.id: self._renewed_at.get(request.id, now) for request in running}
+        for request in running:
             try:
-                if now - self._renewed_at[one.id] >= RENEW_AFTER and self.lease():
-                    await self._renew(one)
-                    self._renewed_at[one.id] = now
+                if now - self._renewed_at[request.id] >= RENEW_AFTER and self.lease():
+                    await self._renew(request)
+                    self._renewed_at[request.id] = now
             except StoreError as error:
-                log.warning("journal.not_renewed", request_id=one.id, why=error.message)
+                log.warning("journal.not_renewed", request_id=request.id, why=error.message)
                 if not isinstance(error, BudgetExceeded):
                     return
 
@@ -65,21 +65,25 @@ class JournalRenewal:
         """Write the request's keys again as they are. Raises StoreError."""
         keys = self.context.keys
         lead = request.streams[0]
-        reads = [Get(place(request.id), prefix=True) for place in (keys.stream, keys.prompt, keys.request_tokens)]
+        reads = [
+            Get(prefix_of(request.id), prefix=True) for prefix_of in (keys.stream, keys.prompt, keys.request_tokens)
+        ]
         if key := lead.caller.options.key:
             reads.append(Get(idempotency_key(self.context, request.principal.name, key)))
         running = {stream.fence.key for stream in request.streams if not stream.ended.is_set()}  # on a held lease
-        found = {kv.key: kv for kvs in (await self.store.txn([], reads)).gets for kv in kvs if kv.key not in running}
-        size = sum(len(kv.value) + KEY_BYTES for kv in found.values())
+        stored = {kv.key: kv for kvs in (await self.store.txn([], reads)).gets for kv in kvs if kv.key not in running}
+        size = sum(len(kv.value) + KEY_BYTES for kv in stored.values())
         if not self.token_log.budget.has_room(request.principal.name, size, started=True):
             raise BudgetExceeded(request.principal.name)
-        if prompt := found.get(keys.prompt(lead.id)):
+        if prompt := stored.get(keys.prompt(lead.id)):
             await self.token_log.renew_prompt(prompt)
         self.token_log.charge(request.principal.name, size)
-        for puts in batches([Put(kv.key, kv.value, self.lease()) for kv in found.values()], []):
+        for puts in batches([Put(kv.key, kv.value, self.lease()) for kv in stored.values()], []):
             while puts:
-                unchanged = [Compare.unchanged(put.key, found[put.key].mod_revision) for put in puts]
-                done = await self.store.txn(unchanged, puts, [Get(put.key) for put in puts])
+                unchanged = [Compare.unchanged(put.key, stored[put.key].mod_revision) for put in puts]
+                reply = await self.store.txn(unchanged, puts, [Get(put.key) for put in puts])
                 # a key that changed meanwhile is on a new lease already
-                same = {kv.key for kvs in done.gets for kv in kvs if kv.mod_revision == found[kv.key].mod_revision}
-                puts = [put for put in puts if put.key in same]
+                unchanged_keys = {
+                    kv.key for kvs in reply.gets for kv in kvs if kv.mod_revision == stored[kv.key].mod_revision
+                }
+                puts = [put for put in puts if put.key in unchanged_keys]

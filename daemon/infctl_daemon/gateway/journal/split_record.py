@@ -106,11 +106,11 @@ def _cut(value: bytes) -> list[bytes]:
 
 
 def _hash_chain(principal: str, blocks: list[bytes]) -> list[str]:
-    state = hashlib.sha256(principal.encode() + b"\0")
+    hasher = hashlib.sha256(principal.encode() + b"\0")
     digests = []
     for block in blocks:
         # From 2,048 bytes on, hashlib releases the GIL, and a busy event loop would keep it for 5 ms each time.
         for start in range(0, len(block), 2000):
-            state.update(block[start : start + 2000])
-        digests.append(base64.urlsafe_b64encode(state.digest()[:12]).decode())
+            hasher.update(block[start : start + 2000])
+        digests.append(base64.urlsafe_b64encode(hasher.digest()[:12]).decode())
     return digests

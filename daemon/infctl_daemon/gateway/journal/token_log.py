@@ -34,14 +34,14 @@ from infctl_daemon.gateway.streams.fence import Fence
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
-SEGMENT = 128  # ids; the average write carries half as many
-LARGE = 8192  # bytes; log probabilities fill a segment earlier
-FENCED = 4  # one write in this many checks ownership
+SEGMENT_TOKENS = 128  # ids; the average write carries half as many
+SEGMENT_BYTES = 8192  # bytes; log probabilities fill a segment earlier
+WRITES_PER_FENCE_CHECK = 4  # one write in this many checks ownership
 FLUSH_BATCH = 250  # streams per loop iteration: more delay frames, fewer need more transactions
 WRITES_PER_SECOND = 1000  # etcd takes about 50,000 from all gateways, and stores each until compaction
 SYNC_TIMEOUT = 30.0  # seconds that a finished sync stream waits for its last write
-SWEEP = 40  # requests deleted per transaction, with three operations each
-RETRY = 0.5
+SWEEP_BATCH = 40  # requests deleted per transaction, with three operations each
+RETRY_SECONDS = 0.5
 SETTLE_TIMEOUT = 3.0
 log = structlog.get_logger()
 
@@ -90,8 +90,8 @@ class TokenLog(StreamObserver):
         self._prompt_writes: dict[str, asyncio.Task[None]] = {}  # by request, until its blocks are stored
         self._lease = lease
         self._cursors: dict[str, _Cursor] = {}
-        self._open: dict[str, int] = defaultdict(int)  # running streams, by request
-        self._ended: dict[str, list[Fence]] = {}  # ended streams of running requests
+        self._running_counts: dict[str, int] = defaultdict(int)  # running streams, by request
+        self._ended_fences: dict[str, list[Fence]] = {}  # ended streams of running requests
         self._expiring: deque[tuple[float, str, list[Fence]]] = deque()
         self._now = asyncio.get_running_loop().time
 
@@ -112,7 +112,7 @@ class TokenLog(StreamObserver):
 
     def write_prompt(self, lead: Stream, prompt: Callable[[], PromptRecord], size: int, *, soon: bool) -> None:
         """Queue the prompt, of about `size` bytes. A large one waits for its blocks."""
-        request = _request(lead)
+        request = _request_id_of(lead)
         principal = lead.caller.principal.name
         if earlier := self._prompt_writes.pop(request, None):  # for another variant of the model
             earlier.cancel()
@@ -124,21 +124,21 @@ class TokenLog(StreamObserver):
             task.add_done_callback(lambda _: self.budget.reserve(principal, -size))
             return
 
-        def value() -> bytes:
+        def encode_prompt() -> bytes:
             encoded = encode(prompt())
             self.charge(principal, len(encoded) + KEY_BYTES)
             return encoded
 
         # encode lazily, except during an outage: encoded ids take a sixth of the memory
-        made = value if self._journal.available else value()
-        self._journal.put(self._keys.prompt(lead.id), made, self._lease, lead.fence, soon=soon)
+        value = encode_prompt if self._journal.available else encode_prompt()
+        self._journal.put(self._keys.prompt(lead.id), value, self._lease, lead.fence, soon=soon)
 
     def _lease_after_blocks(self, request: str) -> int:
         return 0 if request in self._prompt_writes else self._lease()
 
     async def _write_blocks(self, lead: Stream, prompt: Callable[[], PromptRecord]) -> None:
         """Store a prompt's blocks, then queue its record. Give up once no client can be waiting for that."""
-        request = _request(lead)
+        request = _request_id_of(lead)
         principal = lead.caller.principal.name
         key = self._keys.prompt(lead.id)
         try:
@@ -149,8 +149,8 @@ class TokenLog(StreamObserver):
                     value = await self.blocks.put(key, PromptRecord, content, self._ttl, started=True)
                 except StoreError as error:
                     log.debug("journal.prompt_waits", request_id=request, why=error.message)
-                    await asyncio.sleep(RETRY)
-                    if request in self._open:
+                    await asyncio.sleep(RETRY_SECONDS)
+                    if request in self._running_counts:
                         running_at = self._now()
                 else:
                     self.charge(principal, len(value) + KEY_BYTES)
@@ -168,7 +168,7 @@ class TokenLog(StreamObserver):
         """Journal from token number `written` on; by default, its current tokens are already stored."""
         count = len(stream.tokens) if written is None else written
         cursor = self._cursors[stream.id] = _Cursor(stream, sync, start=count, upto=count)
-        self._open[_request(stream)] += 1
+        self._running_counts[_request_id_of(stream)] += 1
         if sync:
             stream.held(lambda: self._write(cursor))
 
@@ -180,25 +180,25 @@ class TokenLog(StreamObserver):
         cursor = self._close(stream)
         if cursor is not None:
             self._write(cursor, soon=False)  # goes out with the final record
-            request = _request(stream)
-            self._ended.setdefault(request, []).append(stream.fence)
-            if request not in self._open:
-                self._expiring.append((self._now() + window, request, self._ended.pop(request)))
+            request = _request_id_of(stream)
+            self._ended_fences.setdefault(request, []).append(stream.fence)
+            if request not in self._running_counts:
+                self._expiring.append((self._now() + window, request, self._ended_fences.pop(request)))
             if (buffer := stream.buffer) is not None and buffer.ending:
                 asyncio.get_running_loop().call_later(SYNC_TIMEOUT, buffer.expire)
 
     def closed(self, stream: Stream) -> None:
         """Stop journalling a stream that has ended or changed owner."""
-        if self._close(stream) is not None and (request := _request(stream)) not in self._open:
-            self._ended.pop(request, None)  # its keys are left to the new owner or their lease
+        if self._close(stream) is not None and (request := _request_id_of(stream)) not in self._running_counts:
+            self._ended_fences.pop(request, None)  # its keys are left to the new owner or their lease
 
     def _close(self, stream: Stream) -> _Cursor | None:
         cursor = self._cursors.pop(stream.id, None)
         if cursor is not None:
-            request = _request(stream)
-            self._open[request] -= 1
-            if not self._open[request]:
-                del self._open[request]
+            request = _request_id_of(stream)
+            self._running_counts[request] -= 1
+            if not self._running_counts[request]:
+                del self._running_counts[request]
         return cursor
 
     def upto(self, stream: Stream) -> int | None:
@@ -206,9 +206,9 @@ class TokenLog(StreamObserver):
         cursor = self._cursors.get(stream.id)
         return None if cursor is None else cursor.upto
 
-    def flush(self, some: Sequence[_Cursor] | None = None) -> None:
-        """Queue the new tokens of all streams, or of those in `some` that are still open."""
-        for cursor in list(self._cursors.values()) if some is None else some:
+    def flush(self, cursors: Sequence[_Cursor] | None = None) -> None:
+        """Queue the new tokens of all streams, or of those in `cursors` that are still open."""
+        for cursor in list(self._cursors.values()) if cursors is None else cursors:
             if cursor.upto != len(cursor.stream.tokens) and self._cursors.get(cursor.stream.id) is cursor:
                 self._write(cursor)
 
@@ -222,16 +222,16 @@ class TokenLog(StreamObserver):
 
     async def _flush_periodically(self) -> None:
         pause = self.settings.interval
-        due = self._now() + pause
+        due_at = self._now() + pause
         waiting: list[_Cursor] = []  # not yet flushed in this pass
         while True:
-            await asyncio.sleep(due - self._now())
-            began = self._now()
+            await asyncio.sleep(due_at - self._now())
+            started_at = self._now()
             if not waiting:
                 waiting = list(self._cursors.values())
-                turns = max(1, -(-len(waiting) // FLUSH_BATCH))
-                pause = max(self.settings.interval, len(waiting) / WRITES_PER_SECOND) / turns
-            due = began + pause
+                batch_count = max(1, -(-len(waiting) // FLUSH_BATCH))
+                pause = max(self.settings.interval, len(waiting) / WRITES_PER_SECOND) / batch_count
+            due_at = started_at + pause
             self.flush(waiting[:FLUSH_BATCH])
             del waiting[:FLUSH_BATCH]
 
@@ -243,7 +243,7 @@ class TokenLog(StreamObserver):
             and not stream.fence.gone
             and self.budget.has_room(principal, started=True)
         ):
-            self._write_segment(cursor, min(len(stream.tokens), cursor.upto + 2 * SEGMENT), soon=soon)
+            self._write_segment(cursor, min(len(stream.tokens), cursor.upto + 2 * SEGMENT_TOKENS), soon=soon)
 
     def _write_segment(self, cursor: _Cursor, count: int, *, soon: bool) -> None:
         stream = cursor.stream
@@ -251,35 +251,40 @@ class TokenLog(StreamObserver):
         cursor.writes += 1
         if not cursor.key:
             cursor.key = self._keys.segment(stream.id, stream.state.epoch.term, cursor.start)
-        value = encode(_segment(stream, cursor.start, count))
+        value = encode(_make_segment(stream, cursor.start, count))
         self.budget.charge_history(stream.caller.principal.name, cursor.size)
         self.charge(stream.caller.principal.name, len(value) + KEY_BYTES - cursor.size)
         cursor.size = len(value) + KEY_BYTES
         if cursor.sync and (buffer := stream.buffer) is not None:
-            lease = partial(self._lease_after_blocks, _request(stream))
+            lease = partial(self._lease_after_blocks, _request_id_of(stream))
             self._journal.put(cursor.key, value, lease, stream.fence, lambda: buffer.release(count))
         else:
             # the term already separates it from a successor's; the comparison only detects one
             self._journal.put(
-                cursor.key, value, self._lease, stream.fence, fenced=not cursor.writes % FENCED, soon=soon
+                cursor.key,
+                value,
+                self._lease,
+                stream.fence,
+                fenced=not cursor.writes % WRITES_PER_FENCE_CHECK,
+                soon=soon,
             )
-        if count - cursor.start >= SEGMENT or len(value) > LARGE:
+        if count - cursor.start >= SEGMENT_TOKENS or len(value) > SEGMENT_BYTES:
             cursor.start = count
             cursor.key = ""
             cursor.size = 0
 
     async def _sweep(self, now: float) -> None:
         """Delete the keys of expired requests. If that fails, they expire with their lease."""
-        over: list[str] = []
-        while self._expiring and self._expiring[0][0] <= now and len(over) < SWEEP:
+        expired: list[str] = []
+        while self._expiring and self._expiring[0][0] <= now and len(expired) < SWEEP_BATCH:
             _, request, fences = self._expiring.popleft()
             if not any(fence.gone for fence in fences):
-                over.append(request)
+                expired.append(request)
         try:
-            if over:
-                await self.erase(over)
+            if expired:
+                await self.erase(expired)
         except StoreError as error:
-            log.debug("journal.left_to_its_lease", requests=len(over), why=error.message)
+            log.debug("journal.left_to_its_lease", requests=len(expired), why=error.message)
 
     async def settle(self, request: str) -> None:
         """Wait briefly until the request's queued writes are done."""
@@ -288,23 +293,23 @@ class TokenLog(StreamObserver):
     async def erase(self, requests: Sequence[str]) -> None:
         """Delete the prompts and tokens of ended requests. Raises StoreError."""
         reads = [Get(self._keys.prompt(request), prefix=True) for request in requests]
-        places = (self._keys.prompt, self._keys.request_tokens)
-        deletes = [Delete(place(request), prefix=True) for place in places for request in requests]
-        found = (await self._store.txn([], [*reads, *deletes])).gets
-        await asyncio.gather(*(self.blocks.release(prompt.key, prompt.value) for kvs in found for prompt in kvs))
+        prefix_makers = (self._keys.prompt, self._keys.request_tokens)
+        deletes = [Delete(prefix_of(request), prefix=True) for prefix_of in prefix_makers for request in requests]
+        prompt_reads = (await self._store.txn([], [*reads, *deletes])).gets
+        await asyncio.gather(*(self.blocks.release(prompt.key, prompt.value) for kvs in prompt_reads for prompt in kvs))
 
 
-def _request(stream: Stream) -> str:
+def _request_id_of(stream: Stream) -> str:
     return request_of(stream.id) or stream.id
 
 
-def _segment(stream: Stream, start: int, end: int) -> SegmentRecord:
+def _make_segment(stream: Stream, start: int, end: int) -> SegmentRecord:
     ids = stream.tokens[start:end]
-    known = stream.job.logprobs
+    logprobs = stream.job.logprobs
     deltas = stream.job.deltas[start:end]
-    if known is None:
+    if logprobs is None:
         return ListedSegment(start=start, ids=ids, deltas=deltas) if deltas else SegmentRecord(start=start, ids=ids)
-    about_prompt = {} if start else known.prompt
+    about_prompt = {} if start else logprobs.prompt
     return ListedSegment(
-        start=start, ids=ids, logprobs=known.between(start, end), about_prompt=about_prompt, deltas=deltas
+        start=start, ids=ids, logprobs=logprobs.between(start, end), about_prompt=about_prompt, deltas=deltas
     )

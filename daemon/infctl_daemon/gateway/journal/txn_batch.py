@@ -20,15 +20,15 @@ MAX_BYTES = 1_000_000  # of values; etcd's limit is 1.5 MiB including overhead
 
 def batches(puts: Sequence[Put], last: Sequence[Put]) -> list[list[Put]]:
     """Split `puts` into as few transactions as possible, with `last` in the final one."""
-    made = [list(last)]
+    transactions = [list(last)]
     size = sum(len(put.value) for put in last)
     for put in puts:
         size += len(put.value)
-        if len(made[-1]) >= MAX_OPS or size > MAX_BYTES:
-            made.append([])
+        if len(transactions[-1]) >= MAX_OPS or size > MAX_BYTES:
+            transactions.append([])
             size = len(put.value)
-        made[-1].append(put)
-    return made[::-1]
+        transactions[-1].append(put)
+    return transactions[::-1]
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +60,7 @@ class TxnBatcher:
     def __init__(self, store: RequestStore) -> None:
         self._store = store
         self._waiting: deque[_Pending] = deque()
-        self._sent: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Get | Put]) -> TxnResult:
         """Run a transaction, like `Store.txn`. Raises StoreError."""
@@ -73,34 +73,34 @@ class TxnBatcher:
 
     def _send_all(self) -> None:
         while self._waiting:
-            task = asyncio.get_running_loop().create_task(self._send(self._next()), name="txn batch")
-            self._sent.add(task)
-            task.add_done_callback(self._sent.discard)
+            task = asyncio.get_running_loop().create_task(self._send(self._take_batch()), name="txn batch")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
-    def _next(self) -> list[_Pending]:
-        some = [self._waiting.popleft()]
-        ops = some[0].ops
-        size = some[0].size
+    def _take_batch(self) -> list[_Pending]:
+        batch = [self._waiting.popleft()]
+        ops = batch[0].ops
+        size = batch[0].size
         while self._waiting:
             ops = ops + self._waiting[0].ops
             size = size + self._waiting[0].size
             if ops > MAX_OPS or size > MAX_BYTES:
                 break
-            some.append(self._waiting.popleft())
-        return some
+            batch.append(self._waiting.popleft())
+        return batch
 
-    async def _send(self, some: list[_Pending]) -> None:
-        compares = [compare for one in some for compare in one.compares]
+    async def _send(self, batch: list[_Pending]) -> None:
+        compares = [compare for pending in batch for compare in pending.compares]
         try:
-            done = await self._store.txn(compares, [op for one in some for op in one.then])
+            reply = await self._store.txn(compares, [op for pending in batch for op in pending.then])
         except Exception as error:  # every error must reach the callers
-            for one in some:
-                one.resolve(error)
+            for pending in batch:
+                pending.resolve(error)
             return
-        if not done.succeeded and len(some) > 1:
-            await asyncio.gather(*(self._send([one]) for one in some))
+        if not reply.succeeded and len(batch) > 1:
+            await asyncio.gather(*(self._send([pending]) for pending in batch))
             return
-        gets = iter(done.gets)
-        for one in some:
-            own = tuple(next(gets) for op in one.then if isinstance(op, Get)) if done.succeeded else ()
-            one.resolve(TxnResult(done.succeeded, done.revision, own, revisions=done.revisions))
+        gets = iter(reply.gets)
+        for pending in batch:
+            own_gets = tuple(next(gets) for op in pending.then if isinstance(op, Get)) if reply.succeeded else ()
+            pending.resolve(TxnResult(reply.succeeded, reply.revision, own_gets, revisions=reply.revisions))

@@ -12,7 +12,7 @@ from infctl.ports.store import Events, Relist
 
 async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: int, seconds: float) -> int:
     """Return the revision of the first change under any prefix after `since`, or `since` on a timeout."""
-    watches = [asyncio.create_task(_first(store, prefix, since), name="watch") for prefix in prefixes]
+    watches = [asyncio.create_task(_wait_for_revision(store, prefix, since), name="watch") for prefix in prefixes]
     try:
         done, _ = await asyncio.wait(watches, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         return max((watch.result() for watch in done), default=since)
@@ -22,9 +22,9 @@ async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: i
         await asyncio.gather(*watches, return_exceptions=True)
 
 
-async def _first(store: RequestStore, prefix: str, since: int) -> int:
-    async with aclosing(store.watch(prefix, start_revision=since + 1)) as items:  # type: ignore[type-var]
-        async for item in items:
-            if isinstance(item, Events | Relist):
-                return item.revision
+async def _wait_for_revision(store: RequestStore, prefix: str, since: int) -> int:
+    async with aclosing(store.watch(prefix, start_revision=since + 1)) as updates:  # type: ignore[type-var]
+        async for update in updates:
+            if isinstance(update, Events | Relist):
+                return update.revision
     return since

@@ -20,22 +20,22 @@ async def follow(
     store: Store,
     prefix: str,
     replace: Callable[[tuple[KeyValue, ...]], None],
-    changed: Callable[[tuple[WatchEvent, ...]], None],
+    on_events: Callable[[tuple[WatchEvent, ...]], None],
 ) -> None:
-    """Pass the whole prefix to `replace` and later events to `changed`, until cancelled."""
+    """Pass the whole prefix to `replace` and later events to `on_events`, until cancelled."""
     delay = RETRY_FIRST
     while True:
         try:
-            listed = await store.range(prefix)
+            listing = await store.range(prefix)
             delay = RETRY_FIRST
-            replace(listed.kvs)
-            watch = store.watch(prefix, start_revision=listed.revision + 1)
-            async with aclosing(watch) as items:  # type: ignore[type-var]
-                async for item in items:
-                    if isinstance(item, Relist):
-                        replace(item.kvs)
-                    elif isinstance(item, Events):
-                        changed(item.events)
+            replace(listing.kvs)
+            watch = store.watch(prefix, start_revision=listing.revision + 1)
+            async with aclosing(watch) as updates:  # type: ignore[type-var]
+                async for update in updates:
+                    if isinstance(update, Relist):
+                        replace(update.kvs)
+                    elif isinstance(update, Events):
+                        on_events(update.events)
         except StoreError as error:
             log.debug("store.unavailable", prefix=prefix, why=error.message)
         await asyncio.sleep(delay)

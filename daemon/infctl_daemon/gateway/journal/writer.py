@@ -24,12 +24,12 @@ from infctl_daemon.gateway.streams.fence import Fence
 BATCH = 125  # values per transaction; etcd's limit is 128 (`--max-txn-ops`)
 MAX_CONCURRENT = 8  # transactions; concurrent calls share most of their overhead
 MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB including overhead
-GATHER, LONGER = 0.005, 0.015  # seconds to collect a batch; the longer one if no caller is waiting
+GATHER_SECONDS, IDLE_GATHER_SECONDS = 0.005, 0.015  # seconds to collect a batch; the longer one if no caller is waiting
 MAX_PENDING = 20_000
 log = structlog.get_logger()
 
 
-class _Value(Struct):
+class _Write(Struct):
     value: bytes | Callable[[], bytes]
     lease: Callable[[], int]
     fence: Fence | None
@@ -39,11 +39,11 @@ class _Value(Struct):
     lease_id: int = 0  # for the transaction that is being sent
 
     @property
-    def spare(self) -> bool:
+    def is_droppable(self) -> bool:
         """Whether etcd has no record of its stream that this one would have to close."""
         return self.fence is None or not (self.fence.sent or self.fence.revision)
 
-    def made(self) -> bytes:
+    def to_bytes(self) -> bytes:
         if not isinstance(self.value, bytes):
             self.value = self.value()
         return self.value
@@ -59,14 +59,14 @@ class JournalWriter:
     def __init__(self, store: RequestStore, *, fence_all: bool = False) -> None:
         self._fence_all = fence_all
         self._store = store
-        self._pending: dict[str, _Value] = {}
+        self._pending: dict[str, _Write] = {}
         self._wake = asyncio.Event()
         self._hurry = asyncio.Event()  # a caller is waiting
         self._flushed = asyncio.Event()
         self._lock = asyncio.Lock()  # `drain` runs beside `run`, and an old value must not overtake a newer one
-        self._leisure: asyncio.TimerHandle | None = None
-        self._retry = 0.05
-        self._room = 0  # exceeds the bound if only final records are left
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._retry_seconds = 0.05
+        self._trim_above = 0  # exceeds the bound if only final records are left
         self.dropped = 0
         self.written = 0
         self.available = True
@@ -90,13 +90,13 @@ class JournalWriter:
         """
         if fence is not None and fence.gone:
             return
-        self._pending[key] = _Value(value, lease, fence, written, fenced or self._fence_all, last)
-        if len(self._pending) > MAX_PENDING and len(self._pending) > self._room:
+        self._pending[key] = _Write(value, lease, fence, written, fenced or self._fence_all, last)
+        if len(self._pending) > MAX_PENDING and len(self._pending) > self._trim_above:
             self._make_room()
         if soon:
             self._wake.set()
-        elif self._leisure is None:
-            self._leisure = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
+        elif self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
         if written is not None:
             self._hurry.set()
 
@@ -105,15 +105,15 @@ class JournalWriter:
 
     def _make_room(self) -> None:
         """Drop several old values at once, because the scan is expensive."""
-        some = max(1, MAX_PENDING // 20)
+        drop_count = max(1, MAX_PENDING // 20)
         waiting = self._pending.items()
-        oldest = list(islice((key for key, one in waiting if not one.last), some))
+        oldest = list(islice((key for key, write in waiting if not write.last), drop_count))
         if not oldest:
-            oldest = list(islice((key for key, one in waiting if one.spare), some))
+            oldest = list(islice((key for key, write in waiting if write.is_droppable), drop_count))
         for key in oldest:
             del self._pending[key]
         self.dropped += len(oldest)
-        self._room = len(self._pending) + some - 1
+        self._trim_above = len(self._pending) + drop_count - 1
 
     @property
     def lag(self) -> int:
@@ -132,10 +132,10 @@ class JournalWriter:
         while True:
             await self._wake.wait()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LONGER):
+                async with asyncio.timeout(IDLE_GATHER_SECONDS):
                     await self._hurry.wait()
             if self._hurry.is_set() or len(self._pending) >= BATCH * MAX_CONCURRENT:
-                await asyncio.sleep(GATHER)
+                await asyncio.sleep(GATHER_SECONDS)
             async with self._lock:
                 await self._flush()
 
@@ -150,18 +150,18 @@ class JournalWriter:
     async def _flush(self) -> None:
         self._wake.clear()
         self._hurry.clear()
-        if self._leisure is not None:
-            self._leisure.cancel()
-            self._leisure = None
-        batches = self._batches()
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        batches = self._make_batches()
         if not batches:
             if self._pending:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._retry):
+                    async with asyncio.timeout(self._retry_seconds):
                         await self._wake.wait()
                 self._wake.set()
             return
-        all_of_it = sum(map(len, batches)) == len(self._pending)
+        sends_everything = sum(map(len, batches)) == len(self._pending)
         errors = await asyncio.gather(*(self._send(batch) for batch in batches))
         self._flushed.set()
         self._flushed = asyncio.Event()
@@ -171,24 +171,24 @@ class JournalWriter:
         if not self.available:
             log.info("journal.available", waited=len(self._pending))
         self.available = True
-        self._retry = 0.05
-        if not all_of_it:
+        self._retry_seconds = 0.05
+        if not sends_everything:
             self._wake.set()
 
-    def _batches(self) -> list[dict[str, _Value]]:
+    def _make_batches(self) -> list[dict[str, _Write]]:
         """Return the next transactions, oldest values first. A stream appears in only one of them."""
-        batches: list[dict[str, _Value]] = []
-        batch: dict[str, _Value] = {}
+        batches: list[dict[str, _Write]] = []
+        batch: dict[str, _Write] = {}
         size = 0
         in_flight: set[int] = set()
-        for key, value in list(islice(self._pending.items(), BATCH * MAX_CONCURRENT * 2)):
-            if id(value.fence) in in_flight:
+        for key, write in list(islice(self._pending.items(), BATCH * MAX_CONCURRENT * 2)):
+            if id(write.fence) in in_flight:
                 continue
-            value.lease_id = value.lease()
-            if not value.lease_id:
+            write.lease_id = write.lease()
+            if not write.lease_id:
                 continue
             try:
-                length = len(value.made())
+                length = len(write.to_bytes())
             except Exception as error:  # one client's data must not stop the other writes
                 log.error("journal.unmade", key=key, exc_info=error)
                 del self._pending[key]
@@ -196,29 +196,29 @@ class JournalWriter:
                 continue
             if batch and (len(batch) == BATCH or size + length > MAX_BYTES):
                 batches.append(batch)
-                in_flight.update(id(one.fence) for one in batch.values() if one.fence is not None)
+                in_flight.update(id(batched.fence) for batched in batch.values() if batched.fence is not None)
                 batch = {}
                 size = 0
                 if len(batches) == MAX_CONCURRENT:
                     return batches
-                if id(value.fence) in in_flight:
+                if id(write.fence) in in_flight:
                     continue
-            batch[key] = value
+            batch[key] = write
             size += length
         return [*batches, batch] if batch else batches
 
-    async def _send(self, batch: dict[str, _Value]) -> str:
+    async def _send(self, batch: dict[str, _Write]) -> str:
         """Send one transaction. Return a reason to back off, or ""."""
-        fences = {id(v.fence): v.fence for v in batch.values() if v.fence is not None and v.fenced}
+        fences = {id(write.fence): write.fence for write in batch.values() if write.fence is not None and write.fenced}
         compares = [fence.compare for fence in fences.values()]
-        for key, value in batch.items():
-            if value.fence is not None and value.fence.key == key:
-                value.fence.sent = True  # it may be applied even if the call fails
+        for key, write in batch.items():
+            if write.fence is not None and write.fence.key == key:
+                write.fence.sent = True  # it may be applied even if the call fails
         try:
-            done = await self._store.txn(
-                compares, [Put(k, v.made(), v.lease_id) for k, v in batch.items()], timeout=3.0
+            reply = await self._store.txn(
+                compares, [Put(key, write.to_bytes(), write.lease_id) for key, write in batch.items()], timeout=3.0
             )
-            if not done.succeeded:
+            if not reply.succeeded:
                 await self.check_fences(list(fences.values()))
                 self._wake.set()  # retry the streams that are still ours
                 return ""
@@ -227,33 +227,33 @@ class JournalWriter:
         except StoreError as error:
             if error.reason != "InvalidRequest":
                 return error.message
-            self._refused(batch, error.message)
+            self._drop_largest(batch, error.message)
             return ""
         self.written += len(batch)
-        for key, value in batch.items():
-            if value.fence is not None and value.fence.key == key:
-                value.fence.revision = done.revision_of(key)
-            if self._pending.get(key) is value:
+        for key, write in batch.items():
+            if write.fence is not None and write.fence.key == key:
+                write.fence.revision = reply.revision_of(key)
+            if self._pending.get(key) is write:
                 del self._pending[key]
-            if value.written is not None:
-                value.written()
+            if write.written is not None:
+                write.written()
         return ""
 
     async def check_fences(self, fences: Sequence[Fence]) -> None:
         """Refresh the fences, and drop pending writes of streams that we lost. Raises StoreError."""
-        for at in range(0, len(fences), BATCH):
-            some = fences[at : at + BATCH]
-            seen = await self._store.txn([], [Get(fence.key) for fence in some])
-            for fence, kvs in zip(some, seen.gets, strict=True):
+        for start in range(0, len(fences), BATCH):
+            batch = fences[start : start + BATCH]
+            reply = await self._store.txn([], [Get(fence.key) for fence in batch])
+            for fence, kvs in zip(batch, reply.gets, strict=True):
                 fence.observe(kvs[0] if kvs else None)
-        for key in [k for k, v in self._pending.items() if v.fence is not None and v.fence.gone]:
+        for key in [key for key, write in self._pending.items() if write.fence is not None and write.fence.gone]:
             del self._pending[key]
 
-    def _refused(self, sent: dict[str, _Value], why: str) -> None:
+    def _drop_largest(self, batch: dict[str, _Write], why: str) -> None:
         """Drop the largest value of a transaction that etcd rejected."""
-        key = max(sent, key=lambda one: len(sent[one].made()))
-        log.error("journal.refused", key=key, size=len(sent[key].made()), why=why)
-        if self._pending.get(key) is sent[key]:
+        key = max(batch, key=lambda key: len(batch[key].to_bytes()))
+        log.error("journal.refused", key=key, size=len(batch[key].to_bytes()), why=why)
+        if self._pending.get(key) is batch[key]:
             del self._pending[key]
             self.dropped += 1
         self._wake.set()
@@ -262,6 +262,6 @@ class JournalWriter:
         if self.available:
             log.warning("journal.unavailable", why=why, waiting=len(self._pending))
         self.available = False
-        await asyncio.sleep(self._retry)
-        self._retry = min(1.0, self._retry * 2)
+        await asyncio.sleep(self._retry_seconds)
+        self._retry_seconds = min(1.0, self._retry_seconds * 2)
         self._wake.set()

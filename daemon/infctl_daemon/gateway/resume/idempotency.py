@@ -33,7 +33,7 @@ from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
-FRESH = 3.0
+START_TIMEOUT = 3.0
 log = structlog.get_logger()
 
 
@@ -61,7 +61,7 @@ class IdempotencyKeys:
         self._keys = context.keys
         self._takeover = takeover
         self._lease = lease
-        self._wait = wait
+        self._max_admission_wait = wait
 
     def make_entropy(self, request: web.Request, caller: RequestContext) -> bytes:
         """Return the 11 bytes with which a new request's id ends.
@@ -77,32 +77,32 @@ class IdempotencyKeys:
         self,
         request: web.Request,
         caller: RequestContext,
-        named: str,
+        request_id: str,
         restart: Callable[[str], Awaitable[None]],
         *,
         stream: bool,
     ) -> web.StreamResponse | IdempotencyBinding:
-        """Respond from an earlier request with the same key, or bind the key to `named`. Raises ClientError.
+        """Respond from an earlier request with the same key, or bind the key to `request_id`. Raises ClientError.
 
-        `restart` is called with the id of a failed request before `named` replaces it, and may refuse.
+        `restart` is called with the id of a failed request before `request_id` replaces it, and may refuse.
         """
         key = idempotency_key(self._context, caller.principal.name, caller.options.key)
-        body = _hash_body(request)
-        mine = IdemRecord(stream=named, body=body, gateway=self._context.name, at=now_text())
+        body_hash = _hash_body(request)
+        record = IdemRecord(stream=request_id, body=body_hash, gateway=self._context.name, at=now_text())
         failed: KeyValue | None = None  # the binding of an earlier request that failed
         now = asyncio.get_running_loop().time
-        until = now() + FRESH
-        since = 0
+        deadline = now() + START_TIMEOUT
+        since_revision = 0
         outcome = "has not started yet"
-        while now() < until:
-            known = await self._bind(key, mine, failed)
-            if isinstance(known, IdempotencyBinding):
-                return known
-            earlier = _read(known)
-            if earlier is not None and earlier.body != body:
+        while now() < deadline:
+            binding = await self._bind(key, record, failed)
+            if isinstance(binding, IdempotencyBinding):
+                return binding
+            earlier = _decode_binding(binding)
+            if earlier is not None and earlier.body != body_hash:
                 message = "this idempotency key was already used for a different request"
                 raise ClientError(ErrorType.CONFLICT, message, code="idempotency_key_reused", param="idempotency-key")
-            failed = known
+            failed = binding
             if earlier is None:
                 continue
             try:
@@ -111,10 +111,12 @@ class IdempotencyKeys:
                 log.debug("idempotency.no_answer", request_id=earlier.stream, why=error.message)
                 if error.status != 404:
                     outcome = f"failed: {error.message}"
-                elif now_ms() - _ms(earlier.at) < (FRESH + self._wait()) * 1000.0:
+                elif now_ms() - _parse_ms(earlier.at) < (START_TIMEOUT + self._max_admission_wait()) * 1000.0:
                     failed = None  # it may still be queued, or its record not yet written
                     prefixes = (key, self._keys.stream(earlier.stream))
-                    since = await wait_for_change(self._store, prefixes, max(since, known.mod_revision), until - now())
+                    since_revision = await wait_for_change(
+                        self._store, prefixes, max(since_revision, binding.mod_revision), deadline - now()
+                    )
             if failed is not None:
                 await restart(earlier.stream)
         message = f"another request with this idempotency key came first, and {outcome}"
@@ -126,7 +128,7 @@ class IdempotencyKeys:
             return None
         with contextlib.suppress(ClientError, StoreError):
             binding = await self._store.get(idempotency_key(self._context, caller.principal.name, caller.options.key))
-            earlier = _read(binding) if binding is not None else None
+            earlier = _decode_binding(binding) if binding is not None else None
             if earlier is not None and earlier.body == _hash_body(request):
                 return await self._respond(request, caller, earlier, stream=stream)
         return None
@@ -142,40 +144,40 @@ class IdempotencyKeys:
             request[IS_REPEAT] = False
             raise
 
-    async def _bind(self, key: str, mine: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
+    async def _bind(self, key: str, record: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
         """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""
-        free = Compare.unchanged(key, failed.mod_revision) if failed is not None else Compare.absent(key)
+        is_free = Compare.unchanged(key, failed.mod_revision) if failed is not None else Compare.absent(key)
         try:
             if not (lease := self._lease()):
                 raise StoreError("no lease yet")
             # a comparison in Valkey would miss a binding that is still in etcd
             if self._context.valkey_url and failed is None and (holder := await self._store.get(key)):
                 return holder
-            done = await self._store.txn([free], [Put(key, encode(mine), lease)], [Get(key)])
+            reply = await self._store.txn([is_free], [Put(key, encode(record), lease)], [Get(key)])
         except StoreError as error:
             store = "the request store" if self._context.valkey_url else "etcd"
             message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
-        if done.succeeded:
-            return IdempotencyBinding(key, done.revision)
-        if not done.gets[0]:
-            return await self._bind(key, mine, None)  # it has just expired
-        return done.gets[0][0]
+        if reply.succeeded:
+            return IdempotencyBinding(key, reply.revision)
+        if not reply.gets[0]:
+            return await self._bind(key, record, None)  # it has just expired
+        return reply.gets[0][0]
 
-    def release(self, bound: IdempotencyBinding) -> None:
+    def release(self, binding: IdempotencyBinding) -> None:
         """Unbind the key of a request that was not admitted. If this fails, a retry only waits briefly."""
-        self._context.spawn(self._release(bound))
+        self._context.spawn(self._release(binding))
 
-    async def _release(self, bound: IdempotencyBinding) -> None:
+    async def _release(self, binding: IdempotencyBinding) -> None:
         with contextlib.suppress(StoreError):
-            await self._store.txn([Compare.unchanged(bound.key, bound.revision)], [Delete(bound.key)])
+            await self._store.txn([Compare.unchanged(binding.key, binding.revision)], [Delete(binding.key)])
 
 
 def _hash_body(request: web.Request) -> str:
     return hashlib.sha256(request.path.encode() + b"\0" + request[BODY]).hexdigest()
 
 
-def _read(kv: KeyValue) -> IdemRecord | None:
+def _decode_binding(kv: KeyValue) -> IdemRecord | None:
     try:
         return decode(IdemRecord, kv.value)
     except BadRecord as error:
@@ -183,7 +185,7 @@ def _read(kv: KeyValue) -> IdemRecord | None:
         return None
 
 
-def _ms(text: str) -> float:
+def _parse_ms(text: str) -> float:
     try:
         return ms_of(text)
     except ValueError:

@@ -44,32 +44,32 @@ class PeerTls:
         self.client = ClientTls(files, log, "other gateways") if files else None
         self._check_own_certificate()
 
-    def proves(self, request: web.Request) -> bool:
+    def has_gateway_certificate(self, request: web.Request) -> bool:
         """Return whether the request has a gateway's certificate; always True without TLS."""
         if self.server is None:
             return True
-        shown = request.get_extra_info("peercert") or {}
-        return ("DNS", self.name) in shown.get("subjectAltName", ())
+        certificate = request.get_extra_info("peercert") or {}
+        return ("DNS", self.name) in certificate.get("subjectAltName", ())
 
-    def towards(self, peer: str) -> dict[str, Any]:
+    def make_request_args(self, peer: str) -> dict[str, Any]:
         """Return the TLS arguments for a request to `peer`. Raises aiohttp.ClientConnectionError on a TLS mismatch."""
         encrypted = peer.startswith("https://")
         if self.client is None:
             if encrypted:
-                raise self._mismatch(peer, "it uses TLS, but this gateway has no certificate")
+                raise self._report_mismatch(peer, "it uses TLS, but this gateway has no certificate")
             return {}
         if not encrypted:
-            raise self._mismatch(peer, "it uses plain HTTP, but this gateway requires TLS")
+            raise self._report_mismatch(peer, "it uses plain HTTP, but this gateway requires TLS")
         return {"ssl": self.client.context, "server_hostname": self.name}
 
-    def failed(self, peer: str, error: Exception) -> None:
+    def log_failure(self, peer: str, error: Exception) -> None:
         """Log a failure to reach a peer once, if certificates are the cause."""
-        if (why := explain(str(error), "the other gateway")) is not None:
-            self._log_once(peer, why)
+        if (failure := explain(str(error), "the other gateway")) is not None:
+            self._log_once(peer, failure)
         elif is_refusal(error):
             self._check_own_certificate()  # a peer that rejects our certificate just closes the connection
 
-    def refused(self, peer: str) -> None:
+    def log_refusal(self, peer: str) -> None:
         """Log that the peer does not accept us as a gateway."""
         message = "the other gateway does not accept our certificate as a gateway's"
         self._log_once(peer, TlsFailure("NoGateway", message, f"our certificate must have the DNS name {self.name}"))
@@ -80,15 +80,15 @@ class PeerTls:
         except ConfigError as error:
             self._log_once("", TlsFailure(error.reason, error.message, error.hint))
 
-    def _mismatch(self, peer: str, why: str) -> aiohttp.ClientConnectionError:
+    def _report_mismatch(self, peer: str, why: str) -> aiohttp.ClientConnectionError:
         self._log_once(peer, TlsFailure("PeerTlsDiffers", why, "set peerTls on all gateways or on none"))
         return aiohttp.ClientConnectionError(why)
 
-    def _log_once(self, peer: str, why: TlsFailure) -> None:
-        if (peer, why.reason) in self._logged:
+    def _log_once(self, peer: str, failure: TlsFailure) -> None:
+        if (peer, failure.reason) in self._logged:
             return
         if len(self._logged) >= MAX_LOGGED:
             self._logged.clear()
-        self._logged.add((peer, why.reason))
+        self._logged.add((peer, failure.reason))
         event = "peer.cannot_be_asked" if peer else "peer.certificate_unfit"
-        self._log.error(event, peer=peer, why=why.message, reason=why.reason, hint=why.hint)
+        self._log.error(event, peer=peer, why=failure.message, reason=failure.reason, hint=failure.hint)

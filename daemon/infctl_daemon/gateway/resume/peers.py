@@ -48,15 +48,15 @@ PROBE_TIMEOUT = 1.0
 FLUSH_TIMEOUT = 0.3
 RECORD_TIMEOUT = 10.0  # the owner may wait for a worker to parse the output
 RELAY_READ_TIMEOUT = 90.0  # seconds; an owner sends keep-alives more often
-RETRY = 0.5
-GONE = frozenset({OwnerProbe.REFUSED, OwnerProbe.ANOTHER, OwnerProbe.SILENCE})  # true for all its streams
+RETRY_SECONDS = 0.5
+OWNER_GONE = frozenset({OwnerProbe.REFUSED, OwnerProbe.ANOTHER, OwnerProbe.SILENCE})  # true for all its streams
 PRINCIPAL = "x-infctl-principal"
 OPERATOR = "x-infctl-operator"
 log = structlog.get_logger()
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class _Has(msgspec.Struct):
+class _ProbeReply(msgspec.Struct):
     incarnation: int
     has: bool
 
@@ -72,16 +72,16 @@ class PeerKey:
     async def run(self) -> None:
         """Fetch or create the key, retrying until that succeeds."""
         while not self.text:
-            made = os.urandom(32).hex().encode()
+            new_key = os.urandom(32).hex().encode()
             try:
-                seen = await self._store.txn([Compare.absent(self._key)], [Put(self._key, made)], [Get(self._key)])
+                reply = await self._store.txn([Compare.absent(self._key)], [Put(self._key, new_key)], [Get(self._key)])
             except StoreError:
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self.text = (made if seen.succeeded else seen.gets[0][0].value).decode()
+            self.text = (new_key if reply.succeeded else reply.gets[0][0].value).decode()
 
-    def fits(self, given: str) -> bool:
-        raw = given.encode("utf-8", "surrogateescape")  # the original bytes
+    def matches(self, authorization: str) -> bool:
+        raw = authorization.encode("utf-8", "surrogateescape")  # the original bytes
         return bool(self.text) and hmac.compare_digest(raw, f"Bearer {self.text}".encode())
 
 
@@ -113,19 +113,19 @@ class Peers:
         self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
 
     def app(self) -> web.Application:
-        app = web.Application(middlewares=[typed_errors, self._check])
-        app.router.add_get("/v1/has/{id}", self._has)
-        app.router.add_get("/v1/streams/{id}", self._show, allow_head=False)
-        app.router.add_get("/v1/responses/{id}", self._response_in_memory)
-        app.router.add_post("/v1/responses/{id}", self._response)
+        app = web.Application(middlewares=[typed_errors, self._authenticate])
+        app.router.add_get("/v1/has/{id}", self._answer_probe)
+        app.router.add_get("/v1/streams/{id}", self._serve_stream, allow_head=False)
+        app.router.add_get("/v1/responses/{id}", self._serve_cached_response)
+        app.router.add_post("/v1/responses/{id}", self._serve_response)
         app.router.add_delete("/v1/responses/{id}", self._forget_response)
         return app
 
     @web.middleware
-    async def _check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if not self._key.fits(request.headers.get("authorization", "")):
+    async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if not self._key.matches(request.headers.get("authorization", "")):
             return web.Response(status=401)
-        if not self._tls.proves(request):
+        if not self._tls.has_gateway_certificate(request):
             self._context.counters["refused_no_gateway"] += 1
             return web.Response(status=403)
         if self._context.replaced_by and request.transport is not None:
@@ -137,40 +137,40 @@ class Peers:
         set_principal(request, Principal(request.headers.get(PRINCIPAL, ""), OPERATOR in request.headers))
         return await handler(request)
 
-    async def _has(self, request: web.Request) -> web.Response:
+    async def _answer_probe(self, request: web.Request) -> web.Response:
         """Report whether we have the stream. If not, flush its records first, since the caller reads etcd next."""
-        named = request.match_info["id"]
-        known = self._requests.find(named) is not None
-        if not known:
-            await self._journal.settled(request_of(named) or named, FLUSH_TIMEOUT)
-        return json_response(_Has(self._context.incarnation, known))
+        request_id = request.match_info["id"]
+        has_stream = self._requests.find(request_id) is not None
+        if not has_stream:
+            await self._journal.settled(request_of(request_id) or request_id, FLUSH_TIMEOUT)
+        return json_response(_ProbeReply(self._context.incarnation, has_stream))
 
-    async def _show(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_stream(self, request: web.Request) -> web.StreamResponse:
         """Serve a local stream to another gateway's client."""
-        named = request.match_info["id"]
+        request_id = request.match_info["id"]
         principal = principal_of(request)
-        return await self._responder.reconnect(request, named, principal, resume_options(request))
+        return await self._responder.reconnect(request, request_id, principal, resume_options(request))
 
-    async def _response(self, request: web.Request) -> web.Response:
+    async def _serve_response(self, request: web.Request) -> web.Response:
         """Return the record of a local request of the Responses API."""
-        found = self._requests.find(request.match_info["id"])
+        client_request = self._requests.find(request.match_info["id"])
         cancel = bool_param(request, "cancel", default=False)
-        return json_response(await local_record(found, principal_of(request), cancel=cancel))
+        return json_response(await local_record(client_request, principal_of(request), cancel=cancel))
 
-    async def _response_in_memory(self, request: web.Request) -> web.Response:
+    async def _serve_cached_response(self, request: web.Request) -> web.Response:
         if self.find_in_memory is not None and (record := await self.find_in_memory(request.match_info["id"])):
             return json_response(record)
         return web.Response(status=404)
 
-    async def find_at_siblings(self, named: str) -> ResponseRecord | None:
+    async def find_at_siblings(self, request_id: str) -> ResponseRecord | None:
         """Return a finished response from the memory of this gateway's other workers."""
-        limit = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
+        timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
 
         async def fetch(peer: str) -> ResponseRecord | None:
-            url = f"{peer}/v1/responses/{named}"
-            tls = self._tls.towards(peer)
+            url = f"{peer}/v1/responses/{request_id}"
+            tls = self._tls.make_request_args(peer)
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                async with self._http.get(url, headers=self._headers(), timeout=limit, **tls) as reply:
+                async with self._http.get(url, headers=self._headers(), timeout=timeout, **tls) as reply:
                     if reply.status == 200:
                         return decode(ResponseRecord, await reply.read())
             return None
@@ -183,59 +183,70 @@ class Peers:
             await self.on_response_deleted(request.match_info["id"])
         return web.Response(status=204)
 
-    async def forget_response(self, peer: str, named: str) -> None:
+    async def forget_response(self, peer: str, request_id: str) -> None:
         """Tell a response's owner that it is being deleted. An owner that is not reached finds that in the store."""
-        url = f"{peer}/v1/responses/{named}"
-        limit = aiohttp.ClientTimeout(total=RECORD_TIMEOUT, sock_connect=PROBE_TIMEOUT)
+        url = f"{peer}/v1/responses/{request_id}"
+        timeout = aiohttp.ClientTimeout(total=RECORD_TIMEOUT, sock_connect=PROBE_TIMEOUT)
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-            (await self._http.delete(url, headers=self._headers(), timeout=limit, **self._tls.towards(peer))).release()
+            (
+                await self._http.delete(
+                    url, headers=self._headers(), timeout=timeout, **self._tls.make_request_args(peer)
+                )
+            ).release()
 
-    async def response_record(self, peer: str, named: str, principal: Principal, *, cancel: bool) -> ResponseRecord:
+    async def response_record(
+        self, peer: str, request_id: str, principal: Principal, *, cancel: bool
+    ) -> ResponseRecord:
         """Fetch a response from its owner; with `cancel`, end it first. Raises as `relay` does, and TimeoutError."""
         async with self._http.post(
-            f"{peer}/v1/responses/{named}",
+            f"{peer}/v1/responses/{request_id}",
             params={"cancel": str(cancel).lower()},
             headers=self._headers_for(principal),
             timeout=aiohttp.ClientTimeout(total=RECORD_TIMEOUT, sock_connect=PROBE_TIMEOUT),
-            **self._tls.towards(peer),
+            **self._tls.make_request_args(peer),
         ) as reply:
             if reply.status >= 400:
-                raise _refusal(await reply.read(), reply.status)
+                raise _parse_refusal(await reply.read(), reply.status)
             return decode(ResponseRecord, await reply.read())
 
-    async def probe_owner(self, peer: str, incarnation: int, named: str) -> OwnerProbe:
+    async def probe_owner(self, peer: str, incarnation: int, request_id: str) -> OwnerProbe:
         """Ask `peer` whether that incarnation has the stream. Concurrent callers share a finding that it is gone."""
         process = (peer, incarnation)
-        if (first := self._probes.get(process)) is not None:
-            result = await asyncio.shield(first)
-            return result if result in GONE else await self._probe(peer, incarnation, named)
-        first = self._probes[process] = asyncio.create_task(self._probe(peer, incarnation, named), name="peer")
-        first.add_done_callback(lambda _: self._probes.pop(process))
-        return await asyncio.shield(first)
+        if (shared_probe := self._probes.get(process)) is not None:
+            finding = await asyncio.shield(shared_probe)
+            return finding if finding in OWNER_GONE else await self._probe(peer, incarnation, request_id)
+        shared_probe = self._probes[process] = asyncio.create_task(
+            self._probe(peer, incarnation, request_id), name="peer"
+        )
+        shared_probe.add_done_callback(lambda _: self._probes.pop(process))
+        return await asyncio.shield(shared_probe)
 
-    async def _probe(self, peer: str, incarnation: int, named: str) -> OwnerProbe:
+    async def _probe(self, peer: str, incarnation: int, request_id: str) -> OwnerProbe:
         try:
-            limit = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
+            timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
             async with self._http.get(
-                f"{peer}/v1/has/{named}", headers=self._headers(), timeout=limit, **self._tls.towards(peer)
+                f"{peer}/v1/has/{request_id}",
+                headers=self._headers(),
+                timeout=timeout,
+                **self._tls.make_request_args(peer),
             ) as reply:
                 if reply.status == 403:
-                    self._tls.refused(peer)
+                    self._tls.log_refusal(peer)
                 if reply.status != 200:
                     return OwnerProbe.SILENCE
-                received = msgspec.json.decode(await reply.read(), type=_Has)
+                answer = msgspec.json.decode(await reply.read(), type=_ProbeReply)
         except aiohttp.ClientConnectorError as error:
-            self._tls.failed(peer, error)
+            self._tls.log_failure(peer, error)
             return OwnerProbe.REFUSED if isinstance(error.os_error, ConnectionRefusedError) else OwnerProbe.SILENCE
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError, msgspec.MsgspecError) as error:
-            self._tls.failed(peer, error)
+            self._tls.log_failure(peer, error)
             return OwnerProbe.SILENCE
-        if received.incarnation != incarnation:
+        if answer.incarnation != incarnation:
             return OwnerProbe.ANOTHER
-        return OwnerProbe.OWNER if received.has else OwnerProbe.WITHOUT
+        return OwnerProbe.OWNER if answer.has else OwnerProbe.WITHOUT
 
     async def relay(
-        self, request: web.Request, peer: str, named: str, principal: Principal, options: ResumeOptions
+        self, request: web.Request, peer: str, request_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
         """Relay the owner's response. If that breaks, the client's connection is aborted so that it reconnects.
 
@@ -245,19 +256,23 @@ class Peers:
         headers[STREAM_IDS] = "on" if self._responder.sends_ids(request) else "off"
         if options.event_id:
             headers["last-event-id"] = options.event_id
-        wanted = {"stream": str(options.stream).lower(), "rewind": str(options.rewind).lower()}
+        params = {"stream": str(options.stream).lower(), "rewind": str(options.rewind).lower()}
         if options.after is not None:
-            wanted["starting_after"] = str(options.after)
-        quiet = RELAY_READ_TIMEOUT if options.stream else None
-        limit = aiohttp.ClientTimeout(total=None, sock_connect=PROBE_TIMEOUT, sock_read=quiet)
-        url = f"{peer}/v1/streams/{named}"
-        how = self._tls.towards(peer)
-        asked = self._http.get(url, params=wanted, headers=headers, timeout=limit, **how)
-        async with await (asked if options.stream else self._while_alive(peer, named, asked)) as reply:
+            params["starting_after"] = str(options.after)
+        read_timeout = RELAY_READ_TIMEOUT if options.stream else None
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=PROBE_TIMEOUT, sock_read=read_timeout)
+        url = f"{peer}/v1/streams/{request_id}"
+        tls = self._tls.make_request_args(peer)
+        pending_reply = self._http.get(url, params=params, headers=headers, timeout=timeout, **tls)
+        async with await (
+            pending_reply if options.stream else self._wait_while_alive(peer, request_id, pending_reply)
+        ) as reply:
             if reply.status >= 400:
-                raise _refusal(await reply.read(), reply.status)
-            received = {k: v for k, v in reply.headers.items() if k.lower().startswith(("x-infctl-", "retry-"))}
-            response = web.StreamResponse(status=reply.status, headers=received)
+                raise _parse_refusal(await reply.read(), reply.status)
+            relayed_headers = {
+                name: value for name, value in reply.headers.items() if name.lower().startswith(("x-infctl-", "retry-"))
+            }
+            response = web.StreamResponse(status=reply.status, headers=relayed_headers)
             response.content_type = reply.content_type
             if reply.content_type == "text/event-stream":
                 response.headers.update(UNBUFFERED)
@@ -269,7 +284,7 @@ class Peers:
                     await response.write(chunk)
                 await response.write_eof()
             except (aiohttp.ClientError, ConnectionError, TimeoutError) as error:
-                log.debug("relay.cut", request_id=named, why=str(error))
+                log.debug("relay.cut", request_id=request_id, why=str(error))
                 if request.transport is not None:
                     request.transport.abort()
         return response
@@ -277,20 +292,20 @@ class Peers:
     def _headers_for(self, principal: Principal) -> dict[str, str]:
         return self._headers() | {PRINCIPAL: principal.name} | ({OPERATOR: "1"} if principal.operator else {})
 
-    async def _while_alive(
-        self, peer: str, named: str, asked: Awaitable[aiohttp.ClientResponse]
+    async def _wait_while_alive(
+        self, peer: str, request_id: str, pending_reply: Awaitable[aiohttp.ClientResponse]
     ) -> aiohttp.ClientResponse:
         """Wait for a non-streaming response, which is silent until its end, for as long as the owner answers probes.
 
         Raises aiohttp.ClientError.
         """
-        reply = asyncio.ensure_future(asked)
-        heard_at = self._context.now()
+        reply = asyncio.ensure_future(pending_reply)
+        answered_at = self._context.now()
         try:
             while not (await asyncio.wait([reply], timeout=RELAY_READ_TIMEOUT / 6))[0]:
-                if await self._probe(peer, -1, named) is not OwnerProbe.SILENCE:
-                    heard_at = self._context.now()
-                elif not reply.done() and self._context.now() - heard_at > RELAY_READ_TIMEOUT:
+                if await self._probe(peer, -1, request_id) is not OwnerProbe.SILENCE:
+                    answered_at = self._context.now()
+                elif not reply.done() and self._context.now() - answered_at > RELAY_READ_TIMEOUT:
                     raise aiohttp.ServerTimeoutError("the owner stopped answering probes")
             return reply.result()
         finally:
@@ -307,14 +322,14 @@ class _Error(msgspec.Struct):
     param: str | None = None
 
 
-class _Refused(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     error: _Error
 
 
-def _refusal(body: bytes, status: int) -> ClientError:
+def _parse_refusal(body: bytes, status: int) -> ClientError:
     """Rebuild the owner's error."""
     try:
-        error = msgspec.json.decode(body, type=_Refused).error
+        error = msgspec.json.decode(body, type=_ErrorBody).error
     except (msgspec.MsgspecError, ValueError):
         return ClientError(ErrorType.UNAVAILABLE, f"the stream's gateway answered {status}")
     return ClientError(error.type, error.message, code=error.code, param=error.param, status=status)

@@ -29,7 +29,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 
 log = structlog.get_logger()
-TIMEOUT = 6.0
+CANCEL_TIMEOUT = 6.0
 
 
 class RemoteCanceller:
@@ -44,60 +44,64 @@ class RemoteCanceller:
         self._request_store = request_store
         self._keys = context.keys
 
-    async def cancel(self, named: str, principal: Principal) -> dict[str, str]:
+    async def cancel(self, request_id: str, principal: Principal) -> dict[str, str]:
         """Cancel the stream and return the response body, `{id, state}`. Raises ClientError."""
         try:
-            async with asyncio.timeout(TIMEOUT):
-                return await self._cancel(named, principal)
+            async with asyncio.timeout(CANCEL_TIMEOUT):
+                return await self._cancel(request_id, principal)
         except TimeoutError:
             raise ClientError(ErrorType.UNAVAILABLE, "the stream's gateway did not confirm in time") from None
         except StoreError as error:
             raise ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}") from None
 
-    async def _cancel(self, named: str, principal: Principal) -> dict[str, str]:
-        records = await read_streams(self._request_store, self._keys, named)
-        if not records or not all(principal.may_access(r.principal or ANYONE.name) for r in records):
+    async def _cancel(self, request_id: str, principal: Principal) -> dict[str, str]:
+        records = await read_streams(self._request_store, self._keys, request_id)
+        if not records or not all(principal.may_access(record.principal or ANYONE.name) for record in records):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)
-        running = [r for r in records if r.state not in TERMINAL]
+        running = [record for record in records if record.state not in TERMINAL]
         if not running:
-            return {"id": named, "state": records[0].state}
-        for owner in sorted({r.owner for r in running}):
+            return {"id": request_id, "state": records[0].state}
+        for owner in sorted({record.owner for record in running}):
             if await self._store.get(self._keys.gateway(owner)) is None:
                 for record in running:
-                    if record.owner == owner and not await self._end(record, "client"):
+                    if record.owner == owner and not await self._end_stream(record, "client"):
                         raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
-                running = [r for r in running if r.owner != owner]
+                running = [record for record in running if record.owner != owner]
         if not running:
-            return {"id": named, "state": "CANCELLED"}
-        intent = about_streams(IntentKind.CANCEL, named, running, by="client")
-        written = await write(self._store, self._keys, intent)
-        await self._carried_out(intent, written)
-        now = await read_streams(self._request_store, self._keys, named)
+            return {"id": request_id, "state": "CANCELLED"}
+        intent = about_streams(IntentKind.CANCEL, request_id, running, by="client")
+        revision = await write(self._store, self._keys, intent)
+        await self._wait_for_executors(intent, revision)
+        latest = await read_streams(self._request_store, self._keys, request_id)
         # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
-        return {"id": named, "state": now[0].state if now and now[0].state in TERMINAL else "CANCELLED"}
+        return {"id": request_id, "state": latest[0].state if latest and latest[0].state in TERMINAL else "CANCELLED"}
 
-    async def cancel_leftovers(self, named: str, actor: str) -> bool:
+    async def cancel_leftovers(self, request_id: str, actor: str) -> bool:
         """End the streams that an earlier process with our name left; return whether any was. Raises StoreError."""
-        us = self._context
-        records = await read_streams(self._request_store, self._keys, named)
-        left = [r for r in records if r.owner == us.name and r.incarnation != us.incarnation]
-        return sum([await self._end(record, actor) for record in left]) > 0
+        context = self._context
+        records = await read_streams(self._request_store, self._keys, request_id)
+        leftovers = [
+            record for record in records if record.owner == context.name and record.incarnation != context.incarnation
+        ]
+        return sum([await self._end_stream(record, actor) for record in leftovers]) > 0
 
-    async def _carried_out(self, intent: Intent, written: int) -> None:
+    async def _wait_for_executors(self, intent: Intent, revision: int) -> None:
         """Wait for every executor's status. Raises ClientError and StoreError; the caller sets the timeout."""
-        open_ = {self._keys.intent_status(intent.intent, executor) for executor in intent.executors}
-        statuses = self._keys.intent_statuses(intent.intent)
-        async with aclosing(self._store.watch(statuses, start_revision=written + 1)) as items:  # type: ignore[type-var]
-            async for item in items:
-                changes = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
-                for one in changes:
-                    if one.key in open_ and one.value is not None:
-                        _check(decode(IntentStatus, one.value))
-                        open_.discard(one.key)
-                if not open_:
+        pending_keys = {self._keys.intent_status(intent.intent, executor) for executor in intent.executors}
+        prefix = self._keys.intent_statuses(intent.intent)
+        async with aclosing(self._store.watch(prefix, start_revision=revision + 1)) as updates:  # type: ignore[type-var]
+            async for update in updates:
+                changes = (
+                    update.events if isinstance(update, Events) else update.kvs if isinstance(update, Relist) else ()
+                )
+                for change in changes:
+                    if change.key in pending_keys and change.value is not None:
+                        _check_ended(decode(IntentStatus, change.value))
+                        pending_keys.discard(change.key)
+                if not pending_keys:
                     return
 
-    async def _end(self, record: StreamRecord, actor: str) -> bool:
+    async def _end_stream(self, record: StreamRecord, actor: str) -> bool:
         """End a lost gateway's stream under a higher term, and abort it on the engine. Raises StoreError.
 
         Return False if it has ended or changed owner.
@@ -109,14 +113,14 @@ class RemoteCanceller:
         stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
         if stored.record.term != record.term or stored.record.state in TERMINAL:
             return False
-        over = msgspec.structs.replace(
+        cancelled = msgspec.structs.replace(
             stored.record, term=record.term + 1, owner=self._context.name, state="CANCELLED",
             error=f"cancelled: cancelled by {actor}", updated_at=now_text(),
         )  # fmt: skip
-        done = await self._request_store.txn(
-            [Compare.unchanged(key, kv.mod_revision)], [Put(key, stored.encode(over), keep_lease=True)]
+        reply = await self._request_store.txn(
+            [Compare.unchanged(key, kv.mod_revision)], [Put(key, stored.encode(cancelled), keep_lease=True)]
         )
-        if not done.succeeded:
+        if not reply.succeeded:
             return False
         log.info("stream.ended_for_another", stream=record.stream, owner=record.owner)
         for launch in filter(None, (record.launch, record.prefill) if record.rid else ()):
@@ -124,7 +128,7 @@ class RemoteCanceller:
         return True
 
 
-def _check(status: IntentStatus) -> None:
+def _check_ended(status: IntentStatus) -> None:
     """Raise ClientError unless the stream has ended."""
     if status.state == State.EXPIRED:
         raise ClientError(ErrorType.CONFLICT, f"the stream's owner changed: {status.message}")

@@ -43,22 +43,22 @@ class ResponseCache:
         new_size = sum(len(block) for digest, block in content.blocks.items() if digest not in self._blocks)
         blocks = {digest: self._blocks.setdefault(digest, block) for digest, block in content.blocks.items()}
         self._references.update(blocks.keys())
-        entry = self.entries[request] = CachedResponse(Content(content.record, blocks), expires_ms)
-        self.unwritten.setdefault(principal, {})[request] = entry
+        response = self.entries[request] = CachedResponse(Content(content.record, blocks), expires_ms)
+        self.unwritten.setdefault(principal, {})[request] = response
         self._requests.setdefault(principal, {})[request] = None
-        self._sizes[principal] += new_size + entry.own_size
+        self._sizes[principal] += new_size + response.own_size
         while self._sizes.total() > self._max_bytes:
             ((largest, _),) = self._sizes.most_common(1)
             self.remove(next(iter(self._requests[largest])))
 
     def remove(self, request: str) -> None:
-        if (entry := self.entries.pop(request, None)) is None:
+        if (response := self.entries.pop(request, None)) is None:
             return
-        principal = entry.content.record.principal
+        principal = response.content.record.principal
         self.unwritten[principal].pop(request, None)
         del self._requests[principal][request]
-        self._sizes[principal] -= entry.own_size
-        for digest in entry.content.blocks:
+        self._sizes[principal] -= response.own_size
+        for digest in response.content.blocks:
             self._references[digest] -= 1
             if not self._references[digest]:
                 del self._references[digest]

@@ -27,13 +27,13 @@ from infctl_daemon.gateway.journal.split_record import Content, join, split
 from infctl_daemon.gateway.journal.txn_batch import TxnBatcher
 from infctl_daemon.gateway.resume.response_cache import ResponseCache
 
-LARGEST = 1 / 8  # of `max_bytes`: one response must not evict all others
+MAX_RESPONSE_SHARE = 1 / 8  # of `max_bytes`: one response must not evict all others
 EVICT_ABOVE = 0.75  # of a share; the rest is for history, the journal and the ledger
-BATCH = 50  # responses of a principal that are written or evicted in one round
-BATCH_BYTES = 1 / 32  # of a share
-GATHER = 0.02  # seconds between rounds
-RETRY = 1.0
-LEASE_EVERY = 60.0
+BATCH_RESPONSES = 50  # responses of a principal that are written or evicted in one round
+BATCH_SHARE = 1 / 32  # of a share
+GATHER_SECONDS = 0.02  # seconds between rounds
+RETRY_SECONDS = 1.0
+LEASE_INTERVAL = 60.0
 READ_TIMEOUT = 2.0
 log = structlog.get_logger()
 
@@ -56,8 +56,8 @@ class ResponseStore:
     def __init__(self, context: GatewayContext, blocks: BlockStore, settings: ResponseSettings) -> None:
         self.settings = settings
         # the mark of a deleted response must also outlive its request
-        ttl = max(settings.retention, context.limits.resume_window) + 2 * LEASE_EVERY
-        self.lease = RotatingLease(blocks.store, ttl=ttl, every=LEASE_EVERY)
+        ttl = max(settings.retention, context.limits.resume_window) + 2 * LEASE_INTERVAL
+        self.lease = RotatingLease(blocks.store, ttl=ttl, every=LEASE_INTERVAL)
         self._context = context
         self._keys = context.keys
         self._blocks = blocks
@@ -65,7 +65,7 @@ class ResponseStore:
         self._budget = blocks.budget
         self._writes = TxnBatcher(blocks.store)
         self._cache = ResponseCache(settings.max_bytes)
-        self._flushing = asyncio.Lock()
+        self._flush_lock = asyncio.Lock()
         self._wake = asyncio.Event()
         self._retry_at: dict[str, float] = {}  # by principal whose last write failed
 
@@ -74,7 +74,7 @@ class ResponseStore:
         context = self._context
         record = replace(record, expires_ms=expires_ms, owner_peer=context.peer, owner_loopback=context.loopback)
         content = await asyncio.to_thread(split, record, record.principal)
-        if content.size > LARGEST * self.settings.max_bytes:
+        if content.size > MAX_RESPONSE_SHARE * self.settings.max_bytes:
             log.warning("responses.too_large", request_id=request, size=content.size, hint="raise responses.maxBytes")
             return
         self._cache.add(request, content, expires_ms)
@@ -82,10 +82,10 @@ class ResponseStore:
 
     async def get_cached(self, request: str) -> ResponseRecord | None:
         """Return a response from memory, without asking the store whether it was deleted."""
-        entry = self._cache.entries.get(request)
-        if entry is None or entry.expires_ms <= now_ms():
+        cached = self._cache.entries.get(request)
+        if cached is None or cached.expires_ms <= now_ms():
             return None
-        return await asyncio.to_thread(join, ResponseRecord, entry.content)
+        return await asyncio.to_thread(join, ResponseRecord, cached.content)
 
     async def check_deleted(self, request: str) -> bool:
         """Drop a response from memory if the store says that it was deleted, and return whether it does."""
@@ -102,11 +102,11 @@ class ResponseStore:
                 raise ResponseDeleted
             return record
         reads = [Get(self._keys.response_deleted(request)), Get(self._keys.response(request))]
-        deleted, found = (await self._store.txn([], reads, timeout=READ_TIMEOUT)).gets
+        deleted, stored = (await self._store.txn([], reads, timeout=READ_TIMEOUT)).gets
         if deleted:
             raise ResponseDeleted
         try:
-            record = await self._blocks.load(ResponseRecord, found[0].value) if found else None
+            record = await self._blocks.load(ResponseRecord, stored[0].value) if stored else None
         except BadRecord as error:
             log.warning("store.bad_record", key=self._keys.response(request), why=error.message)
             return None
@@ -115,12 +115,12 @@ class ResponseStore:
     async def forget(self, request: str) -> None:
         """Drop a response from memory, and wait for a write of it that is under way."""
         self._cache.remove(request)
-        async with self._flushing:
+        async with self._flush_lock:
             pass
 
     async def delete(self, request: str, principal: str) -> None:
         """Delete a response, and leave a mark that hides copies in memory and stops late writes. Raises StoreError."""
-        await self._store.txn([], [Put(self._keys.response_deleted(request), encode(Record()), self._lease())])
+        await self._store.txn([], [Put(self._keys.response_deleted(request), encode(Record()), self._require_lease())])
         self._budget.charge(principal, KEY_BYTES, time.time() + self.lease.ttl)
         await self._erase(request, principal)
 
@@ -138,10 +138,10 @@ class ResponseStore:
             self._wake.clear()
             self._cache.remove_expired()
             if await self._flush():
-                await asyncio.sleep(GATHER)
+                await asyncio.sleep(GATHER_SECONDS)
                 continue
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RETRY if self._retry_at else LEASE_EVERY):
+                async with asyncio.timeout(RETRY_SECONDS if self._retry_at else LEASE_INTERVAL):
                     await self._wake.wait()
 
     async def drain(self, timeout: float) -> None:
@@ -153,7 +153,7 @@ class ResponseStore:
 
     async def _flush(self) -> bool:
         """Write some responses of each principal. Return whether any were due."""
-        async with self._flushing:
+        async with self._flush_lock:
             waiting = [principal for principal, entries in self._cache.unwritten.items() if entries]
             due = [principal for principal in waiting if self._retry_at.get(principal, 0) <= self._context.now()]
             await asyncio.gather(*map(self._flush_principal, due))
@@ -162,11 +162,11 @@ class ResponseStore:
     async def _flush_principal(self, principal: str) -> None:
         batch: dict[str, Content] = {}
         size = 0
-        for request, entry in reversed(self._cache.unwritten.get(principal, {}).items()):
-            size += entry.content.size
-            if batch and (len(batch) == BATCH or size > BATCH_BYTES * self._budget.share):
+        for request, cached in reversed(self._cache.unwritten.get(principal, {}).items()):
+            size += cached.content.size
+            if batch and (len(batch) == BATCH_RESPONSES or size > BATCH_SHARE * self._budget.share):
                 break
-            batch[request] = entry.content
+            batch[request] = cached.content
         errors = [error for error in await asyncio.gather(*map(self._write, batch, batch.values())) if error]
         with contextlib.suppress(StoreError):
             await self._evict(
@@ -176,7 +176,7 @@ class ResponseStore:
             if principal not in self._retry_at:
                 hint = "its stored responses are served only by this gateway"
                 log.warning("responses.not_shared", principal=principal, why=errors[0].message, hint=hint)
-            self._retry_at[principal] = self._context.now() + RETRY
+            self._retry_at[principal] = self._context.now() + RETRY_SECONDS
         elif self._retry_at.pop(principal, None):
             log.info("responses.shared", principal=principal)
 
@@ -206,7 +206,7 @@ class ResponseStore:
             await self._blocks.release(key, split_value)  # a deletion would not find them
             raise
         index_key = self._keys.response_index(principal) + request
-        puts = [Put(key, value, self._lease()), Put(index_key, encode(charge), self._lease())]
+        puts = [Put(key, value, self._require_lease()), Put(index_key, encode(charge), self._require_lease())]
         if (await self._writes.txn([Compare.absent(self._keys.response_deleted(request))], puts)).succeeded:
             self._budget.charge(principal, charge.size, charge.expires_at)
         else:
@@ -220,12 +220,12 @@ class ResponseStore:
         if self._budget.count_live(principal) <= limit:
             return
         index = self._keys.response_index(principal)
-        for entry in (await self._store.txn([], [Get(index, prefix=True, limit=BATCH)])).gets[0]:
-            await self._erase(entry.key.removeprefix(index), principal)
+        for kv in (await self._store.txn([], [Get(index, prefix=True, limit=BATCH_RESPONSES)])).gets[0]:
+            await self._erase(kv.key.removeprefix(index), principal)
             if self._budget.count_live(principal) <= limit:
                 return
 
-    def _lease(self) -> int:
+    def _require_lease(self) -> int:
         """Raises StoreError."""
         if not (lease := self.lease.current()):
             raise StoreError("no lease yet")

@@ -70,30 +70,39 @@ class Restorer:
         Raises ClientError if no group serves its model, and UnreadablePromptRecord if the stored data is invalid.
         """
         lead = records[0]
-        began = next((record for record in records if record.revision), lead)
-        served = self.variants.of_stream(began, ended=all(choice.complete for choice in choices))
+        placed = next((record for record in records if record.revision), lead)
+        served = self.variants.of_stream(placed, ended=all(choice.complete for choice in choices))
         # It was admitted under the limits of that time; whether a worker has room for it now is a matter of routing.
-        admitted = max(one.prompt_tokens + max(one.max_tokens + ANSWER_RESERVE, CONTEXT_RESERVE + 1) for one in records)
-        limit = max(admitted, served.record.context_length)
-        batch, jobs = restore_jobs(prompt_record, replace(served.record, context_length=limit))
+        admitted_length = max(
+            record.prompt_tokens + max(record.max_tokens + ANSWER_RESERVE, CONTEXT_RESERVE + 1) for record in records
+        )
+        context_length = max(admitted_length, served.record.context_length)
+        batch, jobs = restore_jobs(prompt_record, replace(served.record, context_length=context_length))
         if len(jobs) != len(records):
             raise UnreadablePromptRecord(f"{len(records)} of {len(jobs)} choices were stored")
         streams = [
-            self._stream(record, prompt_record, job, choice, served, readers=int(batch.background))
+            self._restore_stream(record, prompt_record, job, choice, served, readers=int(batch.background))
             for record, job, choice in zip(records, jobs, choices, strict=True)
         ]
-        named = request_of(lead.stream) or lead.stream
+        request_id = request_of(lead.stream) or lead.stream
         contracts = [(stream.contract, stream.contract_reason) for stream in streams]
-        headers = {"x-infctl-request-id": named, "x-infctl-recovery": recovery_header(contracts)}
+        headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(contracts)}
         encoder = partial(
-            APIS[prompt_record.api].encoder, ResponseInfo(named, prompt_record.created, batch, served, self.rpc)
+            APIS[prompt_record.api].encoder, ResponseInfo(request_id, prompt_record.created, batch, served, self.rpc)
         )
         client_request = ClientRequest(
-            named, streams[0].caller.principal, batch, encoder, headers, streams, retained=True, api=prompt_record.api
+            request_id,
+            streams[0].caller.principal,
+            batch,
+            encoder,
+            headers,
+            streams,
+            retained=True,
+            api=prompt_record.api,
         )
         return RestoredRequest(client_request, records, prompt_record.sync)
 
-    def _stream(
+    def _restore_stream(
         self,
         record: StreamRecord,
         prompt_record: PromptRecord,
@@ -107,19 +116,19 @@ class Restorer:
         try:
             contract = Contract(record.contract)
             priority = Priority(record.priority)
-            deadline, started = ms_of(record.deadline_at), ms_of(record.started_at)
+            deadline_ms, started_ms = ms_of(record.deadline_at), ms_of(record.started_at)
         except ValueError as error:
             raise UnreadablePromptRecord(str(error)) from None
-        over = choice.complete
+        has_ended = choice.complete
         options = RequestOptions(
             resume=prompt_record.resume, priority=priority, journal=JournalMode.SYNC if prompt_record.sync else None
         )
         state = machine.Request(
             id=record.stream,
-            deadline=self.context.now() + (record.no_progress or (deadline - now_ms()) / 1000.0),
+            deadline=self.context.now() + (record.no_progress or (deadline_ms - now_ms()) / 1000.0),
             migration_limit=self.context.limits.migrations,
             grace=self.context.limits.detach_grace if prompt_record.resume else 0.0,
-            phase=Phase(record.state) if over else Phase.ADMITTED,
+            phase=Phase(record.state) if has_ended else Phase.ADMITTED,
             epoch=Epoch(record.term, 0),
             committed=len(tokens),
             migrations=record.migrations,
@@ -130,11 +139,11 @@ class Restorer:
         )
         caller = RequestContext(Principal(record.principal), options, trace=read_traceparent(prompt_record.trace))
         stream = self.dispatcher.new_stream(state, job, served, (contract, record.contract_reason), caller)
-        stream.started_ms = started
+        stream.started_ms = started_ms
         job.cached = record.cached_tokens
         if job.request.images:
             job.image_tokens = record.prompt_tokens - len(job.prompt_ids)  # as its first worker counted them
-        stream.allowed = (deadline - started) / 1000.0
+        stream.allowed = (deadline_ms - started_ms) / 1000.0
         stream.regenerated_from = record.regenerated_from
         stream.chain = tuple(record.chain[:-1])
         stream.placement = replace(stream.placement, engine_version=record.engine_version)
@@ -144,10 +153,10 @@ class Restorer:
             raise UnreadablePromptRecord(f"{len(choice.deltas)} deltas were stored for {len(tokens)} tokens")
         job.deltas = choice.deltas
         stream.restore(tokens)
-        if over and record.state == Phase.COMPLETED:
+        if has_ended and record.state == Phase.COMPLETED:
             stream.finished(record.finish_reason, record.matched)
-        elif over:
-            stream.error = _error(record.error)
+        elif has_ended:
+            stream.error = _parse_error(record.error)
         return stream
 
     def begin(self, restored: RestoredRequest) -> None:
@@ -172,7 +181,7 @@ class Restorer:
                     self.dispatcher.abort(launch, record.rid, lambda: None)
 
 
-def _error(text: str) -> tuple[ErrorType, str]:
+def _parse_error(text: str) -> tuple[ErrorType, str]:
     """Parse a record's error into its type and message."""
     kind, _, message = text.partition(": ")
     try:

@@ -54,7 +54,7 @@ class StoredChoice:
             segment = ListedSegment(
                 start=start,
                 ids=ids[start:end],
-                logprobs={name: known[start:end] for name, known in self.logprobs.items()},
+                logprobs={name: values[start:end] for name, values in self.logprobs.items()},
                 about_prompt={} if start else self.about_prompt,
                 deltas=self.deltas[start:end],
             )
@@ -75,47 +75,53 @@ class StoredRequest:
 
     @property
     def revision(self) -> int:
-        return max(one.stored.mod_revision for one in self.choices)
+        return max(choice.stored.mod_revision for choice in self.choices)
 
     @property
     def ended(self) -> bool:
-        return all(one.record.state in TERMINAL for one in self.choices)
+        return all(choice.record.state in TERMINAL for choice in self.choices)
 
     @property
     def complete(self) -> bool:
-        return all(one.complete for one in self.choices)
+        return all(choice.complete for choice in self.choices)
 
 
 def wanted(keys: Keys, request: str) -> list[Get]:
     """Return the reads whose results `read_stored` needs."""
-    places = (keys.stream(request), keys.prompt(request), keys.request_tokens(request))
-    return [Get(place, prefix=True) for place in places]
+    prefixes = (keys.stream(request), keys.prompt(request), keys.request_tokens(request))
+    return [Get(prefix, prefix=True) for prefix in prefixes]
 
 
-def read_stored(keys: Keys, found: Sequence[Sequence[KeyValue]]) -> StoredRequest | None:
+def read_stored(keys: Keys, gets: Sequence[Sequence[KeyValue]]) -> StoredRequest | None:
     """Decode a request, or return None if it is not stored. Raises BadRecord and ValueError."""
-    records, prompts, segments = found
+    records, prompts, segments = gets
     if not records:
         return None
-    listed: dict[str, list[tuple[int, ListedSegment]]] = {}
+    segments_by_stream: dict[str, list[tuple[int, ListedSegment]]] = {}
     for kv in segments:
         _, stream, term, _ = keys.parts(kv.key)
-        listed.setdefault(stream, []).append((int(term, 16), decode(ListedSegment, kv.value)))
+        segments_by_stream.setdefault(stream, []).append((int(term, 16), decode(ListedSegment, kv.value)))
     choices = []
     for kv in records:
         stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
-        choices.append(_choice(stored, listed.get(stored.record.stream, [])))
+        choices.append(_join_choice(stored, segments_by_stream.get(stored.record.stream, [])))
     return StoredRequest(choices, prompts[0] if prompts else None)
 
 
-def _choice(stored: Stored[StreamRecord], segments: list[tuple[int, ListedSegment]]) -> StoredChoice:
+def _join_choice(stored: Stored[StreamRecord], segments: list[tuple[int, ListedSegment]]) -> StoredChoice:
     term = stored.record.term
-    choice = StoredChoice(stored, join_segments([(at, one.start, one.ids) for at, one in segments], term))
-    choice.deltas = join_segments([(at, segment.start, segment.deltas) for at, segment in segments], term)
-    for name in {name for _, one in segments for name in one.logprobs}:
+    choice = StoredChoice(
+        stored, join_segments([(segment_term, segment.start, segment.ids) for segment_term, segment in segments], term)
+    )
+    choice.deltas = join_segments(
+        [(segment_term, segment.start, segment.deltas) for segment_term, segment in segments], term
+    )
+    for name in {name for _, segment in segments for name in segment.logprobs}:
         choice.logprobs[name] = join_segments(
-            [(at, one.start, one.logprobs.get(name, [])) for at, one in segments], term
+            [(segment_term, segment.start, segment.logprobs.get(name, [])) for segment_term, segment in segments], term
         )
-    for _, one in sorted((one for one in segments if one[0] <= term and not one[1].start), key=lambda one: one[0]):
-        choice.about_prompt = one.about_prompt
+    for _, segment in sorted(
+        (segment for segment in segments if segment[0] <= term and not segment[1].start), key=lambda segment: segment[0]
+    ):
+        choice.about_prompt = segment.about_prompt
     return choice

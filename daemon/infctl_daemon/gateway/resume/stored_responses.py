@@ -63,10 +63,10 @@ class StoredResponses(StreamObserver):
 
     async def drain(self, timeout: float) -> None:
         """Store the responses that have ended, within `timeout` seconds."""
-        until = self.context.now() + timeout
+        deadline = self.context.now() + timeout
         if self._saving:
             await asyncio.wait(self._saving.values(), timeout=timeout)
-        await self.store.drain(until - self.context.now())
+        await self.store.drain(deadline - self.context.now())
 
     async def find_history(self, response: str, principal: Principal) -> ResponseRecord:
         """As `find`, but a response in the memory of any of the gateway's workers does not wait for the store."""
@@ -94,7 +94,7 @@ class StoredResponses(StreamObserver):
                     record = await self.store.get(request)
                 except StoreError as error:
                     outage = error
-                record = record or await self._from_owner(request, principal, cancel=cancel)
+                record = record or await self._fetch_from_owner(request, principal, cancel=cancel)
         if record is not None and principal.may_access(record.principal):
             return record
         if outage is not None:
@@ -106,7 +106,7 @@ class StoredResponses(StreamObserver):
         )
         raise ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
 
-    async def _from_owner(self, request: str, principal: Principal, *, cancel: bool) -> ResponseRecord | None:
+    async def _fetch_from_owner(self, request: str, principal: Principal, *, cancel: bool) -> ResponseRecord | None:
         try:
             if (owner := await self.takeover.owner_of(request, principal)) is None:
                 return await local_record(self.requests.find(request), principal, cancel=cancel)

@@ -47,9 +47,9 @@ from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
 
-SLACK = 5.0  # seconds that a client waits for a decision, beyond the owner's lease TTL
+DECISION_SLACK_SECONDS = 5.0  # seconds that a client waits for a decision, beyond the owner's lease TTL
 PROBE_INTERVAL = 0.2
-RELAYS = 4
+MAX_RELAY_TRIES = 4
 log = structlog.get_logger()
 
 
@@ -80,61 +80,63 @@ class Takeover:
         self._restorer = restorer
         self._peers = peers
         self._leases = leases
-        self._taken = taken
+        self._on_taken = taken
         self._guard = guard
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def reconnect(
-        self, request: web.Request, named: str, principal: Principal, options: ResumeOptions
+        self, request: web.Request, request_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
         """Serve a request by its own or a stream's id, whichever gateway has it. Raises ClientError."""
-        named = request_of(named) or named
-        for _ in range(RELAYS):
-            if (owner := await self.owner_of(named, principal)) is None:
-                return await self._responder.reconnect(request, named, principal, options)
+        request_id = request_of(request_id) or request_id
+        for _ in range(MAX_RELAY_TRIES):
+            if (owner := await self.owner_of(request_id, principal)) is None:
+                return await self._responder.reconnect(request, request_id, principal, options)
             if OPEN_RESPONSE in request:
                 break  # another gateway took it during our wait for a launch, and a relay sends its own headers
             try:
-                return await self._peers.relay(request, owner, named, principal, options)
+                return await self._peers.relay(request, owner, request_id, principal, options)
             except aiohttp.ClientError as error:
-                log.debug("relay.failed", request_id=named, why=str(error))
+                log.debug("relay.failed", request_id=request_id, why=str(error))
             except ClientError as error:
                 if error.code != "not_found":
                     raise
-                log.debug("relay.let_go", request_id=named)  # the owner released it after our probe
+                log.debug("relay.let_go", request_id=request_id)  # the owner released it after our probe
         raise ClientError(ErrorType.UNAVAILABLE, "the stream's owner keeps changing; try again")
 
-    async def owner_of(self, named: str, principal: Principal) -> str | None:
+    async def owner_of(self, request_id: str, principal: Principal) -> str | None:
         """Return the peer URL of the request's gateway, or None if it is here or was taken over. Raises ClientError."""
         if self._context.stopping:
             raise ClientError(
                 ErrorType.UNAVAILABLE, "gateway is shutting down; resume on another gateway", code="moved"
             )
-        lock = self._locks.setdefault(named, asyncio.Lock())
+        lock = self._locks.setdefault(request_id, asyncio.Lock())
         async with lock:
-            return None if self._requests.find(named) else await self._settle(named, principal)
+            return None if self._requests.find(request_id) else await self._resolve_owner(request_id, principal)
 
-    async def _settle(self, named: str, principal: Principal) -> str | None:
+    async def _resolve_owner(self, request_id: str, principal: Principal) -> str | None:
         """Return the owner's peer URL, or None once the request is ours. Raises ClientError."""
-        until = self._context.now() + self._context.limits.lease_ttl + SLACK
-        let_go = 0
+        deadline = self._context.now() + self._context.limits.lease_ttl + DECISION_SLACK_SECONDS
+        reread_revision = 0
         while True:
-            stored = await read_patiently(named, lambda: self._read(named))
+            stored = await read_patiently(request_id, lambda: self._read(request_id))
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
-                raise _unknown()
+                raise _no_such_stream()
             lead = stored.lead
-            ours = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
-            probe = OwnerProbe.WITHOUT if ours else await self._probe_owner(lead)
-            over = stored.ended and probe is not OwnerProbe.OWNER
-            if stored.prompt_record is None and (ours or over):
-                raise _unknown()
-            if ours:
+            is_own = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
+            probe = OwnerProbe.WITHOUT if is_own else await self._probe_owner(lead)
+            has_ended = stored.ended and probe is not OwnerProbe.OWNER
+            if stored.prompt_record is None and (is_own or has_ended):
+                raise _no_such_stream()
+            if is_own:
                 await self._adopt(stored)
                 return None
-            if probe is OwnerProbe.WITHOUT and let_go != stored.revision:
-                let_go = stored.revision  # the owner flushed its records before it responded, so read them again
+            if probe is OwnerProbe.WITHOUT and reread_revision != stored.revision:
+                reread_revision = (
+                    stored.revision
+                )  # the owner flushed its records before it responded, so read them again
                 continue
-            verdict = judge(probe, leased=probe is OwnerProbe.SILENCE and await self._leased(lead))
+            verdict = judge(probe, leased=probe is OwnerProbe.SILENCE and await self._holds_lease(lead))
             if verdict is TakeoverAction.RELAY:
                 return lead.owner_peer
             if verdict is TakeoverAction.TAKE:
@@ -143,23 +145,23 @@ class Takeover:
                     return None
                 if await self._take(stored, probe):
                     return None
-            elif self._context.now() > until:
+            elif self._context.now() > deadline:
                 raise ClientError(
                     ErrorType.UNAVAILABLE, "the stream's gateway is not responding but still holds its lease; try again"
                 )
             else:
                 await asyncio.sleep(PROBE_INTERVAL)  # the owner may recover, and would not notify us
 
-    async def _read(self, named: str) -> StoredRequest | None:
+    async def _read(self, request_id: str) -> StoredRequest | None:
         """Read the stored request. Raises ClientError if etcd is unavailable."""
-        if not is_stream_id(named):
+        if not is_stream_id(request_id):
             return None
         try:
-            return read_stored(self._keys, (await self._reads.txn([], wanted(self._keys, named))).gets)
+            return read_stored(self._keys, (await self._reads.txn([], wanted(self._keys, request_id))).gets)
         except StoreError as error:
             raise _unavailable(error) from None
         except (BadRecord, ValueError) as error:
-            log.warning("store.bad_record", key=self._keys.stream(named), why=str(error))
+            log.warning("store.bad_record", key=self._keys.stream(request_id), why=str(error))
             return None
 
     async def _probe_owner(self, record: StreamRecord) -> OwnerProbe:
@@ -168,65 +170,76 @@ class Takeover:
             return OwnerProbe.SILENCE
         return await self._peers.probe_owner(record.owner_peer, record.incarnation, record.stream)
 
-    async def _leased(self, record: StreamRecord) -> bool:
+    async def _holds_lease(self, record: StreamRecord) -> bool:
         """Return whether the owner's key is in etcd, and not that of a later process with its name.
 
         Raises ClientError if etcd is unavailable.
         """
         try:
-            found = await self._store.get(self._keys.gateway(record.owner))
+            kv = await self._store.get(self._keys.gateway(record.owner))
         except StoreError as error:
             raise _unavailable(error) from None
-        if found is None:
+        if kv is None:
             return False
         try:
-            return decode(GatewayRecord, found.value).peer == record.owner_peer
+            return decode(GatewayRecord, kv.value).peer == record.owner_peer
         except BadRecord as error:
-            log.warning("store.bad_record", key=found.key, why=error.message)
+            log.warning("store.bad_record", key=kv.key, why=error.message)
             return True
 
     async def _take(self, stored: StoredRequest, probe: OwnerProbe) -> bool:
         """Take the request over and continue it; return False if another gateway won. Raises ClientError."""
         keys = self._keys
-        if not (live := self._leases.live.current()) or not (expiring := self._leases.expiring()):
+        if not (live_lease := self._leases.live.current()) or not (expiring_lease := self._leases.expiring()):
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
-        ours = [self._ours(one) for one in stored.choices]
+        new_records = [self._make_next_record(choice) for choice in stored.choices]
         try:
-            restored = await self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+            restored = await self._restore(
+                new_records, stored
+            )  # first, so that we take nothing that we cannot continue
         except NoWorkerForTakeover:
-            await self._extend_records(stored, expiring)
+            await self._extend_records(stored, expiring_lease)
             raise
         await self._guard.check_takeover(restored.client_request)
         assert stored.prompt_record is not None
-        records = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring)]
-        for one, record in zip(stored.choices, ours, strict=True):
-            records.append(
-                Put(keys.stream(record.stream), one.stored.encode(record), expiring if one.complete else live)
+        record_puts = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring_lease)]
+        for choice, record in zip(stored.choices, new_records, strict=True):
+            record_puts.append(
+                Put(
+                    keys.stream(record.stream),
+                    choice.stored.encode(record),
+                    expiring_lease if choice.complete else live_lease,
+                )
             )
         unchanged = [
-            Compare.unchanged(keys.stream(one.record.stream), one.stored.mod_revision) for one in stored.choices
+            Compare.unchanged(keys.stream(choice.record.stream), choice.stored.mod_revision)
+            for choice in stored.choices
         ]
         # segments of a term that no record names are ignored, so only the last transaction commits
-        *before, last = batches([put for one in stored.choices for put in one.segments(keys, expiring)], records)
+        *early_batches, last_batch = batches(
+            [put for choice in stored.choices for put in choice.segments(keys, expiring_lease)], record_puts
+        )
         token_log = self._restorer.token_log
-        token_log.charge(stored.lead.principal, sum(len(put.value) for puts in (*before, last) for put in puts))
+        token_log.charge(
+            stored.lead.principal, sum(len(put.value) for puts in (*early_batches, last_batch) for put in puts)
+        )
         try:
             with contextlib.suppress(BudgetExceeded):  # only a second takeover would miss the blocks
                 await token_log.renew_prompt(stored.prompt_record)
-            for some in before:
-                if not (await self._writes.txn(unchanged[:1], some)).succeeded:
+            for puts in early_batches:
+                if not (await self._writes.txn(unchanged[:1], puts)).succeeded:
                     return False
-            done = await self._writes.txn(unchanged, last)
+            reply = await self._writes.txn(unchanged, last_batch)
         except StoreError as error:
             raise _unavailable(error) from None
         lead = stored.lead
         log.info(
-            "stream.taken", stream=restored.client_request.id, owner=lead.owner, heard=probe.value, won=done.succeeded
+            "stream.taken", stream=restored.client_request.id, owner=lead.owner, heard=probe.value, won=reply.succeeded
         )
-        self._context.metrics.count(TAKEOVERS, "won" if done.succeeded else "lost")
-        if done.succeeded:
-            self._begin(restored, [done.revision_of(keys.stream(record.stream)) for record in ours])
-        return done.succeeded
+        self._context.metrics.count(TAKEOVERS, "won" if reply.succeeded else "lost")
+        if reply.succeeded:
+            self._begin(restored, [reply.revision_of(keys.stream(record.stream)) for record in new_records])
+        return reply.succeeded
 
     async def _extend_records(self, stored: StoredRequest, lease: int) -> None:
         """Keep a lost gateway's records for as long as its tokens, because a launch may outlast the resume window."""
@@ -239,20 +252,22 @@ class Takeover:
         with contextlib.suppress(StoreError):
             await self._writes.txn(unchanged, puts)
 
-    def _ours(self, one: StoredChoice) -> StreamRecord:
+    def _make_next_record(self, choice: StoredChoice) -> StreamRecord:
         """Return its record under the next term. An ended choice stays ended."""
-        record = one.record
-        count = len(one.tokens)
-        us = self._context
+        record = choice.record
+        count = len(choice.tokens)
+        context = self._context
         taken = msgspec.structs.replace(
-            record, owner=us.name, owner_url=us.url, owner_peer=us.peer, owner_loopback=us.loopback,
-            incarnation=us.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
+            record, owner=context.name, owner_url=context.url, owner_peer=context.peer, owner_loopback=context.loopback,
+            incarnation=context.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
             updated_at=now_text(),
         )  # fmt: skip
-        if us.valkey_url and not one.complete:
+        if context.valkey_url and not choice.complete:
             earlier = count if record.regenerated_from is None else record.regenerated_from
             taken = msgspec.structs.replace(taken, regenerated_from=min(earlier, count))
-        return taken if one.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
+        return (
+            taken if choice.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
+        )
 
     async def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
         """Rebuild the request. Raises ClientError if this gateway cannot continue it."""
@@ -270,8 +285,8 @@ class Takeover:
 
     async def _adopt(self, stored: StoredRequest) -> None:
         """Load a request that etcd already shows as ours, or that has ended. Raises ClientError."""
-        restored = await self._restore([one.record for one in stored.choices], stored)
-        self._begin(restored, [one.stored.mod_revision for one in stored.choices])
+        restored = await self._restore([choice.record for choice in stored.choices], stored)
+        self._begin(restored, [choice.stored.mod_revision for choice in stored.choices])
 
     def _begin(self, restored: RestoredRequest, revisions: list[int]) -> None:
         """Start the restored request. `revisions` are those of its records."""
@@ -279,12 +294,12 @@ class Takeover:
             stream.fence.revision = revision
         self._restorer.begin(restored)
         for stream in restored.client_request.streams:
-            self._taken(stream.id)
+            self._on_taken(stream.id)
 
 
 def _unavailable(error: StoreError) -> ClientError:
     return ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}")
 
 
-def _unknown() -> ClientError:
+def _no_such_stream() -> ClientError:
     return ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)

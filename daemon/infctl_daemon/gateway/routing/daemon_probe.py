@@ -22,9 +22,9 @@ from infctl.domain.tls_failure import explain
 from infctl.ports.tls import TlsFiles
 from infctl.store.records import EndpointRecord
 
-MAX_BYTES = 16 * 1024
-TOKENIZER_BYTES = 256 * 1024 * 1024
-KV_BYTES = 64 * 1024 * 1024
+MAX_PROBE_BYTES = 16 * 1024
+MAX_TOKENIZER_BYTES = 256 * 1024 * 1024
+MAX_KV_BYTES = 64 * 1024 * 1024
 TOKENIZER_SECONDS = 60.0
 CONNECT_SECONDS = 5.0
 log = structlog.get_logger()
@@ -57,48 +57,50 @@ class DaemonProbe:
         self._http = http
         self._tls = tls or TlsFiles()
         self._mtimes: tuple[float, ...] = ()
-        self._context: ssl.SSLContext | None = None
+        self._tls_context: ssl.SSLContext | None = None
         self._logged_reason = ""  # the last TLS failure that was logged
 
     async def probe(self, record: EndpointRecord, api_key: str, timeout: float) -> ProbeResult:
         """Probe the launch within `timeout` seconds. Never raises."""
-        if not api_key or not _reachable(record):
+        if not api_key or not _is_reachable(record):
             return ProbeResult.NONE
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/serving"
         try:
-            reply = _decoder.decode(await self._get(url, api_key, timeout, MAX_BYTES))
+            reply = _decoder.decode(await self._get(url, api_key, timeout, MAX_PROBE_BYTES))
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
-            known = explain(str(error), f"the daemon of node/{record.node}")
-            if known is not None and known.reason != self._logged_reason:
-                self._logged_reason = known.reason
-                log.warning("daemon.cannot_be_asked", why=known.message, reason=known.reason, hint=known.hint)
+            tls_failure = explain(str(error), f"the daemon of node/{record.node}")
+            if tls_failure is not None and tls_failure.reason != self._logged_reason:
+                self._logged_reason = tls_failure.reason
+                log.warning(
+                    "daemon.cannot_be_asked", why=tls_failure.message, reason=tls_failure.reason, hint=tls_failure.hint
+                )
             return ProbeResult.NONE
         return _result_of(reply, record)
 
     async def tokenizer(self, record: EndpointRecord, api_key: str) -> bytes:
         """Fetch an endpoint's `tokenizer.json` from its daemon. Raises ConfigError."""
         why = "its read API cannot be reached from other hosts" if api_key else "the launch's key is not known yet"
-        if api_key and _reachable(record):
+        if api_key and _is_reachable(record):
             url = f"{record.read_api}/v1/tokenizers/{record.tokenizer_digest}"
             try:
-                return await self._get(url, api_key, TOKENIZER_SECONDS, TOKENIZER_BYTES)
+                return await self._get(url, api_key, TOKENIZER_SECONDS, MAX_TOKENIZER_BYTES)
             except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
                 why = str(error) or type(error).__name__
         raise ConfigError(f"node/{record.node} did not provide its tokenizer: {why}", reason="TokenizerMissing")
 
     async def kv_feed(self, record: EndpointRecord, api_key: str, feed: str, sequence: int, timeout: float) -> bytes:
         """Return a launch's block hashes after `sequence`. Raises as `_get` does."""
-        if not _reachable(record):
+        if not _is_reachable(record):
             raise ValueError("its read API cannot be reached from other hosts")
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/kv?feed={feed}&after={sequence}"
-        return await self._get(url, api_key, timeout, KV_BYTES)
+        return await self._get(url, api_key, timeout, MAX_KV_BYTES)
 
     async def published(self, record: EndpointRecord, api_key: str, timeout: float) -> dict[str, float]:
         """Return the seconds that a launch took to publish its newest prompts, by request id. Never raises."""
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/published"
         with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError):
-            if api_key and _reachable(record):
-                return msgspec.json.decode(await self._get(url, api_key, timeout, KV_BYTES), type=dict[str, float])
+            if api_key and _is_reachable(record):
+                return msgspec.json.decode(await self._get(url, api_key, timeout, MAX_KV_BYTES), type=dict[str, float])
         return {}
 
     async def _get(self, url: str, api_key: str, timeout: float, max_bytes: int) -> bytes:
@@ -108,7 +110,7 @@ class DaemonProbe:
             headers={"authorization": f"Bearer {api_key}"},
             timeout=aiohttp.ClientTimeout(total=timeout, sock_connect=CONNECT_SECONDS),
             allow_redirects=False,
-            ssl=self._certificates() if url.startswith("https://") else True,
+            ssl=self._load_tls_context() if url.startswith("https://") else True,
         ) as response:
             if response.status != 200:
                 raise ValueError(f"status {response.status}")
@@ -119,18 +121,18 @@ class DaemonProbe:
                     raise ValueError(f"more than {max_bytes} bytes")
             return bytes(body)
 
-    def _certificates(self) -> ssl.SSLContext:
+    def _load_tls_context(self) -> ssl.SSLContext:
         """Return the TLS context, rebuilt if its files have changed. Raises OSError."""
         mtimes = tuple(os.stat(path).st_mtime for path in (*self._tls.paths, self._engine_ca) if path)
-        if self._context is None or mtimes != self._mtimes:
+        if self._tls_context is None or mtimes != self._mtimes:
             context = ssl.create_default_context(cafile=str(self._tls.ca) if self._tls.ca else None)
             if self._engine_ca:
                 context.load_verify_locations(self._engine_ca)
             if self._tls.cert and self._tls.key:
                 context.load_cert_chain(self._tls.cert, self._tls.key)
-            self._context = context
+            self._tls_context = context
             self._mtimes = mtimes
-        return self._context
+        return self._tls_context
 
 
 def _result_of(reply: _Serving, record: EndpointRecord) -> ProbeResult:
@@ -141,7 +143,7 @@ def _result_of(reply: _Serving, record: EndpointRecord) -> ProbeResult:
     return ProbeResult.CUT_OFF if reply.lease in ("uncertain", "none") else ProbeResult.SERVES
 
 
-def _reachable(record: EndpointRecord) -> bool:
+def _is_reachable(record: EndpointRecord) -> bool:
     """Return whether the daemon can be reached. Another host's loopback URL would send its key to this host."""
     if not record.read_api.startswith(("http://", "https://")):
         return False

@@ -21,7 +21,7 @@ class _Loads(msgspec.Struct):
     loads: list[EngineLoad]
 
 
-_loads = msgspec.json.Decoder(_Loads)
+_loads_decoder = msgspec.json.Decoder(_Loads)
 
 
 class EngineClient:
@@ -42,7 +42,7 @@ class EngineClient:
         limit = aiohttp.ClientTimeout(total=timeout)
         try:
             async with self._http.get(f"{record.url}/v1/loads", headers=headers, timeout=limit) as response:
-                return _loads.decode(await response.read()).loads
+                return _loads_decoder.decode(await response.read()).loads
         except (aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError, ValueError):
             return []
 

@@ -20,11 +20,11 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
-TIMEOUT = WAIT + 3.0
-SCAN = 0.5  # seconds between looks for new launches
-SPACING = 0.1  # seconds between the polls of one feed,
+POLL_TIMEOUT = WAIT + 3.0
+SCAN_INTERVAL = 0.5  # seconds between looks for new launches
+POLL_INTERVAL = 0.1  # seconds between the polls of one feed,
 POLLS_PER_SECOND = 100  # and the limit for all feeds together
-RETRY = 1.0
+RETRY_SECONDS = 1.0
 _decode = msgspec.json.Decoder(KvFeedReply).decode
 
 Cursor = tuple[str, int]  # a feed and a sequence in it
@@ -41,38 +41,42 @@ class KvFeeds:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        async with asyncio.TaskGroup() as group:
+        async with asyncio.TaskGroup() as tasks:
             while True:
                 for record in self._table.records():
-                    if record.launch not in self._tasks and self._wanted(record) and self._table.api_key(record.launch):
-                        self._tasks[record.launch] = group.create_task(self._follow(record.launch))
-                await asyncio.sleep(SCAN)
+                    if (
+                        record.launch not in self._tasks
+                        and self._should_follow(record)
+                        and self._table.api_key(record.launch)
+                    ):
+                        self._tasks[record.launch] = tasks.create_task(self._follow(record.launch))
+                await asyncio.sleep(SCAN_INTERVAL)
 
-    def _wanted(self, record: EndpointRecord) -> bool:
+    def _should_follow(self, record: EndpointRecord) -> bool:
         return record.kv_feed and record.pool not in self._table.least_loaded_pools
 
     async def _follow(self, launch: str) -> None:
         cursor = START
-        while (record := self._table.record(launch)) is not None and self._wanted(record):
-            asked = self._context.now()
-            pause = RETRY
+        while (record := self._table.record(launch)) is not None and self._should_follow(record):
+            sent_at = self._context.now()
+            pause = RETRY_SECONDS
             try:
-                reply = _decode(await self._daemons.kv_feed(record, self._table.api_key(launch), *cursor, TIMEOUT))
+                reply = _decode(await self._daemons.kv_feed(record, self._table.api_key(launch), *cursor, POLL_TIMEOUT))
             except (TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
                 if cursor != START:
                     log.warning("kv_feed.lost", **record_fields(record), why=str(error) or type(error).__name__)
                 self._context.metrics.count(KV_UPDATES, "failed")
                 cursor = self._drop(launch)
             else:
-                before = cursor
-                cursor = self.apply(launch, cursor, reply, asked)
-                pause = SPACING if cursor != before else asked + RETRY - self._context.now()
+                previous_cursor = cursor
+                cursor = self.apply(launch, cursor, reply, sent_at)
+                pause = POLL_INTERVAL if cursor != previous_cursor else sent_at + RETRY_SECONDS - self._context.now()
             await asyncio.sleep(max(pause, len(self._tasks) / POLLS_PER_SECOND))
         self._drop(launch)
         del self._tasks[launch]
 
-    def apply(self, launch: str, cursor: Cursor, reply: KvFeedReply, asked: float) -> Cursor:
-        """Apply the reply to a request that was sent at `asked`, and return where to continue."""
+    def apply(self, launch: str, cursor: Cursor, reply: KvFeedReply, sent_at: float) -> Cursor:
+        """Apply the reply to a request that was sent at `sent_at`, and return where to continue."""
         count = self._context.metrics.count
         replicas = self._table.prefixes.get(launch)
         if replicas is None or reply.launch != launch:
@@ -80,15 +84,15 @@ class KvFeeds:
             return self._drop(launch)
         if reply.snapshot is not None:
             for replica, snapshot in zip(replicas, reply.snapshot, strict=False):
-                replica.cache.replace(snapshot.blocks, asked, complete=snapshot.complete)
+                replica.cache.replace(snapshot.blocks, sent_at, complete=snapshot.complete)
             count(KV_UPDATES, "snapshot")
-        elif not _continues(reply, cursor):
+        elif not _is_contiguous(reply, cursor):
             count(KV_UPDATES, "gap")
             return self._drop(launch)
         elif reply.changes:
             for change in reply.changes:
                 if 0 <= change.replica < len(replicas):
-                    replicas[change.replica].cache.update(change.stored, change.removed, asked + change.at)
+                    replicas[change.replica].cache.update(change.stored, change.removed, sent_at + change.at)
             count(KV_UPDATES, "changes")
         self._table.prefixes.followed.add(launch)
         return reply.feed, reply.sequence
@@ -101,7 +105,7 @@ class KvFeeds:
         return START
 
 
-def _continues(reply: KvFeedReply, cursor: Cursor) -> bool:
+def _is_contiguous(reply: KvFeedReply, cursor: Cursor) -> bool:
     """Check that the reply's changes lead from the cursor to its sequence without a gap."""
     feed, sequence = cursor
     in_order = all(change.sequence == number for number, change in enumerate(reply.changes, sequence + 1))

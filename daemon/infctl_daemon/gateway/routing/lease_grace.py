@@ -25,7 +25,7 @@ from infctl_daemon.runtime.log import record_fields
 log = structlog.get_logger()
 
 PROBE_INTERVAL = 1.0
-WINDOW = 3.0  # seconds that a successful probe counts; a busy machine may miss one or two
+PROBE_TTL_SECONDS = 3.0  # seconds that a successful probe counts; a busy machine may miss one or two
 MAX_CONCURRENT = 32
 PROBES_PER_SECOND = 250  # after the first pass
 FOREVER = float("inf")
@@ -41,10 +41,10 @@ class Liveness(Enum):
 
 @dataclass(slots=True)
 class UnverifiedLaunch:
-    """`left`: seconds of grace, counted down only while etcd is available. `until` is an absolute deadline."""
+    """`grace_seconds` are counted down only while etcd is available. `until` is an absolute deadline."""
 
     proven_at: float
-    left: float
+    grace_seconds: float
     until: float = FOREVER
 
 
@@ -53,48 +53,48 @@ class UnverifiedLaunches:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._of: dict[str, UnverifiedLaunch] = {}
-        self.window = WINDOW
+        self._launches: dict[str, UnverifiedLaunch] = {}
+        self.window = PROBE_TTL_SECONDS
         self.added = asyncio.Event()
 
     def __contains__(self, launch: str) -> bool:
-        return launch in self._of
+        return launch in self._launches
 
     def __len__(self) -> int:
-        return len(self._of)
+        return len(self._launches)
 
     def items(self) -> Iterator[tuple[str, UnverifiedLaunch]]:
-        return iter(list(self._of.items()))
+        return iter(list(self._launches.items()))
 
-    def add(self, launch: str, left: float, *, proven: bool, until: float = FOREVER) -> None:
+    def add(self, launch: str, grace_seconds: float, *, proven: bool, until: float = FOREVER) -> None:
         """Mark a launch unverified, unless it already is. `proven`: it was confirmed until now."""
-        old = self._of.get(launch)
+        old = self._launches.get(launch)
         if old is not None and old.until == until:
             return
         proven_at = self._now() if proven else -FOREVER
-        self._of[launch] = UnverifiedLaunch(old.proven_at if old else proven_at, left, until)
+        self._launches[launch] = UnverifiedLaunch(old.proven_at if old else proven_at, grace_seconds, until)
         self.added.set()
 
     def settle(self, launch: str) -> None:
         """Remove a launch that etcd confirms again, or that is gone."""
-        self._of.pop(launch, None)
+        self._launches.pop(launch, None)
 
     def allows(self, launch: str) -> bool:
         """Return whether the launch may get new work."""
-        entry = self._of.get(launch)
-        return entry is None or self._now() - entry.proven_at <= self.window
+        unverified = self._launches.get(launch)
+        return unverified is None or self._now() - unverified.proven_at <= self.window
 
     def barred(self) -> Set[str]:
         """Return the launches that may not get new work."""
-        return {launch for launch in self._of if not self.allows(launch)} if self._of else frozenset()
+        return {launch for launch in self._launches if not self.allows(launch)} if self._launches else frozenset()
 
     def probed(self, launch: str, liveness: Liveness) -> None:
-        if (entry := self._of.get(launch)) is None:
+        if (unverified := self._launches.get(launch)) is None:
             return
         if liveness is Liveness.ALIVE:
-            entry.proven_at = self._now()
+            unverified.proven_at = self._now()
         elif liveness is Liveness.REFUSED:
-            entry.proven_at = -FOREVER
+            unverified.proven_at = -FOREVER
 
 
 class UnverifiedTable(Protocol):
@@ -137,24 +137,24 @@ class LeaseGrace:
     async def run(self) -> None:
         unverified = self._table.unverified
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        counted_at = loop.time()
         while True:
             if not unverified and not self._table.away:
                 unverified.added.clear()
                 await unverified.added.wait()
-                began = loop.time()
-            started = loop.time()
-            others = self._table.unproven() if self._table.away else []
-            every = max(PROBE_INTERVAL, (len(unverified) + len(others)) / PROBES_PER_SECOND)
-            await asyncio.gather(self._probe_all(), *(self._check_daemon(launch) for launch in others))
-            took = loop.time() - started
-            unverified.window = max(WINDOW, 2.5 * (took + every))
-            await asyncio.sleep(max(0.1, every - took))
-            began, passed = loop.time(), loop.time() - began
-            for launch, entry in unverified.items():
+                counted_at = loop.time()
+            started_at = loop.time()
+            unproven = self._table.unproven() if self._table.away else []
+            interval = max(PROBE_INTERVAL, (len(unverified) + len(unproven)) / PROBES_PER_SECOND)
+            await asyncio.gather(self._probe_all(), *(self._check_daemon(launch) for launch in unproven))
+            probe_seconds = loop.time() - started_at
+            unverified.window = max(PROBE_TTL_SECONDS, 2.5 * (probe_seconds + interval))
+            await asyncio.sleep(max(0.1, interval - probe_seconds))
+            counted_at, elapsed = loop.time(), loop.time() - counted_at
+            for launch, state in unverified.items():
                 if not self._table.away:
-                    entry.left -= passed
-                if entry.left <= 0 or began >= entry.until:
+                    state.grace_seconds -= elapsed
+                if state.grace_seconds <= 0 or counted_at >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}
                     log.warning("endpoint.forgotten", **fields, why="it was not registered in etcd again")
                     self._table.forget(launch)
@@ -162,8 +162,8 @@ class LeaseGrace:
     async def _probe_all(self) -> None:
         """Probe each launch once. If half of four or more time out together, suspect our network instead (R6)."""
         unverified = self._table.unverified
-        before = {launch for launch, _ in unverified.items() if unverified.allows(launch)}
-        results = dict(await asyncio.gather(*(self._probe_one(launch) for launch, _ in unverified.items())))
+        routable = {launch for launch, _ in unverified.items() if unverified.allows(launch)}
+        results = dict(await asyncio.gather(*(self._probe_launch(launch) for launch, _ in unverified.items())))
         silent = {launch for launch, liveness in results.items() if liveness is Liveness.SILENT}
         if len(results) >= 4 and 2 * len(silent) >= len(results):
             log.warning(
@@ -172,19 +172,21 @@ class LeaseGrace:
                 asked=len(results),
                 why="suspecting the network: routing is unchanged",
             )
-            for launch in silent & before:
+            for launch in silent & routable:
                 unverified.probed(launch, Liveness.ALIVE)
 
-    async def _probe_one(self, launch: str) -> tuple[str, Liveness]:
+    async def _probe_launch(self, launch: str) -> tuple[str, Liveness]:
         async with self._slots:
-            at = self._table.address(launch)
-            if at is None:
+            address = self._table.address(launch)
+            if address is None:
                 liveness = Liveness.REFUSED
             else:
-                liveness, result = await asyncio.gather(self._probe(*at), self._probe_daemon(launch, at[1]))
-                if result is ProbeResult.OVER:
+                liveness, daemon_result = await asyncio.gather(
+                    self._probe_engine(*address), self._probe_daemon(launch, address[1])
+                )
+                if daemon_result is ProbeResult.OVER:
                     liveness = Liveness.REFUSED
-                elif result is ProbeResult.CUT_OFF and liveness is Liveness.ALIVE and not self._table.away:
+                elif daemon_result is ProbeResult.CUT_OFF and liveness is Liveness.ALIVE and not self._table.away:
                     # we reach etcd and its daemon does not, so the group's owner is unknown
                     liveness = Liveness.SILENT
             self._table.unverified.probed(launch, liveness)
@@ -192,19 +194,21 @@ class LeaseGrace:
 
     async def _check_daemon(self, launch: str) -> None:
         async with self._slots:
-            if (at := self._table.address(launch)) is not None:
-                await self._probe_daemon(launch, at[1])
+            if (address := self._table.address(launch)) is not None:
+                await self._probe_daemon(launch, address[1])
 
     async def _probe_daemon(self, launch: str, api_key: str) -> ProbeResult:
         """Probe the launch's daemon, and stop routing to a launch that it reports ended."""
         record = self._table.record(launch)
-        result = await self._daemons.probe(record, api_key, self.timeout) if record is not None else ProbeResult.NONE
-        if result is ProbeResult.OVER and self._table.over(launch):
+        daemon_result = (
+            await self._daemons.probe(record, api_key, self.timeout) if record is not None else ProbeResult.NONE
+        )
+        if daemon_result is ProbeResult.OVER and self._table.over(launch):
             fields = {"launch": launch, **record_fields(record)}
             log.warning("endpoint.over", **fields, why="its daemon reports that the launch has ended")
-        return result
+        return daemon_result
 
-    async def _probe(self, url: str, api_key: str) -> Liveness:
+    async def _probe_engine(self, url: str, api_key: str) -> Liveness:
         limit = aiohttp.ClientTimeout(total=self.timeout)
         headers = {"authorization": f"Bearer {api_key}"}
         try:

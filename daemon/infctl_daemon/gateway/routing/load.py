@@ -16,49 +16,49 @@ class ClusterLoad:
 
     def __init__(self) -> None:
         self.load: dict[str, int] = {}
-        self.mine: dict[str, int] = {}  # excludes peers, where we are guaranteed a share
+        self.own_load: dict[str, int] = {}  # excludes peers, where we are guaranteed a share
         self.limits: dict[str, int] = {}  # for launches under KV pressure
         self.soon: dict[str, int] = {}
         self.peer_load = ALONE
-        self._ours: dict[str, int] = {}
-        self._before: dict[str, int] = {}
+        self._own: dict[str, int] = {}
+        self._own_at_report: dict[str, int] = {}
         self._capacity: Mapping[str, int] = {}
 
-    def ours(self, launch: str, count: int) -> None:
+    def set_own_count(self, launch: str, count: int) -> None:
         """Set the number of our requests on the launch."""
         if count:
-            self._ours[launch] = count
+            self._own[launch] = count
         else:
-            self._ours.pop(launch, None)
+            self._own.pop(launch, None)
             self.limits.pop(launch, None)  # it is no longer polled
-        self._weigh(launch)
+        self._recompute(launch)
 
     def observe_load(self, launch: str, capacity: int, *, kv_pressure: bool) -> None:
         """Adjust the launch's limit, given whether it is under KV pressure."""
-        if launch in self._ours:
-            now = limit(self.limits.get(launch), self.load[launch], capacity, cramped=kv_pressure)
-            if now is None:
+        if launch in self._own:
+            new_limit = limit(self.limits.get(launch), self.load[launch], capacity, cramped=kv_pressure)
+            if new_limit is None:
                 self.limits.pop(launch, None)
             else:
-                self.limits[launch] = now
-            self._weigh(launch)
+                self.limits[launch] = new_limit
+            self._recompute(launch)
 
     def update_peers(self, peer_load: PeerLoad, capacity: Mapping[str, int]) -> None:
         """Apply the peers' load; `capacity` covers each known launch."""
-        before = self.peer_load.load
-        self.peer_load, self._capacity, self._before = peer_load, capacity, dict(self._ours)
-        for launch in {*before, *peer_load.load, *self._ours}:
-            self._weigh(launch)
+        previous_peer_load = self.peer_load.load
+        self.peer_load, self._capacity, self._own_at_report = peer_load, capacity, dict(self._own)
+        for launch in {*previous_peer_load, *peer_load.load, *self._own}:
+            self._recompute(launch)
 
-    def _weigh(self, launch: str) -> None:
-        ours = self._ours.get(launch, 0)
+    def _recompute(self, launch: str) -> None:
+        own = self._own.get(launch, 0)
         peer_load = self.peer_load
-        others = peer_load.load.get(launch, 0) if launch in self._capacity else 0
-        if not ours and not others:
-            for known in (self.load, self.mine, self.soon):
-                known.pop(launch, None)
+        of_peers = peer_load.load.get(launch, 0) if launch in self._capacity else 0
+        if not own and not of_peers:
+            for counts in (self.load, self.own_load, self.soon):
+                counts.pop(launch, None)
             return
-        blocked = in_the_way(others, self._capacity[launch], peer_load.gateways) if others else 0
-        self.load[launch] = ours + blocked
-        self.mine[launch] = self.load[launch] if launch in self.limits else ours
-        self.soon[launch] = soon(ours, self._before.get(launch, 0), others, peer_load.busy)
+        blocked = in_the_way(of_peers, self._capacity[launch], peer_load.gateways) if of_peers else 0
+        self.load[launch] = own + blocked
+        self.own_load[launch] = self.load[launch] if launch in self.limits else own
+        self.soon[launch] = soon(own, self._own_at_report.get(launch, 0), of_peers, peer_load.busy)

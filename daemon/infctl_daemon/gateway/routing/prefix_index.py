@@ -36,7 +36,7 @@ class Replica:
     reserved: int = 0
     kv_tokens: int = 0
     rate: float | None = None
-    _pace: PrefillRate = field(default_factory=PrefillRate)
+    _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
     _other_requests: int = 0  # at the last poll: other gateways' requests
     _polled_at: float = 0.0
@@ -64,12 +64,14 @@ class Replica:
         return self.pending
 
     def observe(self, load: EngineLoad, now: float) -> None:
-        self._pace = self._pace.looked(load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6)
-        self.rate = self._pace.rate
+        self._prefill_rate = self._prefill_rate.looked(
+            load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6
+        )
+        self.rate = self._prefill_rate.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
         self._polled_at = now
-        others = (load.num_waiting_uncached_tokens or 0) - self.pending
-        self._others_until = now + others / self.rate if self.rate else 0.0
+        other_tokens = (load.num_waiting_uncached_tokens or 0) - self.pending
+        self._others_until = now + other_tokens / self.rate if self.rate else 0.0
         self.kv_tokens = load.max_total_num_tokens or self.kv_tokens
         self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity
 
@@ -90,17 +92,17 @@ class PrefixIndex(dict[str, list[Replica]]):
 
     def add(self, endpoint: Endpoint, replicas: int, salt: str, kv_tokens: int = 0) -> None:
         if endpoint.launch not in self:
-            self[endpoint.launch] = [Replica(n, _replica(endpoint, n, replicas)) for n in range(replicas)]
+            self[endpoint.launch] = [Replica(n, _make_replica_endpoint(endpoint, n, replicas)) for n in range(replicas)]
         for replica in self[endpoint.launch]:
             replica.salt = salt
             replica.kv_tokens = kv_tokens or replica.kv_tokens
 
 
-def _replica(whole: Endpoint, number: int, replicas: int) -> Endpoint:
+def _make_replica_endpoint(endpoint: Endpoint, number: int, replicas: int) -> Endpoint:
     return replace(
-        whole,
-        group=f"{whole.group}/{number}",
+        endpoint,
+        group=f"{endpoint.group}/{number}",
         launch=str(number),
-        max_running=max(1, whole.max_running // replicas),
-        max_queued=max(1, whole.max_queued // replicas),
+        max_running=max(1, endpoint.max_running // replicas),
+        max_queued=max(1, endpoint.max_queued // replicas),
     )

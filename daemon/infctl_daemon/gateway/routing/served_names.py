@@ -41,11 +41,13 @@ def find_names(
     for endpoint in endpoints:
         running[endpoint.pool].add(endpoint.template_hash)
         names.pools[endpoint.model] = []
-    live = {name: _live_settings(pools[name], histories.get(name, PoolHistory()), running[name]) for name in pools}
-    for name, revisions in live.items():
+    live_settings = {
+        name: _live_settings(pools[name], histories.get(name, PoolHistory()), running[name]) for name in pools
+    }
+    for name, revisions in live_settings.items():
         for model in {settings.model for settings in revisions}:
             names.pools.setdefault(model, []).append(pools[name])
-    for name, revisions in sorted(live.items()):
+    for name, revisions in sorted(live_settings.items()):
         for alias in (alias for settings in revisions for alias in settings.aliases):
             # a pool may turn its own model's name into an alias, and both revisions then answer to it
             is_free = alias not in names.pools or names.pools[alias] == [pools[name]]
@@ -57,5 +59,5 @@ def find_names(
 
 def _live_settings(pool: PoolSpec, history: PoolHistory, running: set[str]) -> list[RevisionSettings]:
     current = settings_of(pool)
-    known = history.settings | {template_hash(pool): current}
-    return [known.get(revision_hash, current) for revision_hash in sorted({history.stable, *running})]
+    settings_by_hash = history.settings | {template_hash(pool): current}
+    return [settings_by_hash.get(revision_hash, current) for revision_hash in sorted({history.stable, *running})]

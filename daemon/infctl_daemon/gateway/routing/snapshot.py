@@ -25,8 +25,8 @@ from infctl_daemon.proc.state_file import write_durably
 log = structlog.get_logger()
 STATE_DIR = "/var/lib/infctl/gateway"
 MAX_AGE = 900.0
-SPACING = 1.0
-REFRESH = 60.0  # even without changes, so that its age shows when etcd last responded
+MIN_WRITE_INTERVAL = 1.0
+REFRESH_INTERVAL = 60.0  # even without changes, so that its age shows when etcd last responded
 MAX_BYTES = 256 * 1024 * 1024
 CLOCK_SLACK_S = 60.0
 
@@ -71,9 +71,9 @@ class SnapshotFile:
 
     def clean(self) -> None:
         """Remove temporary files left by an interrupted write."""
-        for left in self.path.parent.glob(f".{self.path.name}.*.tmp"):
+        for leftover in self.path.parent.glob(f".{self.path.name}.*.tmp"):
             with contextlib.suppress(OSError):
-                left.unlink()
+                leftover.unlink()
 
     def read(self) -> Snapshot | None:
         """Return the snapshot, however old, or None if there is no file. Raises SnapshotRejected."""
@@ -92,17 +92,17 @@ class SnapshotFile:
             raise SnapshotRejected(f"it cannot be read: {error.strerror}") from None
         finally:
             os.close(fd)
-        return self._checked(data)
+        return self._decode(data)
 
-    def _check_owner(self, found: os.stat_result) -> None:
-        if not stat.S_ISREG(found.st_mode) or found.st_size > MAX_BYTES:
+    def _check_owner(self, status: os.stat_result) -> None:
+        if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_BYTES:
             raise SnapshotRejected("it is not a regular file, or is too large")
-        if found.st_mode & 0o077:
-            raise SnapshotRejected(f"others may read or write it (mode {stat.S_IMODE(found.st_mode):04o}, not 0600)")
-        if found.st_uid != os.geteuid():
-            raise SnapshotRejected(f"it belongs to user {found.st_uid}")
+        if status.st_mode & 0o077:
+            raise SnapshotRejected(f"others may read or write it (mode {stat.S_IMODE(status.st_mode):04o}, not 0600)")
+        if status.st_uid != os.geteuid():
+            raise SnapshotRejected(f"it belongs to user {status.st_uid}")
 
-    def _checked(self, data: bytes) -> Snapshot:
+    def _decode(self, data: bytes) -> Snapshot:
         try:
             snapshot = msgspec.json.decode(data, type=Snapshot)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -141,7 +141,7 @@ class SnapshotWriter:
         if self._file.max_age == 0:
             return  # it would never be read, and it holds keys
         self._file.clean()
-        refresh = min(REFRESH, max(SPACING, self._file.max_age / 4))
+        refresh = min(REFRESH_INTERVAL, max(MIN_WRITE_INTERVAL, self._file.max_age / 4))
         while True:
             changed = False
             with contextlib.suppress(TimeoutError):
@@ -150,14 +150,14 @@ class SnapshotWriter:
                     changed = await self._table.changed.wait()
             self._table.changed.clear()
             await self._write(changed=changed)
-            await asyncio.sleep(SPACING)
+            await asyncio.sleep(MIN_WRITE_INTERVAL)
 
     async def _write(self, *, changed: bool) -> None:
         if self._table.source != "store" or self._table.replaced:
             return
         snapshot = self._table.capture()
         old = self._written
-        if not changed and old is not None and snapshot.taken_ms - old.taken_ms < SPACING * 1000.0:
+        if not changed and old is not None and snapshot.taken_ms - old.taken_ms < MIN_WRITE_INTERVAL * 1000.0:
             return  # nothing new from etcd
         try:
             await asyncio.to_thread(self._file.write, snapshot)

@@ -119,9 +119,9 @@ class DecodeSpeeds:
             batch_size=batch_size,
             context_tokens=batch_size * min(previous_length, worker.context_length) if is_recent else 0.0,
         )
-        self._remember(record.launch, sample)
+        self._store_sample(record.launch, sample)
         if not is_recent or not context_length:
-            self._judge(record.launch, sample, now, is_load_known=False)
+            self._update_slowdown(record.launch, sample, now, is_load_known=False)
             return
 
         # Doubts favour the worker that is judged: it gets the longer context, and its steps lose any time in which they
@@ -134,7 +134,7 @@ class DecodeSpeeds:
             return
         context_tokens = batch_size * max(previous_length, worker.context_length)
         sample = replace(sample, step_seconds=sample.step_seconds * decode_share, context_tokens=context_tokens)
-        self._judge(record.launch, sample, now, is_load_known=True)
+        self._update_slowdown(record.launch, sample, now, is_load_known=True)
         self.token_seconds[record.launch] = sample.token_seconds
         worker.measured_at = now
 
@@ -159,7 +159,7 @@ class DecodeSpeeds:
         if not peers:
             self._peers.pop(worker.pool_role, None)
 
-    def _remember(self, launch: str, sample: SpeedSample) -> None:
+    def _store_sample(self, launch: str, sample: SpeedSample) -> None:
         worker = self._workers[launch]
         worker.samples.pop(sample.load_bucket, None)
         worker.samples[sample.load_bucket] = sample
@@ -169,7 +169,7 @@ class DecodeSpeeds:
         peers.pop(launch, None)
         peers[launch] = worker
 
-    def _judge(self, launch: str, sample: SpeedSample, now: float, *, is_load_known: bool) -> None:
+    def _update_slowdown(self, launch: str, sample: SpeedSample, now: float, *, is_load_known: bool) -> None:
         """Update the launch's slowdown. A sample at an unknown load can only end it."""
         worker = self._workers[launch]
         peers = (

@@ -70,8 +70,8 @@ class RoutingTable:
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
         self._quarantine: dict[str, str] = {}
-        self._silent: set[str] = set()
-        self._over: set[str] = set()
+        self._stalled_launches: set[str] = set()
+        self._ended_launches: set[str] = set()
         self._incapable: set[str] = set()
         self._pairs: dict[str, dict[str, PairState]] = {}  # by decode launch, then by prefill launch
         self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
@@ -103,7 +103,11 @@ class RoutingTable:
         limits = self.cluster_load.limits
         inputs = open_circuits, self.unverified.barred(), self._tokenizers.count, limits
         if self._candidates is None or self._candidates[0] != inputs:
-            views = [self._current_view(one, open_circuits) for one in self._records.values() if self._routable(one)]
+            views = [
+                self._current_view(record, open_circuits)
+                for record in self._records.values()
+                if self._is_routable(record)
+            ]
             self._candidates = (*inputs[:3], dict(limits)), Candidates(with_standby(views, self._spares))
         return self._candidates[1]
 
@@ -124,15 +128,17 @@ class RoutingTable:
             view = replace(view, capabilities=view.capabilities & ROUTE_CAPABILITIES)
         if view.role is Role.DECODE:
             states = self._pairs.get(launch, {}).items()
-            passed, wrong = (frozenset(p for p, state in states if state is wanted) for wanted in _CONCLUSIVE)
+            passed, wrong = (
+                frozenset(prefill for prefill, state in states if state is wanted) for wanted in _CONCLUSIVE
+            )
             view = replace(view, passed=passed, wrong=wrong)
         return view
 
-    def _changed(self) -> None:
+    def _invalidate_caches(self) -> None:
         """Invalidate the cached candidates and models."""
         self._candidates = self._names = None
 
-    def _routable(self, record: EndpointRecord) -> bool:
+    def _is_routable(self, record: EndpointRecord) -> bool:
         launch = record.launch
         registered = self._generations.get(record.group)
         return (
@@ -143,9 +149,9 @@ class RoutingTable:
                 or (launch == registered.launch and not registered.fenced)
             )
             and launch not in self._faults
-            and launch not in self._over
+            and launch not in self._ended_launches
             and self.unverified.allows(launch)
-            and (launch not in self._quarantine or launch in self._silent)
+            and (launch not in self._quarantine or launch in self._stalled_launches)
             and (secret := self._secrets.get(record.group)) is not None
             and secret.launch == launch
             and self._tokenizers.get(record.tokenizer_digest) is not None
@@ -172,7 +178,7 @@ class RoutingTable:
 
     def has_adapter(self, model: str, adapter: str) -> bool:
         """Return whether any group of the model was started with the adapter. Engines reject unknown ones."""
-        return bool(adapter) and any(v.model == model and adapter in v.adapters for v in self._views.values())
+        return bool(adapter) and any(view.model == model and adapter in view.adapters for view in self._views.values())
 
     def recovery_tokens(self, model: str) -> int:
         """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
@@ -233,24 +239,24 @@ class RoutingTable:
             self.load.pop(launch, None)
             if launch not in self._foreign:
                 self.silent.pop(launch, None)
-        self.cluster_load.ours(launch, count)
+        self.cluster_load.set_own_count(launch, count)
 
-    def add_foreign(self, launch: str, more: int) -> None:
+    def add_foreign(self, launch: str, change: int) -> None:
         """Adjust the number of slots in the launch's queue that are taken by unknown requests."""
-        self.silent[launch] += more
-        if left := self._foreign.pop(launch, 0) + more:
-            self._foreign[launch] = left
+        self.silent[launch] += change
+        if foreign := self._foreign.pop(launch, 0) + change:
+            self._foreign[launch] = foreign
         elif launch not in self.load:
             del self.silent[launch]
 
     def observe_load(self, launch: str, *, kv_pressure: bool) -> None:
         """Record whether the launch is under KV pressure, in which case new requests wait in the gateway."""
         record = self._launches.get(launch)
-        before = self.cluster_load.limits.get(launch)
-        if record is None or not (kv_pressure or before):
+        previous_limit = self.cluster_load.limits.get(launch)
+        if record is None or not (kv_pressure or previous_limit):
             return
         self.cluster_load.observe_load(launch, self._views[record.group].capacity, kv_pressure=kv_pressure)
-        if kv_pressure and before is None:
+        if kv_pressure and previous_limit is None:
             log.info("worker.cramped", **record_fields(record), requests=self.load.get(launch, 0))
         if not kv_pressure:
             notify(self.on_capacity)
@@ -258,9 +264,9 @@ class RoutingTable:
     def update_peers(self, peer_load: PeerLoad) -> None:
         """Apply the peers' load, and the number of gateways that share each engine's queue."""
         if peer_load.gateways != self.cluster_load.peer_load.gateways:
-            shared = max(1, peer_load.gateways)
-            self._views = {group: replace(view, gateways=shared) for group, view in self._views.items()}
-            self._changed()
+            gateways = max(1, peer_load.gateways)
+            self._views = {group: replace(view, gateways=gateways) for group, view in self._views.items()}
+            self._invalidate_caches()
         self.cluster_load.update_peers(peer_load, {view.launch: view.capacity for view in self._views.values()})
 
     def note_dispatch(self, launch: str, count: int, at_ms: float) -> None:
@@ -278,33 +284,33 @@ class RoutingTable:
         if launch in self._quarantine:
             return False
         self._quarantine[launch] = why
-        self._changed()
+        self._invalidate_caches()
         if silent:
-            self._silent.add(launch)
+            self._stalled_launches.add(launch)
         return True
 
     def release(self, launch: str, why: str = "") -> None:
         """End a quarantine; with `why`, only if that was its reason."""
         if why and self._quarantine.get(launch) != why:
             return
-        self._silent.discard(launch)
+        self._stalled_launches.discard(launch)
         if self._quarantine.pop(launch, None) is not None:
-            self._changed()
+            self._invalidate_caches()
             notify(self.on_capacity)
 
     def over(self, launch: str) -> bool:
         """Record that the launch's daemon reports it ended; return False if that was known."""
-        if launch in self._over or launch not in self._launches:
+        if launch in self._ended_launches or launch not in self._launches:
             return False
-        self._over.add(launch)
-        self._changed()
+        self._ended_launches.add(launch)
+        self._invalidate_caches()
         return True
 
     def withdraw_capabilities(self, launch: str, why: str) -> None:
         """Stop believing the capabilities that a launch lists, because it did not confirm a replay."""
         if launch not in self._incapable and (record := self._launches.get(launch)) is not None:
             self._incapable.add(launch)
-            self._changed()
+            self._invalidate_caches()
             hint = f"check the engine plugin with infctl logs {record.group}, then restart the group"
             log.error("worker.capabilities_withdrawn", **record_fields(record), why=why, hint=hint)
 
@@ -312,13 +318,15 @@ class RoutingTable:
         """Record what is known of the KV transfer between two launches."""
         if prefill in self._launches and decode in self._launches and state is not self.pair_state(prefill, decode):
             self._pairs.setdefault(decode, {})[prefill] = state
-            self._changed()
+            self._invalidate_caches()
             if state is PairState.PASSED:
                 notify(self.on_capacity)
 
     def unproven(self) -> list[str]:
         """Return the launches that are routed to only on etcd's last known state."""
-        return [launch for launch in self._launches if launch not in self._over and launch not in self.unverified]
+        return [
+            launch for launch in self._launches if launch not in self._ended_launches and launch not in self.unverified
+        ]
 
     def quarantined(self) -> dict[str, str]:
         return dict(self._quarantine)
@@ -326,25 +334,25 @@ class RoutingTable:
     # updates from etcd
     def put_endpoint(self, record: EndpointRecord, *, proven: bool = True, until: float = FOREVER) -> None:
         """Add an endpoint. With `until` (monotonic seconds) it comes from a snapshot, and needs a probe."""
-        before = self._records.get(record.group)
-        if before is not None and before.launch != record.launch:
-            self._forget_launch(before.launch)
+        previous = self._records.get(record.group)
+        if previous is not None and previous.launch != record.launch:
+            self._forget_launch(previous.launch)
         self._records[record.group] = self._launches[record.launch] = record
-        self._views[record.group] = self._view(record)
+        self._views[record.group] = self._make_view(record)
         caches = max(1, record.replicas * record.attention_ranks)
         self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens)
         self.longest_context = max(self.longest_context, record.context_length)
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:
             self.unverified.settle(record.launch)
-            self._over.discard(record.launch)
+            self._ended_launches.discard(record.launch)
         else:
             self.unverified.add(record.launch, self._grace, proven=proven, until=until)
-        self._changed()
+        self._invalidate_caches()
         self.changed.set()
 
-    def _view(self, record: EndpointRecord) -> Endpoint:
-        view = _endpoint(record, max(1, self.cluster_load.peer_load.gateways))
+    def _make_view(self, record: EndpointRecord) -> Endpoint:
+        view = _make_endpoint(record, max(1, self.cluster_load.peer_load.gateways))
         if record.url.startswith("http://") or (self.has_engine_ca and record.url.startswith("https://")):
             return view
         if record.url.startswith("https://"):
@@ -354,14 +362,14 @@ class RoutingTable:
 
     def put_secret(self, group: str, secret: Secret) -> None:
         self._secrets[group] = secret
-        self._changed()
+        self._invalidate_caches()
         self.changed.set()
         notify(self.on_capacity)
 
     def put_pool(self, pool: str, spec: PoolSpec) -> None:
         self._pools[pool] = spec
         (self.least_loaded_pools.add if spec.routing == LEAST_LOADED else self.least_loaded_pools.discard)(pool)
-        self._pools_changed()
+        self._on_pools_changed()
 
     def put_history(self, pool: str, history: PoolHistory | None) -> None:
         if history == self._histories.get(pool):
@@ -370,7 +378,7 @@ class RoutingTable:
             del self._histories[pool]
         else:
             self._histories[pool] = history
-        self._pools_changed()
+        self._on_pools_changed()
 
     def put_spares(self, pool: str, roles: dict[str, Spares]) -> None:
         """Set the warm spares of the pool's roles that have any."""
@@ -380,7 +388,7 @@ class RoutingTable:
             self._spares[pool] = roles
         else:
             del self._spares[pool]
-        self._changed()
+        self._invalidate_caches()
         self.changed.set()
         notify(self.on_capacity)
 
@@ -392,16 +400,16 @@ class RoutingTable:
             self.trials[pool] = TrafficShare(template_hash)
             self.trial_started.set()
 
-    def _pools_changed(self) -> None:
-        self._changed()
+    def _on_pools_changed(self) -> None:
+        self._invalidate_caches()
         self.changed.set()
 
     def put_generation(self, group: str, generation: Generation) -> None:
-        known = self._generations.get(group)
-        if known is None or generation.generation > known.generation:
+        previous = self._generations.get(group)
+        if previous is None or generation.generation > previous.generation:
             self._generations[group] = generation
-            self._changed()
-            self._drop_if_over(group)
+            self._invalidate_caches()
+            self._drop_if_ended(group)
             self.changed.set()
             notify(self.on_capacity)
 
@@ -409,11 +417,11 @@ class RoutingTable:
         if notice.launch in self._faults:
             return
         self._faults[notice.launch] = notice
-        self._changed()
+        self._invalidate_caches()
         if len(self._faults) > MAX_FAULTS:
             self._faults.pop(next(iter(self._faults)))
         notify(self.on_fault, notice)
-        self._drop_if_over(notice.group)
+        self._drop_if_ended(notice.group)
         self.changed.set()
 
     def delete_endpoint(self, group: str) -> None:
@@ -431,13 +439,13 @@ class RoutingTable:
         record = self._records.get(group)
         if record is None or not self._may_live(record):
             self._secrets.pop(group, None)
-            self._changed()
+            self._invalidate_caches()
             self.changed.set()
 
     def delete_pool(self, pool: str) -> None:
         self._pools.pop(pool, None)
         self.least_loaded_pools.discard(pool)
-        self._pools_changed()
+        self._on_pools_changed()
 
     def forget(self, launch: str) -> None:
         """Remove a launch whose grace period is over."""
@@ -450,7 +458,7 @@ class RoutingTable:
         registered = self._generations.get(record.group)
         return registered is not None and registered.launch == record.launch and record.launch not in self._faults
 
-    def _drop_if_over(self, group: str) -> None:
+    def _drop_if_ended(self, group: str) -> None:
         """Drop an unverified launch as soon as etcd contradicts it."""
         record = self._records.get(group)
         if record is not None and record.launch in self.unverified and not self._may_live(record):
@@ -468,19 +476,19 @@ class RoutingTable:
         self.prefixes.pop(launch, None)
         self.speeds.forget(launch)
         self._quarantine.pop(launch, None)
-        self._silent.discard(launch)
-        self._over.discard(launch)
+        self._stalled_launches.discard(launch)
+        self._ended_launches.discard(launch)
         self._incapable.discard(launch)
         self._pairs.pop(launch, None)
         for states in self._pairs.values():
             states.pop(launch, None)
         self.unverified.settle(launch)
-        self._changed()
+        self._invalidate_caches()
 
 
-def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
+def _make_endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
     role = group_role(record.role)
-    known = role in tuple(Role)
+    is_known_role = role in tuple(Role)
     return Endpoint(
         group=record.group,
         pool=record.pool,
@@ -494,20 +502,20 @@ def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
         vocab_size=record.vocab_size,
         max_running=record.max_running,
         max_queued=record.max_queued,
-        state=_state(record.state) if known else EndpointState.UNFIT,
+        state=_parse_state(record.state) if is_known_role else EndpointState.UNFIT,
         deterministic=record.deterministic,
         node=record.node,
         adapters=frozenset(record.adapters),
         engine_version=record.engine_version,
         gateways=gateways,
         capabilities=frozenset(record.capabilities),
-        role=Role(role) if known else Role.UNIFIED,
+        role=Role(role) if is_known_role else Role.UNIFIED,
         task=task_of(record.role),
         template_hash=record.template_hash,
     )
 
 
-def _state(value: str) -> EndpointState:
+def _parse_state(value: str) -> EndpointState:
     """Parse an endpoint state; an unknown one gets no new work."""
     try:
         return EndpointState(value)

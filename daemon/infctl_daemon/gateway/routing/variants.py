@@ -32,26 +32,26 @@ class Variants:
     def __init__(self, table: RoutingTable) -> None:
         self._table = table
         self._candidates: Candidates | None = None
-        self._known: dict[tuple[str, str], list[ServedVariant]] = {}
+        self._cache: dict[tuple[str, str], list[ServedVariant]] = {}
 
     def of(self, model: str, pin: str = "") -> Sequence[ServedVariant]:
         """Return the variants that can take new requests, the least loaded first. `pin`: in this group only."""
         candidates = self._table.candidates()
         if candidates is not self._candidates:
             self._candidates = candidates
-            self._known = {}
-        if (found := self._known.get((model, pin))) is None:
-            endpoints = answering((e for e in candidates.endpoints if e.model == model), pin)
-            found = [self._served(some) for some in by_variant(endpoints).values()]
-            if found:  # misses are not cached: clients may send any name
-                self._known[model, pin] = found
-        return found if len(found) < 2 else sorted(found, key=self._rank)
+            self._cache = {}
+        if (variants := self._cache.get((model, pin))) is None:
+            endpoints = answering((endpoint for endpoint in candidates.endpoints if endpoint.model == model), pin)
+            variants = [self._describe_variant(members) for members in by_variant(endpoints).values()]
+            if variants:  # misses are not cached: clients may send any name
+                self._cache[model, pin] = variants
+        return variants if len(variants) < 2 else sorted(variants, key=self._rank)
 
     def best(self, model: str) -> ServedVariant:
         """Return the variant that a new request would try first. Raises ClientError."""
-        if not (found := self.of(model)):
+        if not (variants := self.of(model)):
             raise self.unavailable(model)
-        return found[0]
+        return variants[0]
 
     def unavailable(self, model: str) -> ClientError:
         """Return the error for a model without a variant."""
@@ -65,14 +65,14 @@ class Variants:
         """
         table = self._table
         digest = stream.tokenizer_digest
-        endpoints = [e for e in table.endpoints() if e.model == stream.model]
-        readable = [e for e in endpoints if digest in ("", e.tokenizer_digest)]
-        began = table.record(stream.launch)
-        revision = table.revisions.resolve_stored(stream.revision, began.tokenizer if began else "")
-        if found := by_variant(e for e in readable if revision in ("", e.revision)):
-            return self._served(next(iter(found.values())))
+        endpoints = [endpoint for endpoint in table.endpoints() if endpoint.model == stream.model]
+        readable = [endpoint for endpoint in endpoints if digest in ("", endpoint.tokenizer_digest)]
+        first_worker = table.record(stream.launch)
+        revision = table.revisions.resolve_stored(stream.revision, first_worker.tokenizer if first_worker else "")
+        if variants := by_variant(endpoint for endpoint in readable if revision in ("", endpoint.revision)):
+            return self._describe_variant(next(iter(variants.values())))
         if ended and endpoints and (tokenizer := table.tokenizer(digest)) is not None:
-            record = self._served((readable or endpoints)[:1]).record
+            record = self._describe_variant((readable or endpoints)[:1]).record
             return ServedVariant(replace(record, revision=stream.revision, tokenizer_digest=digest), tokenizer)
         if endpoints:
             message = f"no ready group serves revision {stream.revision[:16]} of {stream.model} now"
@@ -81,31 +81,35 @@ class Variants:
             raise NoWorkerForTakeover(stream.model)
         raise self.unavailable(stream.model)
 
-    def _served(self, endpoints: Sequence[Endpoint]) -> ServedVariant:
+    def _describe_variant(self, endpoints: Sequence[Endpoint]) -> ServedVariant:
         """Describe endpoints of one variant by a record that has the longest context among them."""
-        lead = max(endpoints, key=lambda e: (e.role is not Role.PREFILL, e.context_length))
+        lead = max(endpoints, key=lambda endpoint: (endpoint.role is not Role.PREFILL, endpoint.context_length))
         record = self._table.record(lead.launch)
         tokenizer = self._table.tokenizer(lead.tokenizer_digest)
         assert record is not None and tokenizer is not None  # it is routable
         # An older daemon's launch does not know the engine's special tokens. Its prompts must not differ for that.
-        records = (record, *(self._table.record(e.launch) for e in endpoints))
-        informed = next((other for other in records if other and other.prompt_affixes is not None), record)
+        records = (record, *(self._table.record(endpoint.launch) for endpoint in endpoints))
+        with_affixes = next((other for other in records if other and other.prompt_affixes is not None), record)
         record = replace(
             record,
             revision=lead.revision,
-            eos_ids=informed.eos_ids,
-            prompt_affixes=informed.prompt_affixes,
+            eos_ids=with_affixes.eos_ids,
+            prompt_affixes=with_affixes.prompt_affixes,
             context_length=longest_context(endpoints) or lead.context_length,
-            deterministic=any(e.deterministic for e in endpoints),
+            deterministic=any(endpoint.deterministic for endpoint in endpoints),
         )
-        shortest = min(e.context_length for e in endpoints)
-        has_chat_layer = all(CHAT in e.capabilities for e in endpoints)
+        shortest = min(endpoint.context_length for endpoint in endpoints)
+        has_chat_layer = all(CHAT in endpoint.capabilities for endpoint in endpoints)
         return ServedVariant(record, tokenizer, endpoints, shortest, has_chat_layer=has_chat_layer)
 
     def _rank(self, served: ServedVariant) -> tuple[bool, bool, float, float]:
         """Rank by utilisation. Ties are drawn by capacity, so that an idle pool uses all variants."""
-        ready = [e for e in served.endpoints if e.state is EndpointState.READY and e.role is not Role.PREFILL]
-        active = [e for e in ready if not e.standby]
-        capacity = max(1, sum(e.capacity for e in active))
-        load = sum(self._table.cluster_load.soon.get(e.launch, 0) for e in active)
+        ready = [
+            endpoint
+            for endpoint in served.endpoints
+            if endpoint.state is EndpointState.READY and endpoint.role is not Role.PREFILL
+        ]
+        active = [endpoint for endpoint in ready if not endpoint.standby]
+        capacity = max(1, sum(endpoint.capacity for endpoint in active))
+        load = sum(self._table.cluster_load.soon.get(endpoint.launch, 0) for endpoint in active)
         return not ready, not active, load / capacity, random.expovariate(capacity)

@@ -29,8 +29,8 @@ from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.log import error_fields, record_fields
 
 log = structlog.get_logger()
-RETRY_FIRST = 0.2
-RETRY_MAX = 5.0
+FIRST_RETRY_SECONDS = 0.2
+MAX_RETRY_SECONDS = 5.0
 SNAPSHOT_AFTER = 0.5  # seconds that a start waits for etcd before it uses the snapshot
 
 
@@ -52,7 +52,7 @@ class RoutingWatcher(RoutingTable):
         self._file = file
         self._interrupted: set[str] = set()
         self._listed = False
-        self._earlier: Snapshot | None = None
+        self._snapshot_to_compare: Snapshot | None = None
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
         self.daemons: DaemonProbe | None = None  # fetches tokenizers that this host lacks
         self.source = ""
@@ -81,8 +81,8 @@ class RoutingWatcher(RoutingTable):
 
     def capture(self) -> Snapshot:
         """Return a snapshot of the table, dated when etcd last confirmed it."""
-        old_ms = (asyncio.get_running_loop().time() - self.fresh_at) * 1000.0
-        taken_ms = stamp.now_ms() - old_ms
+        age_ms = (asyncio.get_running_loop().time() - self.fresh_at) * 1000.0
+        taken_ms = stamp.now_ms() - age_ms
         return Snapshot(
             cluster=self._keys.cluster,
             cluster_id=self.cluster_id,
@@ -100,41 +100,41 @@ class RoutingWatcher(RoutingTable):
 
     async def run(self) -> None:
         """List, then watch, and start over after an error. Runs until cancelled."""
-        delay = RETRY_FIRST
-        logged = ""
+        delay = FIRST_RETRY_SECONDS
+        logged_reason = ""
         while True:
             try:
-                revision = await (self._list() if self.source else self._begin())
+                revision = await (self._list() if self.source else self._list_at_start())
             except StoreError as error:
-                if error.reason != logged:
+                if error.reason != logged_reason:
                     log.warning("store.unavailable", **error_fields(error))
-                    logged = error.reason
-                self._lost("")
+                    logged_reason = error.reason
+                self._mark_interrupted("")
                 await asyncio.sleep(delay)
-                delay = min(RETRY_MAX, delay * 2)
+                delay = min(MAX_RETRY_SECONDS, delay * 2)
                 continue
-            if logged:
+            if logged_reason:
                 log.info("store.available", revision=revision)
-            delay = RETRY_FIRST
-            logged = ""
+            delay = FIRST_RETRY_SECONDS
+            logged_reason = ""
             self._interrupted.clear()
             self.source = "store"
             self.ready.set()
             try:
-                async with asyncio.TaskGroup() as group:
-                    if self._earlier is not None:
-                        earlier = self._earlier
-                        self._earlier = None
-                        group.create_task(self._compare(earlier))
+                async with asyncio.TaskGroup() as tasks:
+                    if self._snapshot_to_compare is not None:
+                        snapshot = self._snapshot_to_compare
+                        self._snapshot_to_compare = None
+                        tasks.create_task(self._compare_with_snapshot(snapshot))
                     for prefix in self._prefixes:
                         watch = self._store.watch(prefix, start_revision=revision + 1)
-                        group.create_task(self._follow(prefix, watch))
+                        tasks.create_task(self._follow(prefix, watch))
             except* StoreError as errors:
                 # watches should never end; list again so that the table does not go stale
                 log.warning("watch.ended", why=str(errors.exceptions[0]))
 
     # start-up
-    async def _begin(self) -> int:
+    async def _list_at_start(self) -> int:
         """List for the first time, serving from the snapshot meanwhile if etcd is slow."""
         snapshot = self._read_file()
         listing = asyncio.ensure_future(self._list())
@@ -145,7 +145,7 @@ class RoutingWatcher(RoutingTable):
             if not self._listed:
                 await self._restore(snapshot)
                 return await listing
-            self._earlier = snapshot
+            self._snapshot_to_compare = snapshot
             return await listing
         finally:
             listing.cancel()
@@ -155,11 +155,11 @@ class RoutingWatcher(RoutingTable):
             return None
         try:
             return self._file.read()
-        except SnapshotRejected as why:
-            self._refuse(str(why))
+        except SnapshotRejected as error:
+            self._reject_snapshot(str(error))
             return None
 
-    def _refuse(self, why: str) -> None:
+    def _reject_snapshot(self, why: str) -> None:
         assert self._file is not None
         log.warning("snapshot.refused", file=str(self._file.path), why=why)
         self._file = None  # log it only once
@@ -167,9 +167,9 @@ class RoutingWatcher(RoutingTable):
     async def _restore(self, snapshot: Snapshot) -> None:
         """Load a snapshot. Its endpoints are unverified, and etcd must turn out to be the same database."""
         assert self._file is not None
-        left = self._file.max_age - snapshot.age()
-        if left <= 0:
-            self._refuse(f"it is {snapshot.age():.0f} s old, more than {self._file.max_age:g} s")
+        seconds_left = self._file.max_age - snapshot.age()
+        if seconds_left <= 0:
+            self._reject_snapshot(f"it is {snapshot.age():.0f} s old, more than {self._file.max_age:g} s")
             return
         now = asyncio.get_running_loop().time()
         # no await here: an update from etcd must see all of the snapshot or none of it
@@ -186,8 +186,8 @@ class RoutingWatcher(RoutingTable):
         for group, secret in snapshot.secrets.items():
             self.put_secret(group, secret)
         for record in snapshot.endpoints:
-            self.put_endpoint(record, proven=False, until=now + left)
-        self._lost("")
+            self.put_endpoint(record, proven=False, until=now + seconds_left)
+        self._mark_interrupted("")
         self._store.expect(snapshot.cluster_id, snapshot.revision)
         self.cluster_id = snapshot.cluster_id
         self.revision = snapshot.revision
@@ -204,10 +204,10 @@ class RoutingWatcher(RoutingTable):
         for record in snapshot.endpoints:
             await self._load_tokenizer(record)
 
-    async def _compare(self, snapshot: Snapshot) -> None:
+    async def _compare_with_snapshot(self, snapshot: Snapshot) -> None:
         """Use the snapshot only to check that etcd is still the same database."""
         try:
-            why = await self._contradiction(snapshot)
+            why = await self._find_contradiction(snapshot)
         except StoreError as error:
             log.info("snapshot.not_compared", why=error.message)
             return
@@ -218,91 +218,91 @@ class RoutingWatcher(RoutingTable):
             )
             self.on_replaced(message)
 
-    async def _contradiction(self, snapshot: Snapshot) -> str:
+    async def _find_contradiction(self, snapshot: Snapshot) -> str:
         if snapshot.cluster_id != self.cluster_id:
             return f"the store's cluster id was {snapshot.cluster_id:x} and is {self.cluster_id:x}"
         if self.revision < snapshot.revision:
             return f"the store's revision was {snapshot.revision} and is {self.revision}"
         # etcd may have advanced since, but its contents at that revision cannot have changed
         try:
-            then = await self._store.range(self._keys.groups, revision=snapshot.revision)
+            listing = await self._store.range(self._keys.groups, revision=snapshot.revision)
         except Compacted:
-            then = await self._store.range(self._keys.groups)
-        held: dict[str, int] = {}
-        for kv in then.kvs:
+            listing = await self._store.range(self._keys.groups)
+        generations: dict[str, int] = {}
+        for kv in listing.kvs:
             parts = self._keys.parts(kv.key)
             if parts[2:] == ("generation",):
                 with contextlib.suppress(BadRecord):
-                    held[parts[1]] = decode(Generation, kv.value).generation
-        for group, known in snapshot.generations.items():
-            if held.get(group, 0) < known.generation:
-                return f"group {group} had generation {known.generation} and has {held.get(group, 0)}"
+                    generations[parts[1]] = decode(Generation, kv.value).generation
+        for group, saved in snapshot.generations.items():
+            if generations.get(group, 0) < saved.generation:
+                return f"group {group} had generation {saved.generation} and has {generations.get(group, 0)}"
         return ""
 
     # watching
     async def _list(self) -> int:
         first = await self._store.range(self._prefixes[0])
-        rest = [(p, await self._store.range(p, revision=first.revision)) for p in self._prefixes[1:]]
+        rest = [(prefix, await self._store.range(prefix, revision=first.revision)) for prefix in self._prefixes[1:]]
         self.cluster_id = self._store.cluster_id
         self._listed = True
         # endpoints go last, when everything that could invalidate them is known
-        for prefix, listed in (*rest, (self._prefixes[0], first)):
-            await self._replace(prefix, listed.kvs)
-        self._seen(first.revision)
-        self._endpoints_seen(first.revision)
+        for prefix, listing in (*rest, (self._prefixes[0], first)):
+            await self._replace(prefix, listing.kvs)
+        self._advance_revision(first.revision)
+        self._advance_endpoints_revision(first.revision)
         return first.revision
 
     async def _replace(self, prefix: str, kvs: tuple[KeyValue, ...]) -> None:
         """Replace everything under the prefix."""
-        kept = {kv.key for kv in kvs}
-        for key in self._known(prefix) - kept:
+        listed_keys = {kv.key for kv in kvs}
+        for key in self._list_known_keys(prefix) - listed_keys:
             self._delete(key)
         for kv in kvs:
             await self._put(kv.key, kv.value)
 
     async def _follow(self, prefix: str, watch: AsyncIterator[WatchItem]) -> None:
-        async for item in watch:
-            if not isinstance(item, Interrupted):
+        async for update in watch:
+            if not isinstance(update, Interrupted):
                 self._interrupted.discard(prefix)
-            match item:
+            match update:
                 case Events(events, revision):
                     for event in events:
                         if event.value is None:
                             self._delete(event.key)
                         else:
                             await self._put(event.key, event.value)
-                    self._seen(revision)
+                    self._advance_revision(revision)
                     if prefix == self._keys.endpoints:
-                        self._endpoints_seen(revision)
+                        self._advance_endpoints_revision(revision)
                 case Relist(kvs, revision):
                     await self._replace(prefix, kvs)
-                    self._seen(revision)
+                    self._advance_revision(revision)
                     if prefix == self._keys.endpoints:
-                        self._endpoints_seen(revision)
+                        self._advance_endpoints_revision(revision)
                 case Alive():
                     self.fresh_at = asyncio.get_running_loop().time()
                 case Interrupted(reason):
-                    self._lost(prefix)
+                    self._mark_interrupted(prefix)
                     log.warning("watch.interrupted", prefix=prefix, why=reason)
 
-    def _lost(self, prefix: str) -> None:
+    def _mark_interrupted(self, prefix: str) -> None:
         self._interrupted.add(prefix)
         self.unverified.added.set()  # starts the probing of daemons during the outage
 
-    def _seen(self, revision: int) -> None:
+    def _advance_revision(self, revision: int) -> None:
         self.revision = max(self.revision, revision)
         self.fresh_at = asyncio.get_running_loop().time()
 
-    def _endpoints_seen(self, revision: int) -> None:
+    def _advance_endpoints_revision(self, revision: int) -> None:
         """Advance the endpoints' revision, which only their own watch can establish."""
         self.endpoints_revision = max(self.endpoints_revision, revision)
         self.endpoints_changed.set()
 
-    def _known(self, prefix: str) -> set[str]:
+    def _list_known_keys(self, prefix: str) -> set[str]:
         if prefix == self._keys.endpoints:
-            return {self._keys.endpoint(g) for g in self._records}
+            return {self._keys.endpoint(group) for group in self._records}
         if prefix == self._keys.secrets:
-            return {self._keys.secret(g) for g in self._secrets}
+            return {self._keys.secret(group) for group in self._secrets}
         if prefix == self._keys.pools:
             statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self._histories)}
             return {self._keys.pool_spec(pool) for pool in self._pools} | statuses
@@ -328,7 +328,8 @@ class RoutingWatcher(RoutingTable):
                     self.put_history(pool, PoolHistory(status.stable, stored_settings(status)))
                     roles = status.roles.items()
                     self.put_spares(
-                        pool, {name: Spares(r.desired, frozenset(r.spares)) for name, r in roles if r.spares}
+                        pool,
+                        {name: Spares(role.desired, frozenset(role.spares)) for name, role in roles if role.spares},
                     )
                 case ("groups", group, "generation"):
                     self.put_generation(group, decode(Generation, value))
@@ -359,27 +360,27 @@ class RoutingWatcher(RoutingTable):
             if digest not in self._fetching:
                 self._fetching[digest] = asyncio.create_task(self._fetch_tokenizer(digest, error))
 
-    async def _fetch_tokenizer(self, digest: str, local: ConfigError) -> None:
+    async def _fetch_tokenizer(self, digest: str, local_error: ConfigError) -> None:
         """Try the path and the node of each endpoint with this digest in turn, until one works or none is left."""
-        delay = RETRY_FIRST
-        turn = 0
+        delay = FIRST_RETRY_SECONDS
+        tries = 0
         logged = False
         try:
-            while records := [r for r in self.records() if r.tokenizer_digest == digest]:
-                record = records[turn % len(records)]
-                turn = turn + 1
+            while records := [record for record in self.records() if record.tokenizer_digest == digest]:
+                record = records[tries % len(records)]
+                tries = tries + 1
                 try:
                     await self._try_tokenizer(record)
                 except ConfigError as error:
-                    if not logged and turn > 1:  # the first try may come before the launch's key
+                    if not logged and tries > 1:  # the first try may come before the launch's key
                         logged = True
                         log.error(
                             "endpoint.unroutable",
-                            **{**record_fields(record), **error_fields(local)},
+                            **{**record_fields(record), **error_fields(local_error)},
                             fetch=error.message,
                         )
                     await asyncio.sleep(delay)
-                    delay = min(RETRY_MAX, delay * 2)
+                    delay = min(MAX_RETRY_SECONDS, delay * 2)
                     continue
                 log.info("tokenizer.loaded", **record_fields(record), digest=digest)
                 notify(self.on_capacity)

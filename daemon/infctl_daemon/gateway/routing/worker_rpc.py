@@ -25,7 +25,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
-TRIES = 3
+MAX_TRIES = 3
 TIMEOUT = 60.0
 BYTES_PER_SECOND = 50_000  # the minimum rate at which an overloaded worker renders and encodes
 POLL_INTERVAL = 0.25
@@ -80,26 +80,30 @@ class WorkerRpc:
         Without a body it is a GET. `once`: never resend what a worker has received. Raises NoWorkerResponse.
         """
         data = b"" if body is None else _encode(body)
-        passed: set[str] = set()
-        lost = 0
+        tried_launches: set[str] = set()
+        lost_requests = 0
         why = "none is ready"
         disconnected: EndpointRecord | None = None
-        for _ in range(TRIES):
+        for _ in range(MAX_TRIES):
             revision = self.table.revisions.resolve(like.revision, like.tokenizer)
-            wanted = Requirements(like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(passed))
-            if (record := self.pick(wanted, pin) or disconnected) is None:
+            requirements = Requirements(
+                like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(tried_launches)
+            )
+            if (record := self.pick(requirements, pin) or disconnected) is None:
                 break
             disconnected = None
-            passed.add(record.launch)
+            tried_launches.add(record.launch)
             try:
-                status, content = await self._wait(record, path, data, pin, may_leave=not (once or lost))
+                status, content = await self._wait_for_response(
+                    record, path, data, pin, may_leave=not (once or lost_requests)
+                )
             except TimeoutError:
                 raise WorkerTimeout(f"{record.group} did not answer within {_allowed(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
                 if isinstance(error, aiohttp.ClientConnectorError):
                     self.on_failure(record.launch, Break.REFUSED, str(error))
-                elif once or (lost := lost + 1) > 1:
+                elif once or (lost_requests := lost_requests + 1) > 1:
                     break
                 elif isinstance(error, aiohttp.ClientConnectionError):
                     disconnected = record
@@ -112,7 +116,7 @@ class WorkerRpc:
             log.warning("worker.no_answer", **record_fields(record), path=path, status=status)
         raise NoWorkerResponse(why)
 
-    async def _wait(
+    async def _wait_for_response(
         self, record: EndpointRecord, path: str, data: bytes, pin: str, *, may_leave: bool
     ) -> tuple[int, bytes]:
         """Return one worker's status and body. Raises _Stalled, TimeoutError and aiohttp's errors."""
@@ -122,10 +126,14 @@ class WorkerRpc:
         try:
             while may_leave and not (await asyncio.wait([posting], timeout=wait))[0]:
                 wait = POLL_INTERVAL
-                states = {e.launch: e.state for e in self.table.endpoints() if e.model == record.model}
-                working = states.get(record.launch) in (EndpointState.READY, EndpointState.DRAINING)
-                gone = self.table.record(record.launch) is None
-                if gone or (not working and not pin and EndpointState.READY in states.values()):
+                states = {
+                    endpoint.launch: endpoint.state
+                    for endpoint in self.table.endpoints()
+                    if endpoint.model == record.model
+                }
+                is_working = states.get(record.launch) in (EndpointState.READY, EndpointState.DRAINING)
+                is_gone = self.table.record(record.launch) is None
+                if is_gone or (not is_working and not pin and EndpointState.READY in states.values()):
                     raise _Stalled
             return await posting
         finally:
@@ -133,11 +141,11 @@ class WorkerRpc:
 
     async def _send(self, record: EndpointRecord, path: str, data: bytes) -> tuple[int, bytes]:
         headers = {"authorization": f"Bearer {self.table.api_key(record.launch)}", "content-type": "application/json"}
-        limit = aiohttp.ClientTimeout(total=_allowed(data))
+        timeout = aiohttp.ClientTimeout(total=_allowed(data))
         body = data if len(data) < 2**20 else io.BytesIO(data)  # aiohttp warns of large bytes
         send = self.http.post if data else self.http.get
-        async with send(f"{record.url}{path}", data=body or None, headers=headers, timeout=limit) as response:
+        async with send(f"{record.url}{path}", data=body or None, headers=headers, timeout=timeout) as response:
             content = bytearray()
-            while len(content) < MAX_RESPONSE_BYTES and (more := await response.content.readany()):
-                content += more
+            while len(content) < MAX_RESPONSE_BYTES and (chunk := await response.content.readany()):
+                content += chunk
             return response.status, bytes(content)

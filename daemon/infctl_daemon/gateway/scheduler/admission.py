@@ -62,8 +62,8 @@ class Admission:
         self._futures: dict[Waiter, asyncio.Future[QueueRejection | None]] = {}
         self._entering: dict[str, int] = defaultdict(int)
         self._refusals = RecentCounts(REFUSAL_WINDOW)  # by model
-        self._retries = TokenBucket.full(*allowed(0), now())
-        self._earned = 0.0  # retries not yet added to the bucket
+        self._retry_budget = TokenBucket.full(*allowed(0), now())
+        self._earned_retries = 0.0  # retries not yet added to the bucket
 
     async def enter(self, key: QueueKey, waiter: Waiter, timeout: float) -> None:
         """Wait until the pool has room for the waiter's streams. Dispatch them without yielding.
@@ -71,7 +71,7 @@ class Admission:
         Raises ClientError if the model is not served, or no capacity is expected in time.
         """
         count = waiter.count
-        endpoints = self._able(key)
+        endpoints = self._find_endpoints(key)
         if isinstance(endpoints, NoRoute):
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
         to_shed = self._choose_to_shed(key, waiter)
@@ -95,7 +95,9 @@ class Admission:
 
     def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
         priority = _PRIORITIES[waiter.tenant.rank]
-        if waiter.count > max(free(some, {}, priority, self.bounds) for some in self._variants(endpoints)):
+        if waiter.count > max(
+            free(members, {}, priority, self.bounds) for members in self._split_by_variant(endpoints)
+        ):
             why = f"{waiter.count} choices exceed what the groups of {key.model} can run at once"
             raise self._refuse(QueueRejection(why, 1))
 
@@ -103,7 +105,9 @@ class Admission:
         """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
         self._check_choices(key, endpoints, waiter)
         queue = self._queues.get(key) or FairQueue()
-        while (rejection := may_wait(queue, waiter, self._busy(key.model, endpoints), self.bounds)) is not None:
+        while (
+            rejection := may_wait(queue, waiter, self._measure_saturation(key.model, endpoints), self.bounds)
+        ) is not None:
             self.count_refusal(key.model)
             if not rejection.is_full or (heaviest := queue.heaviest(waiter)) is None:
                 raise self._refuse(rejection)
@@ -115,30 +119,30 @@ class Admission:
         """Fill the free slots, and admit queued requests in order while there is capacity."""
         self.slot_queue.wake()
         for key, queue in list(self._queues.items()):
-            endpoints = self._able(key)
-            while not isinstance(endpoints, NoRoute) and (first := queue.head()) is not None:
-                future = self._futures[first]
+            endpoints = self._find_endpoints(key)
+            while not isinstance(endpoints, NoRoute) and (waiter := queue.head()) is not None:
+                future = self._futures[waiter]
                 if future.done():  # its client disconnected in this loop iteration
-                    queue.leave(first)
+                    queue.leave(waiter)
                     continue
-                if not self._fits(key, endpoints, first.tenant, first.count + self._entering[key.model]):
+                if not self._fits(key, endpoints, waiter.tenant, waiter.count + self._entering[key.model]):
                     break  # no overtaking, or a request with many choices would starve
-                self._entering[key.model] += first.count
+                self._entering[key.model] += waiter.count
                 future.set_result(None)
-                queue.serve(first, first.cost)
+                queue.serve(waiter, waiter.cost)
             if not queue.queued:
                 del self._queues[key]
 
     def update_peers(self, gateways: int) -> None:
         """Share the retry budget among this many gateways (0: unknown), and check the queues."""
         rate, burst = allowed(gateways)
-        if (rate, burst) != (self._retries.rate, self._retries.burst):
-            self._retries = self._left().resized(rate, burst, self._now())
+        if (rate, burst) != (self._retry_budget.rate, self._retry_budget.burst):
+            self._retry_budget = self._refill_retries().resized(rate, burst, self._now())
         self.wake()
 
     def may_retry(self, *, is_free: bool = False) -> bool:
         """Spend one retry from the budget, for a request that a live worker rejected (R8)."""
-        self._retries, wait = self._left().take(0.0 if is_free else 1.0, self._now())
+        self._retry_budget, wait = self._refill_retries().take(0.0 if is_free else 1.0, self._now())
         self._counters["retries" if not wait else "retries_refused"] += 1
         return not wait
 
@@ -157,15 +161,15 @@ class Admission:
             "waiting": sum(queue.queued for queue in self._queues.values()) + self.count_awaiting_launch(),
             "waiting_tokens": sum(queue.tokens for queue in self._queues.values()),
             "waiting_for_slot": len(self.slot_queue),
-            "retries_left": round(self._left().held(self._now()), 2),
+            "retries_left": round(self._refill_retries().held(self._now()), 2),
         }
 
     def queued_by_model(self) -> dict[str, int]:
         """Count the requests that wait for admission or for a slot."""
-        found = defaultdict(int, self.slot_queue.queued_by_model())
+        counts = defaultdict(int, self.slot_queue.queued_by_model())
         for key, queue in self._queues.items():
-            found[key.model] += queue.queued
-        return {model: count for model, count in found.items() if count}
+            counts[key.model] += queue.queued
+        return {model: count for model, count in counts.items() if count}
 
     def count_refusal(self, model: str) -> None:
         """Count a request that more groups would have served."""
@@ -174,11 +178,11 @@ class Admission:
     def refused_per_s(self) -> dict[str, float]:
         return {model: round(count / REFUSAL_WINDOW, 2) for model, count in self._refusals.totals(self._now()).items()}
 
-    def _left(self) -> TokenBucket:
-        if earned := self._earned:
-            self._retries = self._retries.give(earned, self._now())
-            self._earned = 0.0
-        return self._retries
+    def _refill_retries(self) -> TokenBucket:
+        if earned := self._earned_retries:
+            self._retry_budget = self._retry_budget.give(earned, self._now())
+            self._earned_retries = 0.0
+        return self._retry_budget
 
     async def _wait(self, key: QueueKey, waiter: Waiter, seconds: float) -> None:
         self._counters["queued"] += 1
@@ -204,23 +208,25 @@ class Admission:
         if (rejection := future.result()) is not None:
             raise self._refuse(rejection)
 
-    def _able(self, key: QueueKey) -> list[Endpoint] | NoRoute:
+    def _find_endpoints(self, key: QueueKey) -> list[Endpoint] | NoRoute:
         model, pin, adapter, unfit = key
         return self._table.candidates().serving(model, adapter, pin, unfit)
 
-    def _variants(self, endpoints: list[Endpoint]) -> Iterable[list[Endpoint]]:
+    def _split_by_variant(self, endpoints: list[Endpoint]) -> Iterable[list[Endpoint]]:
         """Split endpoints by variant: all choices of one request need capacity in the same one."""
         return by_variant(endpoints).values() if self._table.candidates().mixed else (endpoints,)
 
     def has_room(self, key: QueueKey, variant: Variant, priority: Priority, count: int) -> bool:
         """Return whether the variant could take `count` choices now, regardless of who is waiting."""
-        found = self._able(key)
-        able = [] if isinstance(found, NoRoute) else [e for e in found if e.variant == variant]
-        return self._free(able, priority, count) >= count
+        serving = self._find_endpoints(key)
+        endpoints = (
+            [] if isinstance(serving, NoRoute) else [endpoint for endpoint in serving if endpoint.variant == variant]
+        )
+        return self._count_free(endpoints, priority, count) >= count
 
-    def _free(self, endpoints: list[Endpoint], priority: Priority, enough: int) -> int:
+    def _count_free(self, endpoints: list[Endpoint], priority: Priority, enough: int) -> int:
         cluster = self._table.cluster_load
-        return free(endpoints, cluster.load, priority, self.bounds, cluster.mine, enough)
+        return free(endpoints, cluster.load, priority, self.bounds, cluster.own_load, enough)
 
     def _fits(self, key: QueueKey, endpoints: list[Endpoint], tenant: Tenant, count: int) -> bool:
         """Check whether the pool has room for `count` streams after those that would start first."""
@@ -230,24 +236,24 @@ class Admission:
         ahead_at_peers = min(peers.queued.get(key.model, 0), ahead * max(0, peers.gateways - 1))
         needed = count + ahead + ahead_at_peers
         priority = _PRIORITIES[tenant.rank]
-        room = [self._free(some, priority, needed) for some in self._variants(endpoints)]
+        room = [self._count_free(members, priority, needed) for members in self._split_by_variant(endpoints)]
         return max(room) >= count and sum(room) >= needed
 
-    def _busy(self, model: str, endpoints: list[Endpoint]) -> Saturation:
-        decoders = [e for e in endpoints if e.role is not Role.PREFILL]
+    def _measure_saturation(self, model: str, endpoints: list[Endpoint]) -> Saturation:
+        decoders = [endpoint for endpoint in endpoints if endpoint.role is not Role.PREFILL]
         mean = self._table.mean_streams[model]
         return Saturation(
             queued=sum(queue.queued for queue in self._queues.values()),
             tokens=sum(queue.tokens for queue in self._queues.values()),
             groups=len(decoders),
-            running=sum(self._table.load.get(e.launch, 0) for e in decoders),
+            running=sum(self._table.load.get(endpoint.launch, 0) for endpoint in decoders),
             life=mean.seconds if mean.samples else 0.0,
         )
 
     def _count_admitted(self, count: int) -> None:
         self._counters["admitted"] += count
-        self._earned += count * OF_ADMITTED
+        self._earned_retries += count * OF_ADMITTED
 
-    def _refuse(self, refused: QueueRejection) -> ClientError:
+    def _refuse(self, rejection: QueueRejection) -> ClientError:
         self._counters["refused"] += 1
-        return ClientError(ErrorType.OVERLOADED, refused.why, retry_after=refused.after)
+        return ClientError(ErrorType.OVERLOADED, rejection.why, retry_after=rejection.after)

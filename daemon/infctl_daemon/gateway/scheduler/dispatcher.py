@@ -51,7 +51,7 @@ from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import address, bootstrap_fields, http_request, request_body
 from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options, checksum, steps_of
 
-NOT_BY_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
+NO_PROMPT_LOGPROBS_ON_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
 
 
 @dataclass(eq=False)
@@ -131,22 +131,22 @@ class Dispatcher(StreamObserver):
                 return KNOWN_POISON
             if marks:
                 self.replays.take_over(stream, max(marks, TRIED), LONG)
-        result = self._dispatch(stream, effect)
-        if result is None:
-            self.replays.queued(stream)
+        outcome = self._dispatch(stream, effect)
+        if outcome is None:
+            self.replays.remove_waiting(stream)
         else:
             self.admission.slot_queue.release(stream)
-        if isinstance(result, ev.NoWorker):
-            return self.launches.judge(stream, result, awaits_trial=self.replays.awaits_trial(stream))
-        return result
+        if isinstance(outcome, ev.NoWorker):
+            return self.launches.judge(stream, outcome, awaits_trial=self.replays.awaits_trial(stream))
+        return outcome
 
     def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
         job = stream.job
         epoch = effect.epoch
         table = self.table
         cost = job.prompt_tokens + len(stream.tokens)
-        if (held := self.replays.blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
-            return held
+        if (blocker := self.replays.find_blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
+            return blocker
         extra = job.request.extra
         if stream.tokens and ABOUT_THE_PROMPT in extra:
             extra = {**extra, ABOUT_THE_PROMPT: -1}  # already known, and the input now includes output tokens
@@ -156,7 +156,7 @@ class Dispatcher(StreamObserver):
         if route is None:
             return None
         if isinstance(route, NoRoute):
-            self.replays.waits(stream, epoch)
+            self.replays.add_waiting(stream, epoch)
             error, message = why_not(route, job.request.model, known=table.serves(job.request.model))
             if stream.tokens and (needed := required(job.sampling)):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
@@ -167,7 +167,7 @@ class Dispatcher(StreamObserver):
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
         record = table.record(worker.launch)
-        partner = table.record(route.prefill.launch) if route.prefill is not None else None
+        prefill = table.record(route.prefill.launch) if route.prefill is not None else None
         assert record is not None
         plan = plan_replay(
             job.sampling,
@@ -182,62 +182,64 @@ class Dispatcher(StreamObserver):
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
         choice = prompt.choice(route.prefill or worker)
         transfer = None
-        if partner is not None:
+        if prefill is not None:
             if about_prompt:
-                return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
-            transfer = bind(rid, partner, record, cost if prompt.only_ids else 0, choice.replica)
-            extra = {**extra, **bootstrap_fields(partner, transfer.room)}
+                return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NO_PROMPT_LOGPROBS_ON_PAIRS)
+            transfer = bind(rid, prefill, record, cost if prompt.only_ids else 0, choice.replica)
+            extra = {**extra, **bootstrap_fields(prefill, transfer.room)}
         elif choice.replica is not None:
             extra = {**extra, "routed_dp_rank": choice.replica}
         if not stream.state.no_progress and (
-            late := self.replays.too_late(stream, epoch, *prompt.least_work(route.prefill or worker))
+            too_late := self.replays.check_deadline(stream, epoch, *prompt.least_work(route.prefill or worker))
         ):
-            return late
+            return too_late
         job.tokenizer_path = record.tokenizer
         ids = job.prompt_ids + stream.tokens if stream.tokens else job.prompt_ids  # a long prompt is slow to copy
         trace = self.trace_of(stream, epoch)
 
-        def request(to: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
+        def build_request(target: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
             """Return the HTTP request for one worker, and the reader of its response."""
             if worker.task:
-                body = msgspec.json.encode({**job.request.extra, "model": to.model})
+                body = msgspec.json.encode({**job.request.extra, "model": target.model})
                 path = TASK_PATHS[worker.task]
-                return http_request(to.url, table.api_key(to.launch), body, trace, path), EmbeddingReader(to.vocab_size)
+                return http_request(target.url, table.api_key(target.launch), body, trace, path), EmbeddingReader(
+                    target.vocab_size
+                )
             frames: FrameReader
-            if FRAMES in to.capabilities:
+            if FRAMES in target.capabilities:
                 path = GENERATE_PATH
                 fields = {**extra, OPTIONS_FIELD: options}
-                frames = IncrementalReader(to.vocab_size, rid, parsed=bool(options.parser_state))
+                frames = IncrementalReader(target.vocab_size, rid, parsed=bool(options.parser_state))
             else:
                 path = "/generate"
                 fields = extra
-                frames = CumulativeReader(to.vocab_size, keep_meta=options.always_meta)
-            body = request_body(rid, ids, job.request.sampling, plan, fields, to.cache_salt)
-            return http_request(to.url, table.api_key(to.launch), body, trace, path), frames
+                frames = CumulativeReader(target.vocab_size, keep_meta=options.always_meta)
+            body = request_body(rid, ids, job.request.sampling, plan, fields, target.cache_salt)
+            return http_request(target.url, table.api_key(target.launch), body, trace, path), frames
 
         options = _plugin_options(stream)
-        payload, frames = request(record, options)
+        payload, frames = build_request(record, options)
         digest = stream.placement.tokenizer_digest
         where = worker.group, worker.launch, worker.node
         placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
         attempt_type = EmbeddingAttempt if worker.task else Attempt
         attempt = attempt_type(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
-            attempt.expect_receipts(plan.carried, {record.launch, (partner or record).launch})
-        attempt.upstream.start(*address(record.url), self._tls(record), self.poller, self.pool)
-        self.replays.sent(
-            stream, record.launch, cost, recovering=effect.recovering, prefill=partner.launch if partner else ""
+            attempt.expect_receipts(plan.carried, {record.launch, (prefill or record).launch})
+        attempt.upstream.start(*address(record.url), self._tls_for(record), self.poller, self.pool)
+        self.replays.record_sent(
+            stream, record.launch, cost, recovering=effect.recovering, prefill=prefill.launch if prefill else ""
         )
         self.admission.slot_queue.sent(stream, choice.cached)
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
         if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
-        if partner is not None:
+        if prefill is not None:
             unparsed = Options(steps=options.steps, rendered=options.rendered)
-            attempt.prefill = PrefillAttempt(attempt, partner.launch, *request(partner, unparsed))
-            self.registry.join(partner.launch, attempt)
-            attempt.prefill.upstream.start(*address(partner.url), self._tls(partner))
+            attempt.prefill = PrefillAttempt(attempt, prefill.launch, *build_request(prefill, unparsed))
+            self.registry.join(prefill.launch, attempt)
+            attempt.prefill.upstream.start(*address(prefill.url), self._tls_for(prefill))
         for launch in attempt.launches:
             self.breakers.sent(launch)
             count, _ = table.dispatched.get(launch, (0, 0.0))
@@ -247,7 +249,7 @@ class Dispatcher(StreamObserver):
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None:
         self.engines.abort(launch, rid, settled)
 
-    def _tls(self, worker: EndpointRecord) -> ssl.SSLContext | None:
+    def _tls_for(self, worker: EndpointRecord) -> ssl.SSLContext | None:
         return self.engine_tls if worker.url.startswith("https:") else None
 
     def first_token(self, stream: Stream) -> None:
@@ -260,7 +262,7 @@ class Dispatcher(StreamObserver):
     def attempt_ended(self, attempt: Attempt) -> None:
         if (booking := self._bookings.pop(attempt, None)) is not None:
             booking.end(attempt.stream, self.context.now(), has_output=attempt.prefill is None)
-        self.replays.landed(attempt.stream)
+        self.replays.release_budget(attempt.stream)
 
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
         if freed:

@@ -55,20 +55,20 @@ class Migrator:
 
     def move(self, stream: Stream, by: str, to: str = "") -> NotMigrated | None:
         """Migrate one stream, to the group `to` if given. Return None if the migration has started."""
-        if (why := self._stays(stream, to)) is not None:
-            return why
+        if (obstacle := self._find_obstacle(stream, to)) is not None:
+            return obstacle
         stream.feed(ev.MigrateRequested(by, to))
         return None
 
-    def away_from(self, launch: str, by: str) -> tuple[int, int]:
+    def move_all_from(self, launch: str, by: str) -> tuple[int, int]:
         """Migrate the launch's streams, the nearest to its end first. Return (moved, left)."""
-        moved = left = 0
+        moved = remaining = 0
         for stream in self._registry.streams_on(launch):
             if self.move(stream, by) is None:
                 moved += 1
             else:
-                left += 1
-        return moved, left
+                remaining += 1
+        return moved, remaining
 
     def endpoint_changed(self, record: EndpointRecord) -> None:
         """Track hand-overs for drains, and retry what the changed endpoint may now take."""
@@ -87,11 +87,11 @@ class Migrator:
             if self._table.record(launch) is None:
                 del self.draining[launch]
                 continue
-            moved, left = self.away_from(launch, f"the drain of {group}")
+            moved, remaining = self.move_all_from(launch, f"the drain of {group}")
             if moved:
-                log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=left)
+                log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=remaining)
 
-    def _stays(self, stream: Stream, to: str) -> NotMigrated | None:
+    def _find_obstacle(self, stream: Stream, to: str) -> NotMigrated | None:
         state = stream.state
         if state.phase not in RUNNING:
             return NotMigrated("ended", f"it is {state.phase.value}")

@@ -40,24 +40,24 @@ class PeerState:
 
     def refresh(self) -> None:
         """Recompute the peers' load, and pass it to routing, replays and admission."""
-        now = combine_reports(self._reports, self._context.name, self._context.now())
-        self._table.update_peers(now)
-        self._replays.update_peers(now)
-        self._admission.update_peers(now.gateways)
+        peer_load = combine_reports(self._reports, self._context.name, self._context.now())
+        self._table.update_peers(peer_load)
+        self._replays.update_peers(peer_load)
+        self._admission.update_peers(peer_load.gateways)
 
     def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
         for event in events:
-            self._changed(event.key, event.value)
+            self._apply_record(event.key, event.value)
         self.refresh()
 
     def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
         self._reports.clear()
         self._context.sibling_peers.clear()
         for kv in kvs:
-            self._changed(kv.key, kv.value)
+            self._apply_record(kv.key, kv.value)
         self.refresh()
 
-    def _changed(self, key: str, value: bytes | None) -> None:
+    def _apply_record(self, key: str, value: bytes | None) -> None:
         name = key.removeprefix(self._context.keys.gateways)
         if value is None:
             self._reports.pop(name, None)
@@ -72,6 +72,6 @@ class PeerState:
                 return
             if record.worker_of and record.worker_of == self._context.worker_of and name != self._context.name:
                 self._context.sibling_peers[name] = record.peer
-            load = {launch: one.streams for launch, one in record.launches.items()}
+            load = {launch: status.streams for launch, status in record.launches.items()}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
             self._reports[name] = PeerReport(self._context.now(), load, record.trials, demands, record.queued_by_model)

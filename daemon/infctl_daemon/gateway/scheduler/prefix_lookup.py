@@ -21,8 +21,8 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.request import cache_salt
 
-RECENT = 32  # prompts among which a prefix's popularity is counted
-ELSEWHERE = 4  # other launches whose prefixes a stream's record names
+MAX_RECENT_PROMPTS = 32  # prompts among which a prefix's popularity is counted
+MAX_OTHER_LAUNCHES = 4  # other launches whose prefixes a stream's record names
 MIN_EXPECTED_OUTPUT = 256  # tokens; a mean of finished streams misses the long ones that still run
 _DECODE = Role.DECODE
 _NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
@@ -30,7 +30,7 @@ _NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not me
 RecentPrompts = deque[list[int]]
 
 
-def _prompt(job: GenerationJob) -> list[int]:
+def _expand_prompt(job: GenerationJob) -> list[int]:
     """Return the prompt as an engine caches it: each image is a run of ids that derive from its content."""
     ids = list(job.prompt_ids) if job.request.images else job.prompt_ids
     for image in reversed(job.request.images):
@@ -41,20 +41,20 @@ def _prompt(job: GenerationJob) -> list[int]:
 def hash_prompt(job: GenerationJob) -> list[int]:
     """Return the prompt's block hashes, which are computed once for all attempts."""
     if job.blocks is None:
-        job.blocks = block_hashes(_prompt(job))
+        job.blocks = block_hashes(_expand_prompt(job))
     return job.blocks
 
 
 @dataclass(eq=False, slots=True)
 class Booking:
-    """An attempt's entry in the index. `known` of its `blocks` were cached; `uncached` is 0 after its first token."""
+    """An attempt's entry in the index. `uncached` is 0 after its first token."""
 
     replica: Replica
     blocks: list[int]
     space: int
-    known: int
+    cached_blocks: int
     uncached: int
-    at: float
+    sent_at: float
     reserved: int
 
     def first_token(self) -> None:
@@ -71,13 +71,13 @@ class Booking:
         self.replica.reserved -= self.reserved
         if self.uncached:
             self.first_token()
-            cache.forget([block ^ self.space for block in blocks[self.known :]], self.at)
+            cache.forget([block ^ self.space for block in blocks[self.cached_blocks :]], self.sent_at)
         elif has_output and blocks:
-            prompt = _prompt(stream.job)
+            prompt = _expand_prompt(stream.job)
             start = len(blocks) * BLOCK
             rest = prompt[start:] + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
-            if more := block_hashes(rest, blocks[-1]):
-                cache.add(blocks + more, self.space, now)
+            if output_blocks := block_hashes(rest, blocks[-1]):
+                cache.add(blocks + output_blocks, self.space, now)
 
 
 class PrefixLookup:
@@ -93,11 +93,11 @@ class PrefixLookup:
         self._now = stream.context.now()
         self._session = stream.caller.options.session
         self.only_ids = not any(map(job.request.extra.get, _NOT_IN_IDS))
-        known = bool(job.request.images) or self.only_ids
-        self._indexed = self.tokens >= WORTHWHILE and known
+        is_hashable = bool(job.request.images) or self.only_ids
+        self._is_indexed = self.tokens >= WORTHWHILE and is_hashable
         self._matched = 0  # blocks on the last replica; most have the same, such as a system prompt
-        self._spaces: dict[str, int] = {}
-        self._found: dict[str, tuple[Replica | None, CacheState]] = {}
+        self._namespaces: dict[str, int] = {}
+        self._best_replicas: dict[str, tuple[Replica | None, CacheState]] = {}
 
     @property
     def policy(self) -> Policy:
@@ -110,27 +110,33 @@ class PrefixLookup:
 
     @cached_property
     def _blocks(self) -> list[int]:
-        if not self._indexed:
+        if not self._is_indexed:
             return []
         job = self._stream.job
         blocks = hash_prompt(job)
-        rest = _prompt(job)[len(blocks) * BLOCK :] + self._stream.tokens
+        rest = _expand_prompt(job)[len(blocks) * BLOCK :] + self._stream.tokens
         return blocks + block_hashes(rest, blocks[-1] if blocks else 0)
 
-    def _space(self, salt: str) -> int:
+    def _make_namespace(self, salt: str) -> int:
         """Return the prompt's namespace on an endpoint with this salt."""
         job = self._stream.job
         extra = job.request.extra
-        space = self._spaces[salt] = namespace(job.adapter, cache_salt(salt, extra), str(extra.get("extra_key") or ""))
+        space = self._namespaces[salt] = namespace(
+            job.adapter, cache_salt(salt, extra), str(extra.get("extra_key") or "")
+        )
         return space
 
     def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]:
-        found = self._found
-        return [(found.get(endpoint.launch) or self._find(endpoint))[1] for endpoint in endpoints]
+        best_replicas = self._best_replicas
+        return [(best_replicas.get(endpoint.launch) or self._find_replica(endpoint))[1] for endpoint in endpoints]
 
     def popularity(self, tokens: int) -> int:
-        at = tokens // BLOCK - 1
-        return sum(len(other) > at and other[at] == self._blocks[at] for other in self._recent) if at >= 0 else 0
+        index = tokens // BLOCK - 1
+        return (
+            sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
+            if index >= 0
+            else 0
+        )
 
     def state_on(self, replica: Replica) -> CacheState:
         if not self._uses_index(replica):
@@ -138,26 +144,26 @@ class PrefixLookup:
         cache = replica.cache
         now = self._now
         salt = replica.salt
-        space = self._spaces[salt] if salt in self._spaces else self._space(salt)
+        space = self._namespaces[salt] if salt in self._namespaces else self._make_namespace(salt)
         matched = self._matched = cache.match(self._blocks, space, self._matched)
         return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now))
 
     def _uses_index(self, replica: Replica) -> bool:
-        return self._indexed and replica.endpoint.pool not in self._table.least_loaded_pools
+        return self._is_indexed and replica.endpoint.pool not in self._table.least_loaded_pools
 
-    def _find(self, endpoint: Endpoint) -> tuple[Replica | None, CacheState]:
+    def _find_replica(self, endpoint: Endpoint) -> tuple[Replica | None, CacheState]:
         """Find the endpoint's best replica; None for a decode worker, where the engine chooses."""
         replica = None
         state = CacheState()
         if endpoint.role is not _DECODE:
             replicas = self._table.prefixes[endpoint.launch]
-            replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
+            replica = replicas[0] if len(replicas) == 1 else self._choose_replica(replicas, endpoint.gateways)
             state = self.state_on(replica)
         speeds = self._table.speeds
         slowdown = speeds.slowdown.get(endpoint.launch) or speeds.batch_slowdown.get(endpoint.launch)
         if slowdown and not self._table.is_on_trial(endpoint.launch):
             state = state._replace(decode_delay=self._decode_delay(endpoint.launch, slowdown))
-        self._found[endpoint.launch] = replica, state
+        self._best_replicas[endpoint.launch] = replica, state
         return replica, state
 
     def _decode_delay(self, launch: str, slowdown: float) -> float:
@@ -165,26 +171,30 @@ class PrefixLookup:
         speeds = self._table.speeds
         job = self._stream.job
         produced = len(self._stream.tokens)
-        usual = self._table.mean_streams[job.request.model].tokens
-        output_tokens = min(job.sampling.max_new - produced, max(usual, produced, MIN_EXPECTED_OUTPUT))
+        mean_tokens = self._table.mean_streams[job.request.model].tokens
+        output_tokens = min(job.sampling.max_new - produced, max(mean_tokens, produced, MIN_EXPECTED_OUTPUT))
         return output_tokens * speeds.token_seconds.get(launch, 0.0) * (1 - 1 / slowdown)
 
-    def _choose(self, replicas: list[Replica], gateways: int) -> Replica:
+    def _choose_replica(self, replicas: list[Replica], gateways: int) -> Replica:
         """Apply the policy to a data-parallel group. Each replica has its own queue, which must not overflow."""
-        free = [one for one in replicas if one.waiting < max(1, one.endpoint.max_queued // gateways)] or replicas
+        free = [
+            replica for replica in replicas if replica.waiting < max(1, replica.endpoint.max_queued // gateways)
+        ] or replicas
         load = {replica.endpoint.launch: replica.count_requests(self._now) for replica in free}
-        chosen = self._policy_for(_AmongReplicas(self, replicas))([one.endpoint for one in free], load)
+        chosen = self._policy_for(_AmongReplicas(self, replicas))([replica.endpoint for replica in free], load)
         return replicas[int(chosen.launch)]
 
     def choice(self, endpoint: Endpoint) -> RoutingChoice:
         """Describe the decision for the endpoint that computes the prompt."""
-        replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
         pinned = endpoint.group == (self._stream.target_group or self._stream.caller.pin)
-        if self._indexed and (pinned or self._session):  # no policy has looked at the others, but `infctl plan` does
+        if self._is_indexed and (pinned or self._session):  # no policy has looked at the others, but `infctl plan` does
             self.states([other for other in self._table.endpoints() if other.variant == endpoint.variant])
-        held = {launch: other.cached for launch, (_, other) in self._found.items() if other.cached >= WORTHWHILE}
-        by = "pin" if pinned else "session" if self._session else "cache" if held else "load"
-        held.pop(endpoint.launch, None)
+        cached = {
+            launch: other.cached for launch, (_, other) in self._best_replicas.items() if other.cached >= WORTHWHILE
+        }
+        by = "pin" if pinned else "session" if self._session else "cache" if cached else "load"
+        cached.pop(endpoint.launch, None)
         return RoutingChoice(
             by=by,
             group=endpoint.group,
@@ -193,7 +203,9 @@ class PrefixLookup:
             cached=min(state.cached, self.tokens - 1),  # engines always compute the last token
             queued=int(state.queued),
             requests=self._table.cluster_load.load.get(endpoint.launch, 0),
-            elsewhere={launch: held[launch] for launch in sorted(held, key=held.__getitem__)[-ELSEWHERE:]},
+            elsewhere={
+                launch: cached[launch] for launch in sorted(cached, key=cached.__getitem__)[-MAX_OTHER_LAUNCHES:]
+            },
         )
 
     def least_work(self, endpoint: Endpoint) -> tuple[int, float]:
@@ -201,16 +213,16 @@ class PrefixLookup:
 
         Without KV events, or with a shared KV store, all of them may be cached.
         """
-        replica, _ = self._found.get(endpoint.launch) or self._find(endpoint)
+        replica, _ = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
         record = self._table.record(endpoint.launch)
         followed = endpoint.launch in self._table.prefixes.followed
         if replica is None or not (self._uses_index(replica) and followed) or record is None or record.kv_identity:
             return 0, 0.0
-        return self.tokens - max(state.cached for _, state in self._found.values()), replica.rate or 0.0
+        return self.tokens - max(state.cached for _, state in self._best_replicas.values()), replica.rate or 0.0
 
     def record_sent(self, endpoint: Endpoint) -> Booking | None:
         """Record that the prompt was sent, so that the next request with its prefix can follow it at once."""
-        replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
         if replica is None:
             return None
         uncached = max(1, self.tokens - state.cached)
@@ -222,7 +234,7 @@ class PrefixLookup:
         replica.reserved += reserved
         if not self._uses_index(replica):
             return Booking(replica, [], 0, 0, uncached, self._now, reserved)
-        space = self._spaces[replica.salt]
+        space = self._namespaces[replica.salt]
         replica.cache.add(self._blocks, space, self._now)
         self._recent.append(self._blocks)
         return Booking(replica, self._blocks, space, state.cached // BLOCK, uncached, self._now, reserved)

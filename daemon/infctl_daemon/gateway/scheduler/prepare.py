@@ -35,7 +35,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 Prepare = Callable[[ServedVariant], Awaitable[PreparedRequest]]
 _NO_BEAMS = (None, 0, 1, "0", "1")  # a beam search has no output before its end, even if streamed
-ADMISSIONS = 3  # times that a request is admitted, if the variants keep changing while it waits
+MAX_ADMISSIONS = 3  # times that a request is admitted, if the variants keep changing while it waits
 
 
 async def prepare(
@@ -53,7 +53,9 @@ async def prepare(
         contracts = [(Contract.RESTART_ONLY, api)]
         why_not = "not-continuable"
         return PreparedRequest(caller, api, served, batch, jobs, contracts, JournalMode.OFF, why_not, arrived_at)
-    jobs = await _jobs(batch, served, seed_requests=any(pool.seed_requests for pool in table.pools_of(batch.model)))
+    jobs = await _make_jobs(
+        batch, served, seed_requests=any(pool.seed_requests for pool in table.pools_of(batch.model))
+    )
     workers = table.candidates()
     contracts = [
         replayability(
@@ -78,38 +80,40 @@ async def prepare(
     return PreparedRequest(caller, api, served, batch, jobs, contracts, mode, why_not, arrived_at)
 
 
-async def _jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bool) -> list[GenerationJob]:
+async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bool) -> list[GenerationJob]:
     record = served.record
     tokenizer = served.tokenizer
-    each = batch.per_prompt
-    prompts = [request.prompt for request in batch.answers[::each]]
-    texts = [one for one in prompts if isinstance(one, str)]
-    new = min((request.max_new or 0) * request.limit_given for request in batch.answers) if texts else 0
+    per_prompt = batch.per_prompt
+    prompts = [request.prompt for request in batch.answers[::per_prompt]]
+    texts = [prompt for prompt in prompts if isinstance(prompt, str)]
+    new_tokens = min((request.max_new or 0) * request.limit_given for request in batch.answers) if texts else 0
     encoded = iter(
-        await encode(tokenizer, texts, record.context_length, new, affixes=record.prompt_affixes) if texts else ()
+        await encode(tokenizer, texts, record.context_length, new_tokens, affixes=record.prompt_affixes)
+        if texts
+        else ()
     )
     jobs: list[GenerationJob] = []
     tokens = 0
     for prompt in prompts:
         ids = next(encoded) if isinstance(prompt, str) else prompt
-        answers = batch.answers[len(jobs) : len(jobs) + each]
+        answers = batch.answers[len(jobs) : len(jobs) + per_prompt]
         await yield_after(len(ids))
-        made = validate_all(answers, ids, record, random.getrandbits(30), seed_requests=seed_requests)
-        tokens += len(ids) * each
+        prompt_jobs = validate_all(answers, ids, record, random.getrandbits(30), seed_requests=seed_requests)
+        tokens += len(ids) * per_prompt
         check_at_most(tokens, MAX_PROMPT_TOKENS, "prompt tokens across all choices", "n")
         await yield_after(len(ids))
-        for job in made:
-            job.blocks = hash_prompt(made[0])
+        for job in prompt_jobs:
+            job.blocks = hash_prompt(prompt_jobs[0])
         await yield_after(len(ids))
         if batch.echo:
             text = prompt if isinstance(prompt, str) else str(tokenizer.decode(ids, skip_special_tokens=True))
-            for job in made:
+            for job in prompt_jobs:
                 job.text = text
-        jobs += made
+        jobs += prompt_jobs
     return jobs
 
 
-def _terms(prepared: PreparedRequest) -> tuple[object, ...]:
+def _response_terms(prepared: PreparedRequest) -> tuple[object, ...]:
     """Return what a response that has begun depends on: whether it can be recovered and journalled, and is parsed."""
     return weakest(prepared.contracts)[0], prepared.blocker, prepared.batch.parsing is None
 
@@ -136,7 +140,7 @@ class PreparedVariants:
         self._timeout = timeout
         self._prepare = prepare
         self._choose_variant = choose_variant
-        self._made: dict[Variant, PreparedRequest | ClientError] = {}
+        self._outcomes: dict[Variant, PreparedRequest | ClientError] = {}
         self.current: PreparedRequest | None = None  # the one that runs
         self.switching = False  # its running streams are being prepared for another variant
 
@@ -145,31 +149,31 @@ class PreparedVariants:
         variants = self._variants.of(self._model, self._pin)
         if len(variants) > 1 and any(served.record.pool in self._table.trials for served in variants):
             # By load alone, a conversation would change sides at every turn and the new groups would only prefill.
-            draft = await self._make(variants[0])
+            draft = await self._prepare_once(variants[0])
             if isinstance(draft, PreparedRequest):
                 chosen = self._choose_variant(draft)
                 variants = sorted(variants, key=lambda served: served.variant != chosen)
-        made = []
+        outcomes = []
         for served in variants:
-            made.append(one := await self._make(served))
-            if isinstance(one, PreparedRequest) and (len(variants) == 1 or self._has_room(one)):
-                return one
-        if usable := [one for one in made if isinstance(one, PreparedRequest)]:
+            outcomes.append(outcome := await self._prepare_once(served))
+            if isinstance(outcome, PreparedRequest) and (len(variants) == 1 or self._has_room(outcome)):
+                return outcome
+        if usable := [outcome for outcome in outcomes if isinstance(outcome, PreparedRequest)]:
             return usable[0]
-        errors = [one for one in made if isinstance(one, ClientError)]
-        self._made.clear()  # the error's traceback refers to this object
+        errors = [outcome for outcome in outcomes if isinstance(outcome, ClientError)]
+        self._outcomes.clear()  # the error's traceback refers to this object
         raise max(errors, key=lambda error: error.status, default=self._variants.unavailable(self._model))
 
-    async def _make(self, served: ServedVariant) -> PreparedRequest | ClientError:
-        if (made := self._made.get(served.variant)) is None:
+    async def _prepare_once(self, served: ServedVariant) -> PreparedRequest | ClientError:
+        if (outcome := self._outcomes.get(served.variant)) is None:
             try:
-                made = await self._prepare(served)
+                outcome = await self._prepare(served)
             except ClientError as error:
                 if error.error is ErrorType.DEADLINE:
                     raise  # a render that timed out goes to no other worker
-                made = error.with_traceback(None)
-            self._made[served.variant] = made
-        return made
+                outcome = error.with_traceback(None)
+            self._outcomes[served.variant] = outcome
+        return outcome
 
     async def admit(self, prepared: PreparedRequest) -> PreparedRequest:
         """Wait until a variant has capacity, and return the request for it. Dispatch that without yielding.
@@ -181,21 +185,23 @@ class PreparedVariants:
         tokens = sum(job.prompt_tokens for job in jobs[:: prepared.batch.per_prompt])
         cost = sum(expected_cost(job.prompt_tokens, job.sampling.max_new) for job in jobs)
         waiter = Waiter(caller.tenant, len(jobs), tokens, cost, prepared.arrived_at)
-        for left in reversed(range(ADMISSIONS)):
+        for tries_left in reversed(range(MAX_ADMISSIONS)):
             key = self._queue_key(prepared)
-            before = self._variants.of(self._model, self._pin)
+            variants = self._variants.of(self._model, self._pin)
             await self._admission.enter(key, waiter, self._timeout)
             if (
-                len(before) == 1
-                and before[0] is prepared.served
-                and self._variants.of(self._model, self._pin) is before
+                len(variants) == 1
+                and variants[0] is prepared.served
+                and self._variants.of(self._model, self._pin) is variants
             ):
                 break
-            made = (one for one in (prepared, *self._made.values()) if isinstance(one, PreparedRequest))
-            if (found := next(filter(self._has_room, made), None)) is not None:
-                prepared = found
+            usable = (
+                outcome for outcome in (prepared, *self._outcomes.values()) if isinstance(outcome, PreparedRequest)
+            )
+            if (with_room := next(filter(self._has_room, usable), None)) is not None:
+                prepared = with_room
                 break
-            if left:
+            if tries_left:
                 prepared = await self.best()
         self.current = prepared
         return prepared
@@ -203,25 +209,25 @@ class PreparedVariants:
     def reject(self, error: ClientError) -> bool:
         """Rule out the current variant, and return whether another one is left to try."""
         if self.current is not None:
-            self._made[self.current.served.variant] = error.with_traceback(None)
-        return not all(self.refused(one.variant) for one in self._variants.of(self._model, self._pin))
+            self._outcomes[self.current.served.variant] = error.with_traceback(None)
+        return not all(self.refused(served.variant) for served in self._variants.of(self._model, self._pin))
 
     def refused(self, variant: Variant) -> bool:
-        return isinstance(self._made.get(variant), ClientError)
+        return isinstance(self._outcomes.get(variant), ClientError)
 
     async def for_variant(self, variant: Variant) -> PreparedRequest | None:
         """Return the request for a variant, if it can replace the current one in a response. Raises ClientError."""
-        served = next((one for one in self._variants.of(self._model) if one.variant == variant), None)
+        served = next((served for served in self._variants.of(self._model) if served.variant == variant), None)
         if served is None or self.current is None:
             return None
-        made = await self._make(served)
-        if isinstance(made, ClientError):
-            if made.error is ErrorType.UNAVAILABLE:
-                self._made.pop(variant, None)  # worth another try
-        elif _terms(made) == _terms(self.current):
-            return made
+        outcome = await self._prepare_once(served)
+        if isinstance(outcome, ClientError):
+            if outcome.error is ErrorType.UNAVAILABLE:
+                self._outcomes.pop(variant, None)  # worth another try
+        elif _response_terms(outcome) == _response_terms(self.current):
+            return outcome
         else:
-            self._made[variant] = invalid("this revision would change the request's recovery contract")
+            self._outcomes[variant] = invalid("this revision would change the request's recovery contract")
         return None
 
     def _has_room(self, prepared: PreparedRequest) -> bool:
@@ -239,13 +245,13 @@ class PreparedVariants:
             adapter = ""
         unfit: list[str] = []
         for served in self._variants.of(self._model, self._pin):
-            made = self._made.get(served.variant)
-            if isinstance(made, ClientError):
-                unfit += [e.launch for e in served.endpoints]
-            elif made is not None:
-                needed = max(context_needed(job.sampling, job.prompt_tokens, at_least=True) for job in made.jobs)
+            outcome = self._outcomes.get(served.variant)
+            if isinstance(outcome, ClientError):
+                unfit += [endpoint.launch for endpoint in served.endpoints]
+            elif outcome is not None:
+                needed = max(context_needed(job.sampling, job.prompt_tokens, at_least=True) for job in outcome.jobs)
                 if needed > served.shortest:
-                    unfit += [e.launch for e in served.endpoints if e.context_length < needed]
+                    unfit += [endpoint.launch for endpoint in served.endpoints if endpoint.context_length < needed]
         return QueueKey(self._model, self._pin, adapter, frozenset(unfit))
 
 

@@ -35,7 +35,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 NOTICE_WAIT = 1.0  # seconds that a marked stream waits for the fault notice
 PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of the same exit
-JUDGE_EVERY = 0.05
+TRIAL_CHECK_INTERVAL = 0.05
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
 
@@ -54,190 +54,214 @@ class ReplayQueue:
         self.on_trial: Callable[[], None] = lambda: None
         self.has_one_engine: Callable[[str], bool] = lambda model: False  # and its requests may wait (ADR 23)
         self._peers = ALONE
-        self._tried: dict[str, tuple[float, list[int]]] = {}
+        self._ended_trials: dict[str, tuple[float, list[int]]] = {}
         self._tokens_at_crash: dict[str, int] = {}
         self._trials: dict[str, set[str]] = {}
-        self._left: dict[str, dict[str, float]] = {}
-        self._held: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
-        self._flights: dict[str, tuple[str, int, float, bool]] = {}  # model, tokens, start, is a replay
-        self._in_flight: dict[str, int] = defaultdict(int)
-        self._replays: dict[str, int] = defaultdict(int)
+        self._broken_at: dict[str, dict[str, float]] = {}
+        self._awaiting_notice: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
+        self._prefills: dict[str, tuple[str, int, float, bool]] = {}  # model, tokens, start, is a replay
+        self._tokens_in_flight: dict[str, int] = defaultdict(int)
+        self._replays_in_flight: dict[str, int] = defaultdict(int)
         self._budgets: dict[str, tuple[float, int, int]] = {}
         self._waves: dict[str, Wave] = defaultdict(Wave)
-        self._held_at: dict[str, float] = {}  # by model: when a replay was last delayed
-        self._speeds: dict[str, BestRate] = {}
+        self._delayed_at: dict[str, float] = {}  # by model: when a replay was last delayed
+        self._prefill_rates: dict[str, BestRate] = {}
         self._waiting: dict[str, tuple[Stream, Epoch, int]] = {}  # with its cost, if the budget delayed it
-        self._wake_scheduled = False
-        self._judge_scheduled = False
+        self._is_wake_scheduled = False
+        self._is_trial_check_scheduled = False
 
     # losing a worker
     def in_order(self, streams: Iterable[Stream]) -> list[Stream]:
         return sorted(
-            streams, key=lambda s: urgency(s.caller.options.priority, s.job.sampling.max_new - s.state.committed)
+            streams,
+            key=lambda stream: urgency(
+                stream.caller.options.priority, stream.job.sampling.max_new - stream.state.committed
+            ),
         )
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A marked stream first waits briefly for the fault notice."""
         launch = event.launch
         now = self._context.now()
-        if launch not in self._left and len(self._left) >= MAX_LAUNCHES:
-            del self._left[next(iter(self._left))]
-        left = self._left.setdefault(launch, {})
-        while left and now - left[first := next(iter(left))] >= NOTICE_WINDOW:
-            del left[first]  # a live worker may keep breaking connections
-        left.pop(stream.id, None)
-        left[stream.id] = now
+        if launch not in self._broken_at and len(self._broken_at) >= MAX_LAUNCHES:
+            del self._broken_at[next(iter(self._broken_at))]
+        broken_at = self._broken_at.setdefault(launch, {})
+        while broken_at and now - broken_at[oldest := next(iter(broken_at))] >= NOTICE_WINDOW:
+            del broken_at[oldest]  # a live worker may keep breaking connections
+        broken_at.pop(stream.id, None)
+        broken_at[stream.id] = now
         if stream.id not in self.marks:
             stream.feed(event)
             return
-        if launch not in self._held:
-            self._held[launch] = []
-            asyncio.get_running_loop().call_later(NOTICE_WAIT, self._notice_timed_out, launch)
-        self._held[launch].append((stream, event))
+        if launch not in self._awaiting_notice:
+            self._awaiting_notice[launch] = []
+            asyncio.get_running_loop().call_later(NOTICE_WAIT, self._on_notice_timeout, launch)
+        self._awaiting_notice[launch].append((stream, event))
 
-    def _notice_timed_out(self, launch: str) -> None:
-        for stream, event in self._held.pop(launch, ()):
+    def _on_notice_timeout(self, launch: str) -> None:
+        for stream, event in self._awaiting_notice.pop(launch, ()):
             stream.feed(event)
 
-    def ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
+    def on_launch_ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
         """Fail over the streams of an ended launch, except one that is shown to have crashed it."""
         launch = notice.launch
         why = f"{notice.reason} ({notice.fault_id})"
-        here = list(running)
-        held = [stream for stream, _ in self._held.pop(launch, ())]
+        on_launch = list(running)
+        held = [stream for stream, _ in self._awaiting_notice.pop(launch, ())]
         if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
-            self._context.metrics.count(BROKEN, Break.FAULT, by=len({s.id for s in here} - {s.id for s in held}))
-        here += held
+            self._context.metrics.count(
+                BROKEN, Break.FAULT, by=len({stream.id for stream in on_launch} - {stream.id for stream in held})
+            )
+        on_launch += held
         now = self._context.now()
         streams = self._registry.streams
-        gone = {sid for sid, at in self._left.pop(launch, {}).items() if sid in streams and now - at < NOTICE_WINDOW}
+        departed = {
+            stream_id
+            for stream_id, broken_at in self._broken_at.pop(launch, {}).items()
+            if stream_id in streams and now - broken_at < NOTICE_WINDOW
+        }
         on_trial = self._trials.pop(launch, set())
-        for stream in here:
+        for stream in on_launch:
             self._tokens_at_crash[stream.id] = stream.state.committed - (stream.attempt.base if stream.attempt else 0)
         if on_trial:
-            self._tried[launch] = now, [self.marks.get(sid, 0) for sid in on_trial]
-        suspects = gone | {s.id for s in here}
-        marked = {sid for sid in suspects if sid in self.marks}
+            self._ended_trials[launch] = now, [self.marks.get(stream_id, 0) for stream_id in on_trial]
+        suspects = departed | {stream.id for stream in on_launch}
+        marked = {stream_id for stream_id in suspects if stream_id in self.marks}
         if not marked or self._peers.gateways <= 1 or not traits(notice.reason).unexplained:
-            self._fail_over(notice, why, here, suspects, on_trial & suspects)
+            self._fail_over(notice, why, on_launch, suspects, on_trial & suspects)
             return
         # marked streams wait for the peers to report their trials on that launch; the others need not
-        self._fail_over(notice, why, [s for s in here if s.id not in marked], suspects - marked, (), len(on_trial))
-        rest = [s for s in here if s.id in marked]
+        self._fail_over(
+            notice,
+            why,
+            [stream for stream in on_launch if stream.id not in marked],
+            suspects - marked,
+            (),
+            len(on_trial),
+        )
+        marked_streams = [stream for stream in on_launch if stream.id in marked]
         loop = asyncio.get_running_loop()
-        loop.call_later(PEER_REPORT_WAIT, self._fail_over, notice, why, rest, marked, on_trial & marked)
+        loop.call_later(PEER_REPORT_WAIT, self._fail_over, notice, why, marked_streams, marked, on_trial & marked)
 
     def _fail_over(
         self,
         notice: FaultNotice,
         why: str,
-        here: Sequence[Stream],
+        on_launch: Sequence[Stream],
         suspects: Iterable[str],
         on_trial: Iterable[str],
-        others: int = 0,
+        other_suspects: int = 0,
     ) -> None:
-        """Assign blame for an unexplained exit, and fail over the streams that were still on the launch (`here`)."""
+        """Assign blame for an unexplained exit, and fail over the streams that were still `on_launch`."""
         launch = notice.launch
-        before = self.marks
-        verdict = Blame(before)
+        old_marks = self.marks
+        verdict = Blame(old_marks)
         if unexplained := traits(notice.reason).unexplained:
-            verdict = blame(before, suspects, on_trial, others + len(self._peers.trials.get(launch, ())))
-            self.marks = {sid: count for sid, count in verdict.marks.items() if sid in self._registry.streams}
-            self._widen_trial([sid for sid, count in self.marks.items() if count > before.get(sid, 0)])
-            for sid in set(suspects) - {s.id for s in here}:
-                if self.marks.get(sid, 0) > before.get(sid, 0):
-                    self._records.state_changed(self._registry.streams[sid])  # it failed over before the notice
-        for stream in self.in_order(here):
+            verdict = blame(old_marks, suspects, on_trial, other_suspects + len(self._peers.trials.get(launch, ())))
+            self.marks = {
+                stream_id: count for stream_id, count in verdict.marks.items() if stream_id in self._registry.streams
+            }
+            self._widen_trial(
+                [stream_id for stream_id, count in self.marks.items() if count > old_marks.get(stream_id, 0)]
+            )
+            for stream_id in set(suspects) - {stream.id for stream in on_launch}:
+                if self.marks.get(stream_id, 0) > old_marks.get(stream_id, 0):
+                    self._records.state_changed(self._registry.streams[stream_id])  # it failed over before the notice
+        for stream in self.in_order(on_launch):
             if stream.id == verdict.guilty:
                 self._condemn(stream, why)
                 continue
-            blamed = self.marks.get(stream.id, 0) > before.get(stream.id, 0)
-            if before.get(stream.id, 0) >= TRIED and self.has_one_engine(stream.job.request.model):
+            blamed = self.marks.get(stream.id, 0) > old_marks.get(stream.id, 0)
+            if old_marks.get(stream.id, 0) >= TRIED and self.has_one_engine(stream.job.request.model):
                 blamed = False  # it cannot avoid the other suspects, and marks bound its trials
             stream.feed(ev.LaunchLost(launch, Break.FAULT, why, spends=blamed or not unexplained))
         self.wake()
 
     def _widen_trial(self, blamed: Sequence[str]) -> None:
         """On a single engine, try all streams of a crash or none. One that ran free would get the others blamed."""
-        if any(self.marks[sid] >= TRIED for sid in blamed) and self.has_one_engine(self._model_of(blamed[0])):
-            self.marks |= {sid: max(TRIED, self.marks[sid]) for sid in blamed}
+        if any(self.marks[stream_id] >= TRIED for stream_id in blamed) and self.has_one_engine(
+            self._model_of(blamed[0])
+        ):
+            self.marks |= {stream_id: max(TRIED, self.marks[stream_id]) for stream_id in blamed}
 
     def _model_of(self, stream_id: str) -> str:
         stream = self._registry.streams.get(stream_id)
         return stream.job.request.model if stream else ""
 
     def _condemn(self, stream: Stream, why: str) -> None:
-        ends = self.marks[stream.id]
+        crashes = self.marks[stream.id]
         self._context.counters["poison"] += 1
-        log.error("stream.poison", stream=stream.id, ends=ends, why=why)
+        log.error("stream.poison", stream=stream.id, ends=crashes, why=why)
         stream.feed(
             ev.Condemned(
-                f"{ends} engines exited while running this request, the last one with it as the only suspect: {why}"
+                f"{crashes} engines exited while running this request, the last one with it as the only suspect: {why}"
             )
         )
 
     # starting a replay
-    def blocker(self, stream: Stream, epoch: Epoch, cost: int, *, recovering: bool) -> ev.NoWorker | None:
+    def find_blocker(self, stream: Stream, epoch: Epoch, cost: int, *, recovering: bool) -> ev.NoWorker | None:
         """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
         model = stream.job.request.model
         state = stream.state
         if self.marks.get(stream.id, 0) >= TRIED and (
             pause := trial_delay(time.time(), self._peers.number, self._peers.gateways)
         ):
-            self.waits(stream, epoch)
+            self.add_waiting(stream, epoch)
             asyncio.get_running_loop().call_later(pause, self.wake)
             return ev.NoWorker(
                 epoch, ErrorType.UNAVAILABLE, "waiting for other gateways to test their suspect requests"
             )
         # exclusions expire after some seconds, hence also `retries`
-        lost = recovering and epoch > FIRST and (state.excluded or state.retries)
+        has_lost_worker = recovering and epoch > FIRST and (state.excluded or state.retries)
         # the budget may use only half of the search time, leaving the rest to find a worker
-        early = self._context.now() - state.searching_since < state.patience / 2
+        is_early = self._context.now() - state.searching_since < state.patience / 2
         # a refused request is no replay: slots pace it, and a delay here would fail it
-        if lost and early and not state.shed and not self._has_room(model, cost):
+        if has_lost_worker and is_early and not state.shed and not self._has_room(model, cost):
             self._context.counters["recoveries_held"] += 1
-            self.waits(stream, epoch, cost)
+            self.add_waiting(stream, epoch, cost)
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "waiting for other replays to be prefilled")
         return None
 
-    def too_late(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
+    def check_deadline(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
         """Return the error if `tokens` cannot be prefilled before the deadline, going by the best recent rate."""
         state = stream.state
         now = self._context.now()
-        rate = self._speeds.get(stream.job.request.model, BestRate()).trusted(now)
+        rate = self._prefill_rates.get(stream.job.request.model, BestRate()).trusted(now)
         if not rate or tokens < LONG or in_time(tokens, max(rate, engine_rate), state.deadline - now):
             return None
         why = f"{tokens} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
         return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
 
-    def barred(self, stream: Stream) -> Iterable[str]:
+    def find_barred_launches(self, stream: Stream) -> Iterable[str]:
         """Return the launches where it could be confused with other suspects on trial."""
-        mine = self.marks.get(stream.id, 0)
-        elsewhere = self._peers.trials
+        own_marks = self.marks.get(stream.id, 0)
+        peer_trials = self._peers.trials
         model = stream.job.request.model
-        if mine < TRIED and (self.marks or elsewhere) and self.has_one_engine(model) and not stream.tokens:
+        if own_marks < TRIED and (self.marks or peer_trials) and self.has_one_engine(model) and not stream.tokens:
             # if it crashed the engine, a suspect would be blamed
-            has_suspects = any(count >= TRIED and self._model_of(sid) == model for sid, count in self.marks.items())
+            has_suspects = any(
+                count >= TRIED and self._model_of(stream_id) == model for stream_id, count in self.marks.items()
+            )
             launches = (endpoint.launch for endpoint in self._table.endpoints() if endpoint.model == model)
-            return [launch for launch in launches if has_suspects or launch in elsewhere]
-        if mine < TRIED or not (self._trials or elsewhere):
+            return [launch for launch in launches if has_suspects or launch in peer_trials]
+        if own_marks < TRIED or not (self._trials or peer_trials):
             return ()
         suspects = sum(count >= TRIED for count in self.marks.values())
         return [
             launch
-            for launch in {**self._trials, **elsewhere}
-            if not may_board(mine, [*self._marks_on(launch), *elsewhere.get(launch, ())], suspects)
+            for launch in {**self._trials, **peer_trials}
+            if not may_board(own_marks, [*self._marks_on(launch), *peer_trials.get(launch, ())], suspects)
         ]
 
     def awaits_trial(self, stream: Stream) -> bool:
         """Return whether other suspects keep it from a worker. A new stream may also have to await our turn."""
         is_new_suspect = stream.state.phase is Phase.ADMITTED and self.marks.get(stream.id, 0) >= TRIED
-        return is_new_suspect or any(self.barred(stream))
+        return is_new_suspect or any(self.find_barred_launches(stream))
 
     def _marks_on(self, launch: str) -> list[int]:
-        return [self.marks.get(sid, 0) for sid in self._trials.get(launch, ())]
+        return [self.marks.get(stream_id, 0) for stream_id in self._trials.get(launch, ())]
 
-    def waits(self, stream: Stream, epoch: Epoch, cost: int = 0) -> None:
+    def add_waiting(self, stream: Stream, epoch: Epoch, cost: int = 0) -> None:
         """Queue a stream that found no worker, to be woken before its retry timer if capacity frees up."""
         self._waiting[stream.id] = (stream, epoch, cost)
 
@@ -245,37 +269,39 @@ class ReplayQueue:
         """Count the model's replays that wait for the budget."""
         return sum(bool(cost) and stream.job.request.model == model for stream, _, cost in self._waiting.values())
 
-    def queued(self, stream: Stream) -> None:
+    def remove_waiting(self, stream: Stream) -> None:
         """Record that the stream waits only for a slot."""
         self._waiting.pop(stream.id, None)
 
-    def sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
+    def record_sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
         model = stream.job.request.model
         self._waiting.pop(stream.id, None)
-        self._flights[stream.id] = (model, cost, self._context.now(), recovering)
+        self._prefills[stream.id] = (model, cost, self._context.now(), recovering)
         if recovering:
-            self._in_flight[model] += cost
-            self._replays[model] += 1
+            self._tokens_in_flight[model] += cost
+            self._replays_in_flight[model] += 1
             self._waves[model].sent(stream.id)
         if self.marks.get(stream.id, 0) >= TRIED:
-            for one in filter(None, (launch, prefill)):
-                self._trials.setdefault(one, set()).add(stream.id)
+            for trial_launch in filter(None, (launch, prefill)):
+                self._trials.setdefault(trial_launch, set()).add(stream.id)
             self.on_trial()
-            self._judge_soon()
+            self._schedule_trial_check()
 
     # replays in flight
     def first_token(self, stream: Stream) -> None:
         """Update the prefill rate and release the stream's budget."""
-        if (flight := self._flights.get(stream.id)) is not None:
+        if (flight := self._prefills.get(stream.id)) is not None:
             model, cost, since, _ = flight
-            self._speeds[model] = self._speeds.get(model, BestRate()).measured(cost, since, self._context.now())
-            self.landed(stream)
+            self._prefill_rates[model] = self._prefill_rates.get(model, BestRate()).measured(
+                cost, since, self._context.now()
+            )
+            self.release_budget(stream)
 
-    def landed(self, stream: Stream) -> None:
+    def release_budget(self, stream: Stream) -> None:
         """Release the stream's budget, because it is no longer being prefilled."""
-        if (flight := self._flights.pop(stream.id, None)) is not None and flight[3]:
-            self._in_flight[flight[0]] -= flight[1]
-            self._replays[flight[0]] -= 1
+        if (flight := self._prefills.pop(stream.id, None)) is not None and flight[3]:
+            self._tokens_in_flight[flight[0]] -= flight[1]
+            self._replays_in_flight[flight[0]] -= 1
             self._waves[flight[0]].landed(stream.id)
             if self._waiting:
                 self.wake()
@@ -284,17 +310,17 @@ class ReplayQueue:
         self._waiting.pop(stream.id, None)
         self.marks.pop(stream.id, None)
         self._tokens_at_crash.pop(stream.id, None)
-        for tried in self._trials.values():
-            tried.discard(stream.id)
+        for on_trial in self._trials.values():
+            on_trial.discard(stream.id)
 
     def wake(self) -> None:
         """Retry the waiting streams, most urgent first, at most once per loop iteration."""
-        if self._waiting and not self._wake_scheduled:
-            self._wake_scheduled = True
+        if self._waiting and not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
             asyncio.get_running_loop().call_soon(self._retry_waiting)
 
     def _retry_waiting(self) -> None:
-        self._wake_scheduled = False
+        self._is_wake_scheduled = False
         waiting = self._waiting
         self._waiting = {}
         for stream in self.in_order(stream for stream, *_ in waiting.values()):
@@ -309,53 +335,53 @@ class ReplayQueue:
     def _has_room(self, model: str, cost: int) -> bool:
         """Return whether a replay fits the budget, which is recomputed each second from the largest group's load."""
         now = self._context.now()
-        at, allowed, max_replays = self._budgets.get(model, (-math.inf, 0, 0))
-        if now - at > 1.0:
-            of_pool = self._table.recovery_tokens(model)
-            fresh = budget(self._registry.largest_load(model), of_pool)
+        computed_at, allowed, max_replays = self._budgets.get(model, (-math.inf, 0, 0))
+        if now - computed_at > 1.0:
+            pool_budget = self._table.recovery_tokens(model)
+            new_budget = budget(self._registry.largest_load(model), pool_budget)
             # do not shrink during a recovery: the lost group's load falls as its streams leave
-            ongoing = self._in_flight[model] or now - self._held_at.get(model, -math.inf) <= RETRY_MOST
-            allowed = max(allowed, fresh) if ongoing and not of_pool else fresh
+            is_recovering = self._tokens_in_flight[model] or now - self._delayed_at.get(model, -math.inf) <= RETRY_MOST
+            allowed = max(allowed, new_budget) if is_recovering and not pool_budget else new_budget
             max_replays = at_once(sum(endpoint.model == model for endpoint in self._table.endpoints()))
             self._budgets[model] = (now, allowed, max_replays)
-        in_flight = self._in_flight[model]
-        room = fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays[model], max_replays)
+        in_flight = self._tokens_in_flight[model]
+        room = fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays_in_flight[model], max_replays)
         if self._waves[model].admits(now, room=room):
             return True
-        self._held_at[model] = now
+        self._delayed_at[model] = now
         return False
 
     # trials
-    def _judge_soon(self) -> None:
-        if self._trials and not self._judge_scheduled:
-            self._judge_scheduled = True
-            asyncio.get_running_loop().call_later(JUDGE_EVERY, self._judge)
+    def _schedule_trial_check(self) -> None:
+        if self._trials and not self._is_trial_check_scheduled:
+            self._is_trial_check_scheduled = True
+            asyncio.get_running_loop().call_later(TRIAL_CHECK_INTERVAL, self._check_trials)
 
-    def _judge(self) -> None:
+    def _check_trials(self) -> None:
         """End the trials of streams that have left, or have passed the point at which their last engine exited."""
-        self._judge_scheduled = False
+        self._is_trial_check_scheduled = False
         streams = self._registry.streams
-        over = False
-        for launch, tried in list(self._trials.items()):
-            held = {stream.id for stream, _ in self._held.get(launch, ())}  # still awaiting the fault notice
-            for sid in list(tried):
-                stream = streams.get(sid)
+        has_trial_ended = False
+        for launch, on_trial in list(self._trials.items()):
+            held = {stream.id for stream, _ in self._awaiting_notice.get(launch, ())}  # still awaiting the fault notice
+            for stream_id in list(on_trial):
+                stream = streams.get(stream_id)
                 if (
                     stream is None
                     or stream.attempt is None
-                    or (launch not in stream.attempt.launches and sid not in held)
+                    or (launch not in stream.attempt.launches and stream_id not in held)
                 ):
-                    tried.discard(sid)
-                elif proven(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(sid, 0)):
-                    tried.discard(sid)
-                    self.marks[sid] = 1
-            if not tried:
+                    on_trial.discard(stream_id)
+                elif proven(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(stream_id, 0)):
+                    on_trial.discard(stream_id)
+                    self.marks[stream_id] = 1
+            if not on_trial:
                 del self._trials[launch]
-                over = True
+                has_trial_ended = True
                 self.on_trial()
-        if over:
+        if has_trial_ended:
             self.wake()
-        self._judge_soon()
+        self._schedule_trial_check()
 
     # exchange with other gateways
     def update_peers(self, peer_load: PeerLoad) -> None:
@@ -368,8 +394,10 @@ class ReplayQueue:
     def trials(self) -> dict[str, list[int]]:
         """Return the marks of streams on trial by launch, including launches that just ended, for peers to judge."""
         now = self._context.now()
-        self._tried = {launch: tried for launch, tried in self._tried.items() if now - tried[0] < NOTICE_WINDOW}
-        return {launch: marks for launch, (_, marks) in self._tried.items()} | {
+        self._ended_trials = {
+            launch: trial for launch, trial in self._ended_trials.items() if now - trial[0] < NOTICE_WINDOW
+        }
+        return {launch: marks for launch, (_, marks) in self._ended_trials.items()} | {
             launch: self._marks_on(launch) for launch in self._trials
         }
 
@@ -386,7 +414,7 @@ class ReplayQueue:
     def stats(self) -> dict[str, Any]:
         return {
             "waiting": len(self._waiting),
-            "tokens_in_flight": sum(self._in_flight.values()),
+            "tokens_in_flight": sum(self._tokens_in_flight.values()),
             "suspects": sum(count >= TRIED for count in self.marks.values()),
-            "trials": {launch: len(tried) for launch, tried in self._trials.items()},
+            "trials": {launch: len(on_trial) for launch, on_trial in self._trials.items()},
         }

@@ -19,7 +19,7 @@ from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compa
 from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
-from infctl_daemon.gateway.scheduler.prefix_lookup import RECENT, PrefixLookup, RecentPrompts
+from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.slot_queue import Preference, SlotQueue
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
@@ -37,7 +37,7 @@ class Router:
         self._table = table
         self._replays = replays
         self._requests = requests
-        self._recent: RecentPrompts = deque(maxlen=RECENT)
+        self._recent: RecentPrompts = deque(maxlen=MAX_RECENT_PROMPTS)
 
     def lookup(self, stream: Stream) -> PrefixLookup:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""
@@ -67,20 +67,20 @@ class Router:
 
         route = self._route(stream, effect, prompt.policy, note_if_busy, about_prompt=about_prompt)
         if isinstance(route, NoRoute):
-            return self._without_worker(stream, effect) or route
+            return self._find_fallback(stream, effect) or route
         if not (may_wait and passed_over):
             return route
         if route.is_busy(is_busy):
             if self._table.candidates().mixed and not stream.caller.pin:
-                self._switch_variant(stream, self._free_route(stream, is_busy))
+                self._switch_variant(stream, self._find_free_route(stream, is_busy))
             self._queue.hold(stream)
             return None
-        if self._queue.may_prefer(stream) and (preference := self._prefer(stream, prompt, route, passed_over)):
+        if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, passed_over)):
             self._queue.hold(stream, preference)
             return None
         return route
 
-    def _prefer(
+    def _find_preference(
         self, stream: Stream, prompt: PrefixLookup, route: Route, busy: Mapping[str, Endpoint]
     ) -> Preference | None:
         """Return the busy workers that cost less than the free `route`, the wait for them included."""
@@ -93,9 +93,11 @@ class Router:
             if home is free or preferring[home.launch] >= home.max_queued:
                 return None
             return Preference(frozenset([home.launch]), seconds=None)
-        load_at_start = {e.launch: min(load.get(e.launch, 0), e.max_running - 1) for e in (free, *others)}
+        load_at_start = {
+            endpoint.launch: min(load.get(endpoint.launch, 0), endpoint.max_running - 1) for endpoint in (free, *others)
+        }
         free_cost, *costs = estimate_costs(prompt, [free, *others], load_at_start)
-        savings = {e.launch: free_cost - cost for e, cost in zip(others, costs, strict=True)}
+        savings = {endpoint.launch: free_cost - cost for endpoint, cost in zip(others, costs, strict=True)}
         best = sorted(savings, key=savings.__getitem__, reverse=True)[:MAX_PREFERRED]
         best = [launch for launch in best if savings[launch] >= max(MIN_SAVING_SECONDS, savings[best[0]] / 2)]
         if not best:
@@ -106,29 +108,33 @@ class Router:
         saving = savings[best[-1]]
         return Preference(frozenset(best), saving) if wait < saving else None
 
-    def _without_worker(self, stream: Stream, effect: ev.Dispatch) -> Route | None:
+    def _find_fallback(self, stream: Stream, effect: ev.Dispatch) -> Route | None:
         """Look for another variant. Failing that, a pool's last groups still take what was admitted before a drain."""
         if not effect.recovering or effect.retry:
             return None
-        if self._switchable(stream) and (other := self.alternative(stream, effect.exclude, urgent=True)):
+        if self._find_switchable_request(stream) and (other := self.alternative(stream, effect.exclude, urgent=True)):
             self._switch_variant(stream, other)
             return None
         if effect.epoch != FIRST or stream.state.retries:
             return None
-        draining = [e for e in self._table.endpoints() if e.state in (EndpointState.DRAINING, EndpointState.READY)]
-        workers = Candidates([dataclasses.replace(e, state=EndpointState.READY) for e in draining])
+        endpoints = [
+            endpoint
+            for endpoint in self._table.endpoints()
+            if endpoint.state in (EndpointState.DRAINING, EndpointState.READY)
+        ]
+        workers = Candidates([dataclasses.replace(endpoint, state=EndpointState.READY) for endpoint in endpoints])
         route = workers.route(self._requirements(stream), self._table.cluster_load.load, ignore_caps=True)
         return route if isinstance(route, Route) else None
 
-    def _free_route(self, stream: Stream, is_busy: IsBusy) -> Route | None:
+    def _find_free_route(self, stream: Stream, is_busy: IsBusy) -> Route | None:
         """Return workers of any variant that could start the stream now."""
-        wanted = _for_any_variant(self._requirements(stream))
-        route = self._table.candidates().route(wanted, self._table.cluster_load.load, is_busy=is_busy)
+        requirements = _for_any_variant(self._requirements(stream))
+        route = self._table.candidates().route(requirements, self._table.cluster_load.load, is_busy=is_busy)
         return route if isinstance(route, Route) and not route.is_busy(is_busy) else None
 
     def _switch_variant(self, stream: Stream, route: Route | None) -> None:
         variant = stream.placement.revision, stream.placement.tokenizer_digest
-        request = self._switchable(stream)
+        request = self._find_switchable_request(stream)
         if route is not None and route.speaker.variant != variant and request is not None and request.switch:
             request.switch(request, route.speaker.variant)
 
@@ -146,12 +152,14 @@ class Router:
         """Return whether another ready worker, of `group` if one is named, could run the stream to its end."""
         job = stream.job
         state = stream.state
-        wanted = replace(
+        requirements = replace(
             self._requirements(stream),
             context_length=context_needed(job.sampling, job.prompt_tokens, state.committed),
             exclude_launches=frozenset((state.launch,)),
         )
-        return isinstance(self._table.candidates().route(wanted, self._table.load, pin=group, ignore_caps=True), Route)
+        return isinstance(
+            self._table.candidates().route(requirements, self._table.load, pin=group, ignore_caps=True), Route
+        )
 
     def _route(
         self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy, *, about_prompt: bool
@@ -160,42 +168,44 @@ class Router:
         exclude = effect.exclude
         recovering = effect.recovering
         retry = effect.retry
-        wanted = self._requirements(stream)
-        if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.barred(stream)):
-            wanted = self._wanted_again(stream, exclude, recovering=recovering, retry=retry)
+        requirements = self._requirements(stream)
+        if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.find_barred_launches(stream)):
+            requirements = self._retry_requirements(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
-        overdue = recovering and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2
+        is_overdue = recovering and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2
         pin = stream.target_group if recovering else stream.caller.pin
         workers = self._table.candidates()
         if self._table.trials and not recovering:
             policy = partial(self._share_with_new_groups, stream, policy)
-        route = partial(
-            (workers.undivided(wanted.model) if about_prompt and not pin else workers).route,
+        find_route = partial(
+            (workers.undivided(requirements.model) if about_prompt and not pin else workers).route,
             load=self._table.cluster_load.load,
             pin=pin,
             ignore_caps=not retry,
-            last_resort=not recovering or overdue,
+            last_resort=not recovering or is_overdue,
             is_busy=is_busy,
             soon=self._table.cluster_load.soon,
             policy=policy,
         )
-        roomy = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
-        for launches in self._without_failed_pair(stream, wanted.exclude_launches) if recovering else ():
-            way = route(replace(wanted, exclude_launches=launches), last_resort=False)
-            if isinstance(way, Route) and way.checked:
-                wanted = replace(wanted, exclude_launches=launches)
+        full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
+        for launches in self._list_pair_exclusions(stream, requirements.exclude_launches) if recovering else ():
+            route = find_route(replace(requirements, exclude_launches=launches), last_resort=False)
+            if isinstance(route, Route) and route.checked:
+                requirements = replace(requirements, exclude_launches=launches)
                 break
         if stream.tokens and (helpful := preferred(stream.job.sampling)):
-            best = replace(wanted, context_length=roomy, capabilities=wanted.capabilities | helpful)
-            if isinstance(way := route(best, last_resort=False), Route):
-                return way
-        if roomy > max(wanted.context_length, workers.shortest):
-            way = route(replace(wanted, context_length=roomy), last_resort=False)
+            best = replace(requirements, context_length=full_length, capabilities=requirements.capabilities | helpful)
+            if isinstance(route := find_route(best, last_resort=False), Route):
+                return route
+        if full_length > max(requirements.context_length, workers.shortest):
+            route = find_route(replace(requirements, context_length=full_length), last_resort=False)
             # a shorter context could cut the answer off, so it is only for what the longer ones cannot hold
-            waiting = self._queue.queued_by_model().get(wanted.model, 0)
-            if isinstance(way, Route) and (recovering or waiting < way.speaker.max_queued or not way.is_busy(is_busy)):
-                return way
-        return route(wanted)
+            waiting = self._queue.queued_by_model().get(requirements.model, 0)
+            if isinstance(route, Route) and (
+                recovering or waiting < route.speaker.max_queued or not route.is_busy(is_busy)
+            ):
+                return route
+        return find_route(requirements)
 
     def _share_with_new_groups(
         self, stream: Stream, policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]
@@ -205,32 +215,34 @@ class Router:
             return choice
         return share.choose(choice, policy, endpoints, load, self.lookup(stream), stream.context.now())
 
-    def _without_failed_pair(self, stream: Stream, excluded: frozenset[str]) -> list[frozenset[str]]:
+    def _list_pair_exclusions(self, stream: Stream, excluded: frozenset[str]) -> list[frozenset[str]]:
         """Return the exclusions to try after a failed transfer. Either half may be at fault, so both come first."""
-        at = stream.placement
-        if at.transfer is None or not at.transfer.failed:
+        placement = stream.placement
+        if placement.transfer is None or not placement.transfer.failed:
             return []
-        pair = {at.transfer.source, at.launch}
-        others = excluded - pair | frozenset(self._replays.barred(stream))
-        return [others | pair, others | {at.transfer.source}, others | {at.launch}]
+        pair = {placement.transfer.source, placement.launch}
+        others = excluded - pair | frozenset(self._replays.find_barred_launches(stream))
+        return [others | pair, others | {placement.transfer.source}, others | {placement.launch}]
 
-    def _wanted_again(self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool) -> Requirements:
+    def _retry_requirements(
+        self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool
+    ) -> Requirements:
         """Return what the worker of a later attempt must be."""
         return replace(
             self._requirements(stream),
-            exclude_launches=frozenset((*exclude, *self._replays.barred(stream))),
+            exclude_launches=frozenset((*exclude, *self._replays.find_barred_launches(stream))),
             avoid_node=stream.placement.node if recovering and not retry else "",
         )
 
     def alternative(self, stream: Stream, exclude: tuple[str, ...], *, urgent: bool) -> Route | None:
         """Return the ready workers that the stream could move to now; full ones count only if it is `urgent`."""
-        wanted = self._wanted_again(stream, exclude, recovering=True, retry=False)
+        requirements = self._retry_requirements(stream, exclude, recovering=True, retry=False)
         if stream.state.restartable:
-            wanted = replace(wanted, capabilities=wanted.capabilities & ROUTE_CAPABILITIES)
-        route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
-        if isinstance(route, NoRoute) and self._switchable(stream):
-            wanted = _for_any_variant(wanted)
-            route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
+            requirements = replace(requirements, capabilities=requirements.capabilities & ROUTE_CAPABILITIES)
+        route = self._table.candidates().route(requirements, self._table.cluster_load.load, ignore_caps=urgent)
+        if isinstance(route, NoRoute) and self._find_switchable_request(stream):
+            requirements = _for_any_variant(requirements)
+            route = self._table.candidates().route(requirements, self._table.cluster_load.load, ignore_caps=urgent)
         return None if isinstance(route, NoRoute) else route
 
     def restart_helps(self, stream: Stream, effect: ev.Dispatch) -> bool:
@@ -239,12 +251,12 @@ class Router:
             return False
         return self.alternative(stream, effect.exclude, urgent=True) is not None
 
-    def _switchable(self, stream: Stream) -> ClientRequest | None:
+    def _find_switchable_request(self, stream: Stream) -> ClientRequest | None:
         """Return the stream's request if it has no token yet, so that it can be prepared again for another variant."""
         client_request = None if stream.tokens else self._requests.find(stream.id)
         return (
             client_request
-            if client_request and client_request.switch and not any(one.tokens for one in client_request.streams)
+            if client_request and client_request.switch and not any(choice.tokens for choice in client_request.streams)
             else None
         )
 
@@ -252,7 +264,7 @@ class Router:
         """Return what every worker of the stream must offer."""
         job = stream.job
         # with a recovery contract, some group had the adapter, even if none is available now
-        bound = stream.contract in CONTINUED or self._table.has_adapter(job.request.model, job.adapter)
+        needs_adapter = stream.contract in CONTINUED or self._table.has_adapter(job.request.model, job.adapter)
         capabilities = required(job.sampling) if stream.tokens else NO_CAPABILITIES
         if job.request.parser_state:
             capabilities |= ROUTE_CAPABILITIES
@@ -262,23 +274,29 @@ class Router:
             tokenizer_digest=stream.placement.tokenizer_digest,
             context_length=context_needed(job.sampling, job.prompt_tokens, len(stream.tokens), at_least=True),
             deterministic=stream.contract is Contract.EXACT,
-            adapter=job.adapter if bound else "",
+            adapter=job.adapter if needs_adapter else "",
             engine_version=stream.placement.engine_version,
             capabilities=capabilities,
         )
 
-    def any_worker(self, wanted: Requirements, pin: str = "") -> EndpointRecord | None:
+    def any_worker(self, requirements: Requirements, pin: str = "") -> EndpointRecord | None:
         """Return the least loaded worker, for a request that is not a stream.
 
         A draining one is the last resort: the output of the last group of a revision may still have to be parsed.
         """
-        able = [e for e in self._table.endpoints() if not pin or e.group == pin]
-        found = pick(able, wanted, self._table.cluster_load.soon, ignore_caps=True, last_resort=True)
-        if not isinstance(found, NoRoute):
-            return self._table.record(found.launch)
-        draining = (e for e in able if e.state is EndpointState.DRAINING and e.launch not in wanted.exclude_launches)
-        return next((self._table.record(e.launch) for e in draining if compatible(e, wanted)), None)
+        endpoints = [endpoint for endpoint in self._table.endpoints() if not pin or endpoint.group == pin]
+        worker = pick(endpoints, requirements, self._table.cluster_load.soon, ignore_caps=True, last_resort=True)
+        if not isinstance(worker, NoRoute):
+            return self._table.record(worker.launch)
+        draining = (
+            endpoint
+            for endpoint in endpoints
+            if endpoint.state is EndpointState.DRAINING and endpoint.launch not in requirements.exclude_launches
+        )
+        return next(
+            (self._table.record(endpoint.launch) for endpoint in draining if compatible(endpoint, requirements)), None
+        )
 
 
-def _for_any_variant(wanted: Requirements) -> Requirements:
-    return replace(wanted, revision="", tokenizer_digest="", engine_version="", capabilities=NO_CAPABILITIES)
+def _for_any_variant(requirements: Requirements) -> Requirements:
+    return replace(requirements, revision="", tokenizer_digest="", engine_version="", capabilities=NO_CAPABILITIES)

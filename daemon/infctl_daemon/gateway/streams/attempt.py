@@ -51,8 +51,8 @@ class AttemptEvents(Protocol):
 class Attempt:
     """One try on one launch; its events carry its epoch and launch. On a pair, this is the decode half."""
 
-    __slots__ = ("_carried", "_closed", "_ended_well", "_held", "_unconfirmed", "_wants_meta", "base", "epoch",
-                 "events", "failures", "last_seen", "launch", "placement", "prefill", "silent", "stream",
+    __slots__ = ("_carried", "_closed", "_finished_cleanly", "_held_frames", "_unconfirmed", "_wants_meta", "base",
+                 "epoch", "events", "failures", "last_seen", "launch", "placement", "prefill", "silent", "stream",
                  "upstream")  # fmt: skip
     connection_type: ClassVar[type[EngineConnection]] = EngineConnection
 
@@ -78,10 +78,10 @@ class Attempt:
         self.prefill: PrefillAttempt | None = None
         self.silent = True
         self._closed = False
-        self._ended_well = False
+        self._finished_cleanly = False
         self._carried = 0
         self._unconfirmed: set[str] = set()  # launches whose receipt is outstanding
-        self._held: list[Frame] = []  # frames that wait for the prefill worker's receipt
+        self._held_frames: list[Frame] = []  # frames that wait for the prefill worker's receipt
         self._wants_meta = wants_meta(stream)
         self.upstream = self.connection_type(self, request, frames)
 
@@ -113,28 +113,30 @@ class Attempt:
         self.failures.bad_receipt(launch, why)
         return why
 
-    def _confirmed(self, frame: Frame) -> bool:
+    def _confirm_replay(self, frame: Frame) -> bool:
         """Check the receipts before a replay's first tokens. Return whether the frame may be used now."""
         if not frame.ids and not _is_last(frame):
             return False
         if why := self.check_receipt(self.launch, frame):
             self._broken(Break.NOT_RESTORED, why)
         elif self._unconfirmed:
-            self._held.append(frame)
+            self._held_frames.append(frame)
         return not self._unconfirmed
 
-    def _same_prompt(self, counted: int | None) -> bool:
+    def _check_prompt_length(self, engine_tokens: int | None) -> bool:
         """Learn the length of a prompt with images from its first attempt, and fail a replay that has another.
 
         The engine expands images again in each attempt, and for some models also tokenises all the text again.
         """
         job = self.stream.job
-        if not counted or not job.request.extra.get("image_data"):
+        if not engine_tokens or not job.request.extra.get("image_data"):
             return True
         if not self.base:
-            job.image_tokens = counted - len(job.prompt_ids)
-        elif counted != (expected := job.prompt_tokens + self.base):
-            self._broken(Break.NOT_RESTORED, f"the replay of a chat with images has {counted} tokens, not {expected}")
+            job.image_tokens = engine_tokens - len(job.prompt_ids)
+        elif engine_tokens != (expected := job.prompt_tokens + self.base):
+            self._broken(
+                Break.NOT_RESTORED, f"the replay of a chat with images has {engine_tokens} tokens, not {expected}"
+            )
             return False
         return True
 
@@ -157,9 +159,9 @@ class Attempt:
 
     def release_held(self) -> None:
         """Pass on the frames that came before the prefill worker's receipt."""
-        held = self._held
-        self._held = []
-        for frame in held:
+        frames = self._held_frames
+        self._held_frames = []
+        for frame in frames:
             if not self._closed:
                 self.on_frame(frame)
 
@@ -173,12 +175,14 @@ class Attempt:
         ids = frame.ids
         reason = frame.meta.finish_reason if frame.meta is not None else None
         if reason is not None and reason.get("type") == "abort":
-            self._broken(*_of_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
+            self._broken(*_classify_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
             return
-        first = None if frame.start else frame.meta
-        if first is not None and not (self.fits_transfer(frame) and self._same_prompt(first.prompt_tokens)):
+        first_meta = None if frame.start else frame.meta
+        if first_meta is not None and not (
+            self.fits_transfer(frame) and self._check_prompt_length(first_meta.prompt_tokens)
+        ):
             return
-        if self._unconfirmed and frame.error is None and not self._confirmed(frame):
+        if self._unconfirmed and frame.error is None and not self._confirm_replay(frame):
             return
         if frame.meta is not None and frame.meta.cached_tokens and not self.base:  # a replay has another prompt
             stream.job.cached = min(frame.meta.cached_tokens, stream.job.prompt_tokens)
@@ -199,10 +203,10 @@ class Attempt:
         if frame.error is not None:
             self._on_error(frame.error)
         elif reason is not None and not self._closed:
-            self._finished(reason)
+            self._finish(reason)
 
     def _on_error(self, error: dict[str, Any]) -> None:
-        kind, why = _of_error(error)
+        kind, why = _classify_error(error)
         if error.get("type") == PARSED_DIFFERENTLY:
             kind = Break.NOT_RESTORED
         elif error.get("type") == PARSER_FAILED:
@@ -222,21 +226,21 @@ class Attempt:
     def on_end(self, end: ConnectionEnd) -> None:
         if end.bug:
             self.stream.feed(ev.GatewayFailed(end.why))
-        elif not (self._held and _is_last(self._held[-1])):
-            self._broken(*_of_end(end))
+        elif not (self._held_frames and _is_last(self._held_frames[-1])):
+            self._broken(*_classify_end(end))
 
     def close(self) -> None:
         """Close the connection; nothing from this attempt reaches the stream afterwards."""
         self._release()
-        self.upstream.close(gently=self._ended_well)
+        self.upstream.close(gently=self._finished_cleanly)
         if self.prefill is not None:
             self.prefill.close()
             self.prefill = None  # breaks a reference cycle
 
-    def _finished(self, reason: dict[str, Any]) -> None:
+    def _finish(self, reason: dict[str, Any]) -> None:
         total = self.base + self.upstream.frames.count
         matched = reason.get("matched")
-        self._ended_well = True
+        self._finished_cleanly = True
         self.stream.job.meta = self.upstream.frames.last_meta
         self._release()
         self.failures.attempt_succeeded(self.launch)
@@ -281,9 +285,9 @@ class PrefillAttempt:
         attempt.last_seen.frame(self.launch)
         reason = frame.meta.finish_reason if frame.meta is not None else None
         if frame.error is not None:
-            self._broken(*_of_error(frame.error))
+            self._broken(*_classify_error(frame.error))
         elif reason is not None and reason.get("type") == "abort":
-            self._broken(*_of_abort(reason))
+            self._broken(*_classify_abort(reason))
         elif reason is not None and not attempt.fits_transfer(frame):
             self._release()
         elif reason is not None and (why := attempt.check_receipt(self.launch, frame)):
@@ -305,7 +309,7 @@ class PrefillAttempt:
         if end.bug:
             self._attempt.stream.feed(ev.GatewayFailed(end.why))
         else:
-            self._broken(*_of_end(end))
+            self._broken(*_classify_end(end))
 
     def close(self) -> None:
         self.upstream.close(gently=not self._release())
@@ -337,11 +341,11 @@ def _is_last(frame: Frame) -> bool:
     return frame.meta is not None and frame.meta.finish_reason is not None
 
 
-def _of_error(error: dict[str, Any]) -> tuple[Break, str]:
+def _classify_error(error: dict[str, Any]) -> tuple[Break, str]:
     return Break.ERROR_FRAME, first_line(str(error.get("message", error)))
 
 
-def _of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
+def _classify_abort(reason: dict[str, Any]) -> tuple[Break, str]:
     """Classify a `finish_reason` of type abort."""
     status = reason.get("status_code")
     message = first_line(str(reason.get("message", "")))
@@ -352,7 +356,7 @@ def _of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
     return (Break.ABORTED if status is None else Break.ENGINE_FAILED), message
 
 
-def _of_end(end: ConnectionEnd) -> tuple[Break, str]:
+def _classify_end(end: ConnectionEnd) -> tuple[Break, str]:
     """Classify a connection that ended before its request did."""
     if not end.connected:
         kind = Break.REFUSED

@@ -45,9 +45,9 @@ class AttemptHistory:
     tried: deque[AttemptRecord] = field(default_factory=lambda: deque(maxlen=MAX_ATTEMPTS))
     forgotten: int = 0
 
-    def began(self, tried: AttemptRecord) -> None:
+    def add(self, attempt: AttemptRecord) -> None:
         self.forgotten += len(self.tried) == MAX_ATTEMPTS
-        self.tried.append(tried)
+        self.tried.append(attempt)
 
     def first_token(self, now: float, last_token_at: float) -> None:
         """Record the current attempt's first token; `last_token_at` is the time of the token before (0: none)."""

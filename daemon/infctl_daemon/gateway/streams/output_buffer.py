@@ -19,7 +19,7 @@ class OutputBuffer:
     """`count`, `crc` and `length` describe the released tokens and text. `subscribers` is the stream's own list."""
 
     def __init__(
-        self, subscribers: list[Subscriber], count: int, crc: int, length: int, more: Callable[[], None]
+        self, subscribers: list[Subscriber], count: int, crc: int, length: int, on_tokens: Callable[[], None]
     ) -> None:
         self.count = count
         self.crc = crc
@@ -27,17 +27,17 @@ class OutputBuffer:
         self.ending = False
         self.late = False
         self._subscribers = subscribers
-        self._more = more
+        self._on_tokens = on_tokens
         self._waiting: deque[tuple[Sequence[int], str, int, int, str]] = deque()
-        self._end: Notify | None = None
+        self._notify_end: Notify | None = None
 
     def tokens(self, ids: Sequence[int], text: str, count: int, crc: int, note: str) -> None:
         self._waiting.append((ids, text, count, crc, note))
-        self._more()
+        self._on_tokens()
 
     def end(self, notify: Notify) -> None:
         """Queue the end of the stream behind its last token."""
-        self._end = notify
+        self._notify_end = notify
         self.ending = True
         self.release(self.count)
 
@@ -49,9 +49,9 @@ class OutputBuffer:
             self.length += len(text)
             for subscriber in self._subscribers:
                 subscriber.tokens(*frame)
-        if self._end is not None and not self._waiting:
-            notify = self._end
-            self._end = None
+        if self._notify_end is not None and not self._waiting:
+            notify = self._notify_end
+            self._notify_end = None
             self.ending = False
             for subscriber in self._subscribers:
                 notify(subscriber)

@@ -52,7 +52,7 @@ class StreamRegistry:
             return [stream]
         if not is_stream_id(request_id) or request_of(request_id):
             return []
-        return [s for n in range(MAX_STREAMS) if (s := self.streams.get(f"{request_id}{n:02x}")) is not None]
+        return [s for index in range(MAX_STREAMS) if (s := self.streams.get(f"{request_id}{index:02x}")) is not None]
 
     def attempts_on(self, launch: str) -> Collection[Attempt]:
         """Return the attempts that depend on the launch, for their prefill or their tokens."""
@@ -61,7 +61,7 @@ class StreamRegistry:
     def streams_on(self, launch: str) -> list[Stream]:
         """Return the streams whose tokens come from the launch, the nearest to its end first."""
         streams = [attempt.stream for attempt in self.attempts_on(launch) if attempt.launch == launch]
-        return sorted(streams, key=lambda s: s.job.sampling.max_new - s.state.committed)
+        return sorted(streams, key=lambda stream: stream.job.sampling.max_new - stream.state.committed)
 
     def received(self) -> dict[str, dict[Hashable, int]]:
         """Return the tokens that each running attempt has received, by launch."""
@@ -73,7 +73,11 @@ class StreamRegistry:
     def context_tokens(self, launch: str, model: str = "") -> int:
         """Return the prompt and output tokens of the streams on a launch, optionally of one model only."""
         streams = (attempt.stream for attempt in self.attempts_on(launch))
-        return sum(s.job.prompt_tokens + len(s.tokens) for s in streams if model in ("", s.job.request.model))
+        return sum(
+            stream.job.prompt_tokens + len(stream.tokens)
+            for stream in streams
+            if model in ("", stream.job.request.model)
+        )
 
     def largest_load(self, model: str) -> int:
         """Return the `context_tokens` of the model's fullest launch."""
@@ -81,7 +85,11 @@ class StreamRegistry:
 
     def pending_prefill(self, launch: str) -> int:
         """Return the tokens that the launch still has to prefill for us; the decode half of a pair has none."""
-        waiting = (a for a in self.attempts_on(launch) if a.silent and (a.prefill is None or a.launch != launch))
+        waiting = (
+            attempt
+            for attempt in self.attempts_on(launch)
+            if attempt.silent and (attempt.prefill is None or attempt.launch != launch)
+        )
         return sum(attempt.stream.job.prompt_tokens + attempt.base for attempt in waiting)
 
     # Called by the dispatcher and by attempts.
@@ -90,29 +98,29 @@ class StreamRegistry:
         self.join(attempt.launch, attempt)
 
     def attempt_ended(self, attempt: Attempt) -> None:
-        self._dequeued(attempt)
+        self._mark_dequeued(attempt)
         for observer in self.observers:
             observer.attempt_ended(attempt)
         self.leave(attempt.launch, attempt)
 
     def join(self, launch: str, attempt: Attempt) -> None:
         self._by_launch.setdefault(launch, set()).add(attempt)
-        self._load_changed(launch, freed=False)
+        self._update_load(launch, freed=False)
 
     def leave(self, launch: str, attempt: Attempt) -> None:
         attempts = self._by_launch.get(launch, set())
         attempts.discard(attempt)
         if not attempts:
             self._by_launch.pop(launch, None)
-        self._load_changed(launch, freed=True)
+        self._update_load(launch, freed=True)
 
-    def _load_changed(self, launch: str, *, freed: bool) -> None:
+    def _update_load(self, launch: str, *, freed: bool) -> None:
         count = len(self.attempts_on(launch))
         self._table.set_load(launch, count)
         for observer in self.observers:
             observer.load_changed(launch, count, freed=freed)
 
-    def _dequeued(self, attempt: LiveAttempt) -> bool:
+    def _mark_dequeued(self, attempt: LiveAttempt) -> bool:
         """Stop counting the attempt as waiting in its engine's queue, and return whether it was."""
         was_silent = attempt.silent
         attempt.silent = False
@@ -130,7 +138,7 @@ class StreamRegistry:
             observer.announced(stream, event)
 
     def first_token(self, stream: Stream) -> None:
-        if stream.attempt is not None and self._dequeued(stream.attempt):
+        if stream.attempt is not None and self._mark_dequeued(stream.attempt):
             for observer in self.observers:
                 observer.first_token(stream)
 

@@ -22,7 +22,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 MAX_ENDED = 4096
 MAX_BYTES = 64 * 1024 * 1024
-PER_TOKEN = 48  # bytes of memory per id, in its two lists
+BYTES_PER_TOKEN = 48  # bytes of memory per id, in its two lists
 
 
 class OpenResponse(Protocol):
@@ -62,12 +62,15 @@ class ClientRequest:
     @property
     def size(self) -> int:
         """The approximate size in bytes."""
-        listed = sum(s.job.logprobs.size for s in self.streams if s.job.logprobs is not None)
-        listed += self.batch.response.size if self.batch.response else 0
+        size = sum(stream.job.logprobs.size for stream in self.streams if stream.job.logprobs is not None)
+        size += self.batch.response.size if self.batch.response else 0
         if (request := self.streams[0].job.request).images:
-            listed += sum(map(len, request.extra["image_data"])) * (2 if self.batch.stored else 1)
-        listed += len(request.parser_state) + sum(PER_TOKEN * len(s.job.deltas) for s in self.streams)
-        return listed + sum(PER_TOKEN * (len(s.job.prompt_ids) + len(s.tokens)) + len(s.text) for s in self.streams)
+            size += sum(map(len, request.extra["image_data"])) * (2 if self.batch.stored else 1)
+        size += len(request.parser_state) + sum(BYTES_PER_TOKEN * len(stream.job.deltas) for stream in self.streams)
+        return size + sum(
+            BYTES_PER_TOKEN * (len(stream.job.prompt_ids) + len(stream.tokens)) + len(stream.text)
+            for stream in self.streams
+        )
 
 
 class RequestRegistry(StreamObserver):
@@ -75,37 +78,37 @@ class RequestRegistry(StreamObserver):
 
     def __init__(self, window: Callable[[], float]) -> None:
         self._window = window
-        self._known: dict[str, ClientRequest] = {}
+        self._requests: dict[str, ClientRequest] = {}
         self._ended: dict[str, tuple[int, asyncio.TimerHandle]] = {}
         self._size = 0
 
     def add(self, client_request: ClientRequest) -> None:
-        self._known[client_request.id] = client_request
+        self._requests[client_request.id] = client_request
         if client_request.streams[0].ended.is_set():
             self.stream_ended(client_request.id)
 
-    def find(self, named: str) -> ClientRequest | None:
+    def find(self, request_id: str) -> ClientRequest | None:
         """Find a request by its own id or that of one of its streams."""
-        found = self._known.get(named)
-        if found is None and is_stream_id(named):
-            found = self._known.get(request_of(named))
-        return found
+        client_request = self._requests.get(request_id)
+        if client_request is None and is_stream_id(request_id):
+            client_request = self._requests.get(request_of(request_id))
+        return client_request
 
     def resumable(self) -> list[ClientRequest]:
         """Return the running requests that a client may come back to."""
-        return [one for one in self._known.values() if one.retained and not one.over]
+        return [request for request in self._requests.values() if request.retained and not request.over]
 
     def closed(self, stream: Stream) -> None:
         self.stream_ended(stream.id)
 
-    def stream_ended(self, stream: str) -> None:
+    def stream_ended(self, stream_id: str) -> None:
         """Retain or drop the request once its last stream has ended."""
-        client_request = self.find(stream)
+        client_request = self.find(stream_id)
         if client_request is None or client_request.id in self._ended or not client_request.over:
             return
         client_request.switch = None  # frees the request's text
-        if not client_request.retained or not all(one.state.owned for one in client_request.streams):
-            del self._known[client_request.id]
+        if not client_request.retained or not all(stream.state.owned for stream in client_request.streams):
+            del self._requests[client_request.id]
             return
         timer = asyncio.get_running_loop().call_later(self._window(), self._drop, client_request.id)
         size = client_request.size
@@ -114,8 +117,8 @@ class RequestRegistry(StreamObserver):
         while len(self._ended) > MAX_ENDED or self._size > MAX_BYTES:
             self._drop(next(iter(self._ended)))
 
-    def _drop(self, named: str) -> None:
-        size, timer = self._ended.pop(named)
+    def _drop(self, request_id: str) -> None:
+        size, timer = self._ended.pop(request_id)
         timer.cancel()
         self._size -= size
-        del self._known[named]
+        del self._requests[request_id]

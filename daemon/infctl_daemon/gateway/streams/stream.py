@@ -53,7 +53,6 @@ class Stream:
 
     __slots__ = (
         "__weakref__",
-        "_ahead",
         "_busy",
         "_can_grow",
         "_dispatched_at",
@@ -64,6 +63,7 @@ class Stream:
         "_queue",
         "_state",
         "_timers",
+        "_uncounted_tokens",
         "allowed",
         "attempt",
         "buffer",
@@ -115,7 +115,7 @@ class Stream:
         self._events = events
         self.id = state.id
         self._state = state
-        self._ahead = 0  # tokens not yet counted in `_state`
+        self._uncounted_tokens = 0  # tokens not yet counted in `_state`
         self._can_grow: tuple[machine.Request, Epoch, str] | None = None  # cached result of `_only_grows`
         self.job = job
         self.subscribers: list[Subscriber] = []
@@ -165,15 +165,15 @@ class Stream:
         """The machine's current state."""
         if self.fast_path is not None:
             self.fast_path.sync()
-        if self._ahead:
-            self._state = machine.grown(self._state, self._state.committed + self._ahead)
-            self._ahead = 0
+        if self._uncounted_tokens:
+            self._state = machine.grown(self._state, self._state.committed + self._uncounted_tokens)
+            self._uncounted_tokens = 0
         return self._state
 
     @state.setter
     def state(self, state: machine.Request) -> None:
         self._state = state
-        self._ahead = 0
+        self._uncounted_tokens = 0
 
     @property
     def decoding(self) -> bool:
@@ -203,16 +203,16 @@ class Stream:
     def grow(self, epoch: Epoch, launch: str, start: int, ids: list[int]) -> bool:
         """Commit the live attempt's next tokens without the machine. Return False if they must go through `feed`."""
         state = self._state
-        if start != state.committed + self._ahead:
+        if start != state.committed + self._uncounted_tokens:
             return False
-        known = self._can_grow
-        if known is None or known[0] is not state or known[1] is not epoch or known[2] is not launch:
+        cached = self._can_grow
+        if cached is None or cached[0] is not state or cached[1] is not epoch or cached[2] is not launch:
             if not self._only_grows(epoch, launch):
                 return False
             self._can_grow = state, epoch, launch
         if self._busy:
             return False
-        self._ahead += len(ids)
+        self._uncounted_tokens += len(ids)
         self._busy = True
         try:
             self._commit(ids)
@@ -251,7 +251,7 @@ class Stream:
 
     def passed(self, count: int, crc: int, last_token_at: float) -> None:
         """Account for `count` tokens that the fast path has added to `tokens`."""
-        self._ahead += count
+        self._uncounted_tokens += count
         self.crc = crc
         self.last_token_at = last_token_at
 
@@ -324,12 +324,12 @@ class Stream:
         if effect.skip or effect.count != len(ids):
             ids = ids[effect.skip : effect.skip + effect.count]
         self._commit(ids)
-        if (known := self.job.logprobs) is None:
+        if (logprobs := self.job.logprobs) is None:
             text = self.detok.feed(ids)
         else:
-            known.commit(effect.skip, effect.count)
+            logprobs.commit(effect.skip, effect.count)
             text, offsets = self.detok.feed_each(ids)
-            known.offsets += offsets
+            logprobs.offsets += offsets
         self._publish(ids, text)
 
     def _rewind(self) -> None:
@@ -373,11 +373,11 @@ class Stream:
         """Load the tokens that a previous owner committed."""
         self.tokens = tokens
         self.crc = crc_of(tokens)
-        known = self.job.logprobs
-        if known is None or len(known.offsets) == len(tokens):
+        logprobs = self.job.logprobs
+        if logprobs is None or len(logprobs.offsets) == len(tokens):
             self.detok.feed(tokens)
         else:
-            known.offsets = self.detok.feed_each(tokens)[1]
+            logprobs.offsets = self.detok.feed_each(tokens)[1]
 
     def finished(self, reason: str, matched: str | int | None) -> None:
         self.finish_reason = reason
@@ -426,10 +426,10 @@ class Stream:
         if self._meta:
             subscriber.on_meta(self._meta)
         if position:
-            known = tokens[:position]
-            before = text if position == len(tokens) else self.detok.again(known)
-            subscriber.skip(known, before)
-            text = text[len(before) :]
+            skipped_ids = tokens[:position]
+            skipped_text = text if position == len(tokens) else self.detok.again(skipped_ids)
+            subscriber.skip(skipped_ids, skipped_text)
+            text = text[len(skipped_text) :]
         if position < len(tokens):
             note = self.note
             self.note = ""
@@ -465,10 +465,10 @@ class Stream:
         """The number of tokens released to subscribers."""
         return len(self.tokens) if self.buffer is None else self.buffer.count
 
-    def held(self, more: Callable[[], None]) -> OutputBuffer:
-        """Start buffering output; `more` is called whenever tokens are added."""
+    def held(self, on_tokens: Callable[[], None]) -> OutputBuffer:
+        """Start buffering output; `on_tokens` is called whenever tokens are added."""
         self.close_fast_path()
-        self.buffer = OutputBuffer(self.subscribers, len(self.tokens), self.crc, len(self.text), more)
+        self.buffer = OutputBuffer(self.subscribers, len(self.tokens), self.crc, len(self.text), on_tokens)
         return self.buffer
 
     def leave(self, subscriber: Subscriber) -> None:
@@ -495,38 +495,42 @@ class Stream:
             # the previous owner committed the stop token but did not record the end
             self.complete(ev.NothingLeft(epoch, "stop"), stop)
             return
-        result = self._dispatcher.dispatch(self, effect)
-        if isinstance(result, ev.NoWorker | ev.LaunchAwaited | ev.Condemned):
-            self.feed(result)
-        elif isinstance(result, FinishHere):
-            self.complete(ev.NothingLeft(epoch, result.reason), result.matched)
-        elif result is not None:
-            self.attempt = result
-            self.placement = result.placement
-            at = result.placement
-            base = result.base
+        outcome = self._dispatcher.dispatch(self, effect)
+        if isinstance(outcome, ev.NoWorker | ev.LaunchAwaited | ev.Condemned):
+            self.feed(outcome)
+        elif isinstance(outcome, FinishHere):
+            self.complete(ev.NothingLeft(epoch, outcome.reason), outcome.matched)
+        elif outcome is not None:
+            self.attempt = outcome
+            self.placement = outcome.placement
+            placement = outcome.placement
+            base = outcome.base
             began_ms = time.time() * 1000.0
-            self.history.began(AttemptRecord(epoch, at.group, at.launch, at.node, began_ms, base, at.transfer))
+            self.history.add(
+                AttemptRecord(
+                    epoch, placement.group, placement.launch, placement.node, began_ms, base, placement.transfer
+                )
+            )
             self.replayed += base if recovering else 0
             if base:
                 self.job.recomputed += self.job.prompt_tokens + base
             self._dispatched_at = self.context.now()
-            self.feed(ev.WorkerChosen(epoch, at.launch, base, *result.launches[1:]))
+            self.feed(ev.WorkerChosen(epoch, placement.launch, base, *outcome.launches[1:]))
 
     def _abort(self, epoch: Epoch, launches: set[str]) -> None:
         if self.attempt is not None and self.attempt.epoch == epoch:
             self.pause()
-        settles = self.state.epoch
+        current_epoch = self.state.epoch
         rid = engine_rid(self.id, epoch, self.context.incarnation)
-        left = set(launches)
+        unsettled = set(launches)
 
-        def settled(launch: str) -> None:
-            left.discard(launch)
-            if not left:
-                self.feed(ev.AbortSettled(settles))
+        def on_settled(launch: str) -> None:
+            unsettled.discard(launch)
+            if not unsettled:
+                self.feed(ev.AbortSettled(current_epoch))
 
         for launch in launches:
-            self._dispatcher.abort(launch, rid, partial(settled, launch))
+            self._dispatcher.abort(launch, rid, partial(on_settled, launch))
 
     def _close_after_end(self) -> None:
         """Record the end and close. Deferred, so that clients get their last frame first."""
@@ -561,6 +565,6 @@ class Stream:
         if event.kind in _INTERRUPTIONS:
             self.interrupted_ms = time.time() * 1000.0
             epoch = self.state.epoch
-            how = f"taken-over term={epoch.term}" if epoch.attempt == 1 else f"migrated attempt={epoch.attempt}"
-            self.note = f"infctl {how} at={self.state.committed}"
+            change = f"taken-over term={epoch.term}" if epoch.attempt == 1 else f"migrated attempt={epoch.attempt}"
+            self.note = f"infctl {change} at={self.state.committed}"
         self._events.announced(self, event)

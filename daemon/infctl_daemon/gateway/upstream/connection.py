@@ -27,9 +27,9 @@ CLOSE_TIMEOUT: Final = 1.0  # seconds to wait for the end of the response after 
 CONNECT_STEPS: Final = 20  # a connection needs several turns of our loop, and slow ones are not the engine's fault
 BODY_LIMIT: Final = 64 * 1024
 FRAME_LIMIT: Final = 128 * 1024 * 1024  # a cumulative frame of 30,000 tokens with 20 alternatives each takes 20 MiB
-LONG_FRAME: Final = 32 * 1024  # bytes; after a longer cumulative frame, others are skipped
+LONG_FRAME_BYTES: Final = 32 * 1024  # bytes; after a longer cumulative frame, others are skipped
 SKIP_FACTOR: Final = 100  # for this many times as long as it took to parse
-MAX_SKIP: Final = 0.25
+MAX_SKIP_SECONDS: Final = 0.25
 log = structlog.get_logger()
 
 
@@ -71,7 +71,7 @@ class EngineConnection(asyncio.Protocol):
         self._buffer = bytearray()
         self._scanned = 0
         self._done = False
-        self._chunk_over = self._between_chunks = False  # the parser is between two chunks
+        self._chunk_complete = self._between_chunks = False  # the parser is between two chunks
         self._poller: Poller | None = None
         self._pool: ConnectionPool | None = None  # receives the connection after a clean response
         self._address = ("", 0)
@@ -93,9 +93,9 @@ class EngineConnection(asyncio.Protocol):
         if not tls and pool is not None:
             self._pool = pool
             self._address = (host, port)
-            if (ready := pool.take(self._address)) is not None:
-                ready.set_protocol(self)
-                self.connection_made(ready)
+            if (transport := pool.take(self._address)) is not None:
+                transport.set_protocol(self)
+                self.connection_made(transport)
                 return
         self._task = asyncio.get_running_loop().create_task(self._connect(host, port, tls))
         self._await_connection(TLS_TIMEOUT if tls else CONNECT_TIMEOUT)
@@ -105,8 +105,10 @@ class EngineConnection(asyncio.Protocol):
         try:
             await asyncio.get_running_loop().create_connection(lambda: self, host, port, ssl=tls, server_hostname=name)
         except OSError as error:
-            known = explain(str(error), "the engine") if tls else None
-            self._end(False, f"{known.message}: {known.hint}" if known else error.strerror or str(error))
+            tls_failure = explain(str(error), "the engine") if tls else None
+            self._end(
+                False, f"{tls_failure.message}: {tls_failure.hint}" if tls_failure else error.strerror or str(error)
+            )
         finally:
             if self._transport is None:  # `connection_lost` will not be called, and the prompt must be freed
                 self._forget_parser()
@@ -185,9 +187,9 @@ class EngineConnection(asyncio.Protocol):
     def _parse(self, data: bytes, parser: httptools.HttpResponseParser) -> None:
         try:
             parser.feed_data(data)
-            self._between_chunks = self._chunk_over and self._status == 200 and data.endswith(b"\r\n")
+            self._between_chunks = self._chunk_complete and self._status == 200 and data.endswith(b"\r\n")
         except httptools.HttpParserCallbackError as error:
-            self._failed(error)
+            self._on_internal_error(error)
         except httptools.HttpParserError as error:
             self._end(True, f"invalid HTTP: {error}")
         if self._reusable:
@@ -202,7 +204,7 @@ class EngineConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _failed(self, error: Exception) -> None:
+    def _on_internal_error(self, error: Exception) -> None:
         """End the attempt after a bug in the gateway."""
         log.error("attempt.failed", exc_info=error)
         self._end(True, INTERNAL_ERROR, bug=True)
@@ -223,10 +225,10 @@ class EngineConnection(asyncio.Protocol):
             self._pool.renew(self._address)  # not earlier, or the new connection would delay this request
 
     def on_chunk_header(self) -> None:
-        self._chunk_over = False
+        self._chunk_complete = False
 
     def on_chunk_complete(self) -> None:
-        self._chunk_over = True
+        self._chunk_complete = True
 
     def on_body(self, data: bytes) -> None:
         if self._listener is None:
@@ -237,16 +239,16 @@ class EngineConnection(asyncio.Protocol):
             del buffer[BODY_LIMIT:]
             return
         while self._listener is not None:
-            at = buffer.find(b"\n\n", self._scanned)
-            if at < 0:
+            end = buffer.find(b"\n\n", self._scanned)
+            if end < 0:
                 self._scanned = max(0, len(buffer) - 1)
                 if len(buffer) > FRAME_LIMIT:
                     self._end(True, f"a frame is larger than {FRAME_LIMIT >> 20} MiB")
                 return
-            block = bytes(buffer[:at])
-            del buffer[: at + 2]
+            block = bytes(buffer[:end])
+            del buffer[: end + 2]
             self._scanned = 0
-            self._block(block)
+            self._handle_event(block)
 
     def on_message_complete(self) -> None:
         assert self._parser is not None
@@ -256,21 +258,21 @@ class EngineConnection(asyncio.Protocol):
         else:
             self._end(True, "response ended")
 
-    def _block(self, block: bytes) -> None:
+    def _handle_event(self, block: bytes) -> None:
         if not block.startswith(b"data:"):
             return
         data = block[5:].strip()
         if data == b"[DONE]":
             self._done = True
             return
-        self._frame(data)
+        self._handle_frame(data)
 
-    def _frame(self, data: bytes) -> None:
+    def _handle_frame(self, data: bytes) -> None:
         listener = self._listener
         if listener is None:
             return
-        may_skip = len(data) > LONG_FRAME and isinstance(self.frames, CumulativeReader)
-        if may_skip and (began := time.monotonic()) < self._skip_until and b'"finish_reason":null' in data:
+        may_skip = len(data) > LONG_FRAME_BYTES and isinstance(self.frames, CumulativeReader)
+        if may_skip and (started_at := time.monotonic()) < self._skip_until and b'"finish_reason":null' in data:
             return  # frames are cumulative, so the next one covers this one
         try:
             frame = self.frames.read(data)
@@ -278,7 +280,7 @@ class EngineConnection(asyncio.Protocol):
             self._end(True, f"bad frame: {error}")
             return
         if may_skip:
-            self._skip_until = began + min(MAX_SKIP, SKIP_FACTOR * (time.monotonic() - began))
+            self._skip_until = started_at + min(MAX_SKIP_SECONDS, SKIP_FACTOR * (time.monotonic() - started_at))
         listener.on_frame(frame)
 
     def _end(self, connected: bool, why: str, *, bug: bool = False, reset: bool = False) -> None:

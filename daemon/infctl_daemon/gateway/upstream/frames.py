@@ -55,13 +55,13 @@ _read_incremental: Final = msgspec.json.Decoder(WireFrame).decode
 
 
 @lru_cache(maxsize=1 << 16)
-def _shared(entry: TokenDeltas) -> TokenDeltas:
+def _intern(entry: TokenDeltas) -> TokenDeltas:
     """Return one object for equal entries, so that a stream's deltas take little more memory than its ids."""
     return entry
 
 
 def _compact(deltas: list[TokenDeltas]) -> list[TokenDeltas]:
-    return [_shared(entry) if entry and len(entry) == 1 and len(entry[0][1]) < 32 else entry for entry in deltas]
+    return [_intern(entry) if entry and len(entry) == 1 and len(entry[0][1]) < 32 else entry for entry in deltas]
 
 
 class FrameReader(ABC):
@@ -174,15 +174,15 @@ class CumulativeReader(FrameReader):
         self._rid = ""  # from the first frame
 
     def _decode(self, data: bytes) -> Frame:
-        whole = read_cumulative(data)
-        meta = whole.meta_info
-        if whole.error is not None:
-            return Frame(self.count, [], None, whole.error)
+        cumulative = read_cumulative(data)
+        meta = cumulative.meta_info
+        if cumulative.error is not None:
+            return Frame(self.count, [], None, cumulative.error)
         if meta is None:
             raise BadFrame("neither meta_info nor error")
         if self._keep_meta or meta.finish_reason is not None:
             self.last_meta = msgspec.json.decode(data)["meta_info"]
-        ids = whole.output_ids or []
+        ids = cumulative.output_ids or []
         if len(ids) < self.count:
             if (meta.finish_reason or {}).get("type") != "abort":
                 raise BadFrame(f"{len(ids)} ids after {self.count}")

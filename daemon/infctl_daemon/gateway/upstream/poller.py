@@ -21,7 +21,7 @@ from infctl_daemon.gateway.upstream.last_seen import LastSeen
 MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
 BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: a batch costs as much as 2 or 3 frames
 MAX_BATCH: Final = 128
-CATCH_UP: Final = 0.1  # seconds of delay, from which a batch has every ready socket
+CATCH_UP_SECONDS: Final = 0.1  # seconds of delay, from which a batch has every ready socket
 READ_SIZE: Final = 64 * 1024
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
 LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
@@ -111,22 +111,22 @@ class Poller:
         sock = transport.get_extra_info("socket")
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)  # or each read would send an ACK
-        number: int = sock.fileno()
-        self._sockets[number] = source, transport
-        self._epoll.register(number, select.EPOLLIN)
-        return number
+        fd: int = sock.fileno()
+        self._sockets[fd] = source, transport
+        self._epoll.register(fd, select.EPOLLIN)
+        return fd
 
     def drained(self, source: FrameSource) -> None:
         """Let a source that was read outside a batch open a fast path."""
         source.drained(self._fast_paths)
 
-    def unregister(self, number: int) -> None:
+    def unregister(self, fd: int) -> None:
         """Stop reading the socket. Idempotent."""
-        if (fast_path := self._fast_paths.get(number)) is not None:
+        if (fast_path := self._fast_paths.get(fd)) is not None:
             fast_path.close()
-        if self._sockets.pop(number, None) is not None:
+        if self._sockets.pop(fd, None) is not None:
             assert self._epoll is not None
-            self._epoll.unregister(number)
+            self._epoll.unregister(fd)
 
     def flush_soon(self, response: Flushable) -> None:
         """Flush the response after the current batch of reads, or immediately if no batch is running."""
@@ -144,58 +144,58 @@ class Poller:
 
     def _poll(self) -> None:
         assert self._epoll is not None
-        batch = min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR))
-        if self._last_seen.delay > CATCH_UP:  # or new requests would starve the running streams
-            batch = max(batch, len(self._sockets))
-        ready = self._epoll.poll(0, batch)
+        batch_size = min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR))
+        if self._last_seen.delay > CATCH_UP_SECONDS:  # or new requests would starve the running streams
+            batch_size = max(batch_size, len(self._sockets))
+        ready = self._epoll.poll(0, batch_size)
         pieces: list[tuple[int, bytes]] = []
         size = 0
-        for number, events in ready:
+        for fd, events in ready:
             if size > CACHE_BYTES:
                 self._handle(pieces)
                 pieces = []
                 size = 0
             if events == READABLE:
                 try:
-                    if data := read(number, READ_SIZE):
-                        pieces.append((number, data))
+                    if data := read(fd, READ_SIZE):
+                        pieces.append((fd, data))
                         size += len(data)
                         continue
                 except (BlockingIOError, InterruptedError):
                     continue
-            _, transport = self._sockets[number]
-            self.unregister(number)  # EOF or error: the transport reads the rest and reports it
+            _, transport = self._sockets[fd]
+            self.unregister(fd)  # EOF or error: the transport reads the rest and reports it
             transport.resume_reading()
         self._handle(pieces)
 
     def _handle(self, pieces: list[tuple[int, bytes]]) -> None:
-        if rest := self._by_fast_paths(pieces):
-            self._by_parser([self._sockets[number][0] for number, _ in rest], [data for _, data in rest])
+        if rest := self._run_fast_paths(pieces):
+            self._run_parsers([self._sockets[fd][0] for fd, _ in rest], [data for _, data in rest])
 
-    def _by_fast_paths(self, pieces: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+    def _run_fast_paths(self, pieces: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
         """Send what the fast paths accept, and return the remaining data."""
         now = self._last_seen.awake()  # first, because a process pause closes all fast paths
         fast_paths = self._fast_paths
-        last = self._last_seen.last
+        last_frame_at = self._last_seen.last
         chunks: list[Chunk] = []
         rest: list[tuple[int, bytes]] = []
-        for number, data in pieces:
-            if (fast_path := fast_paths.get(number)) is not None:
+        for fd, data in pieces:
+            if (fast_path := fast_paths.get(fd)) is not None:
                 try:
                     chunk = fast_path.take(data, now)
                 except Exception as error:
                     fast_path.on_error(error)
                     continue
                 if chunk is not None:
-                    last[fast_path.launch] = now
+                    last_frame_at[fast_path.launch] = now
                     chunks.append(chunk)
                     continue
                 fast_path.close()
-            rest.append((number, data))
+            rest.append((fd, data))
         _send(chunks)
         return rest
 
-    def _by_parser(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
+    def _run_parsers(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
         writes = self._writes = []
         try:
             self._read_frames(sources, pieces)

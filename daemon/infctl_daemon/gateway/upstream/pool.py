@@ -16,13 +16,13 @@ import time
 IDLE_TIMEOUT = 3.0  # seconds
 OPEN_TIMEOUT = 1.0
 MAX_IDLE = 32  # per engine
-BURST = 0.005  # seconds; responses that start closer together are a burst
+BURST_SECONDS = 0.005  # seconds; responses that start closer together are a burst
 
 Address = tuple[str, int]
 _LAST_RECEIVED = struct.Struct("52xI")  # linux/tcp.h: `tcpi_last_data_recv`, in milliseconds
 
 
-def _idle_for(transport: asyncio.Transport) -> float:
+def _read_idle_seconds(transport: asyncio.Transport) -> float:
     """Return the idle seconds by the kernel's count, which stays correct across a process pause."""
     info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
     return float(_LAST_RECEIVED.unpack(info)[0]) / 1000.0
@@ -31,9 +31,9 @@ def _idle_for(transport: asyncio.Transport) -> float:
 class _Idle(asyncio.Protocol):
     """Drops a connection that receives data while idle, so that it is not mistaken for the next response."""
 
-    def __init__(self, transport: asyncio.Transport, until: float) -> None:
+    def __init__(self, transport: asyncio.Transport, expires_at: float) -> None:
         self.transport = transport
-        self.until = until
+        self.expires_at = expires_at
 
     def data_received(self, data: bytes) -> None:
         self.transport.abort()
@@ -43,70 +43,70 @@ class ConnectionPool:
     """Idle connections by address, for one event loop."""
 
     def __init__(self) -> None:
-        self._ready: dict[Address, list[_Idle]] = {}  # newest last
+        self._idle: dict[Address, list[_Idle]] = {}  # newest last
         self._opening: dict[Address, asyncio.Task[None]] = {}
-        self._sweeping: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._renewed_at = 0.0
 
-    def has(self, at: Address) -> bool:
+    def has(self, address: Address) -> bool:
         """Return whether an unexpired connection is pooled; the engine may have closed it."""
-        ready = self._ready.get(at)
-        return ready[-1].until > time.monotonic() if ready else False
+        connections = self._idle.get(address)
+        return connections[-1].expires_at > time.monotonic() if connections else False
 
-    def take(self, at: Address) -> asyncio.Transport | None:
+    def take(self, address: Address) -> asyncio.Transport | None:
         """Return an open connection, if any. The caller sets its protocol."""
-        while self.has(at):
-            if not (transport := self._ready[at].pop().transport).is_closing():
+        while self.has(address):
+            if not (transport := self._idle[address].pop().transport).is_closing():
                 return transport
         return None
 
-    def put(self, at: Address, transport: asyncio.Transport) -> None:
+    def put(self, address: Address, transport: asyncio.Transport) -> None:
         """Add a connection that has no request in flight."""
-        if _idle_for(transport) > OPEN_TIMEOUT:
+        if _read_idle_seconds(transport) > OPEN_TIMEOUT:
             transport.abort()
             return
         idle = _Idle(transport, time.monotonic() + IDLE_TIMEOUT)
         transport.set_protocol(idle)
-        ready = self._ready.setdefault(at, [])
-        ready.append(idle)
-        if len(ready) > MAX_IDLE:
-            ready.pop(0).transport.abort()
+        connections = self._idle.setdefault(address, [])
+        connections.append(idle)
+        if len(connections) > MAX_IDLE:
+            connections.pop(0).transport.abort()
         self._sweep_later()
 
-    def renew(self, at: Address) -> None:
+    def renew(self, address: Address) -> None:
         """Open a connection in advance if none is idle. Skipped during a burst, where it would delay other requests."""
-        before = self._renewed_at
+        previous_at = self._renewed_at
         self._renewed_at = time.monotonic()
-        if self._renewed_at > before + BURST and at not in self._opening and not self.has(at):
-            self._opening[at] = asyncio.get_running_loop().create_task(self._open(at))
+        if self._renewed_at > previous_at + BURST_SECONDS and address not in self._opening and not self.has(address):
+            self._opening[address] = asyncio.get_running_loop().create_task(self._open(address))
 
     def close(self) -> None:
         for task in self._opening.values():
             task.cancel()
-        if self._sweeping is not None:
-            self._sweeping.cancel()
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
         self._sweep(ahead=IDLE_TIMEOUT)
 
-    async def _open(self, at: Address) -> None:
+    async def _open(self, address: Address) -> None:
         try:
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(OPEN_TIMEOUT):
-                    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *at)
+                    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *address)
                 if not transport.is_closing():
-                    self.put(at, transport)
+                    self.put(address, transport)
         finally:
-            del self._opening[at]
+            del self._opening[address]
 
     def _sweep_later(self) -> None:
-        if self._ready and self._sweeping is None:
-            self._sweeping = asyncio.get_running_loop().call_later(IDLE_TIMEOUT / 3, self._sweep)
+        if self._idle and self._sweep_timer is None:
+            self._sweep_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT / 3, self._sweep)
 
     def _sweep(self, ahead: float = 0.0) -> None:
-        self._sweeping = None
+        self._sweep_timer = None
         now = time.monotonic() + ahead
-        for at, ready in list(self._ready.items()):
-            while ready and ready[0].until <= now:
-                ready.pop(0).transport.abort()
-            if not ready:
-                del self._ready[at]
+        for address, connections in list(self._idle.items()):
+            while connections and connections[0].expires_at <= now:
+                connections.pop(0).transport.abort()
+            if not connections:
+                del self._idle[address]
         self._sweep_later()

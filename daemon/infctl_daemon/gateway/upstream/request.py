@@ -21,8 +21,8 @@ _encode = msgspec.json.Encoder().encode
 @lru_cache(1024)
 def address(url: str) -> tuple[str, int]:
     """Return an endpoint's host and port."""
-    at = urlsplit(url)
-    return at.hostname or "127.0.0.1", at.port or 80
+    parts = urlsplit(url)
+    return parts.hostname or "127.0.0.1", parts.port or 80
 
 
 def http_request(
@@ -30,12 +30,12 @@ def http_request(
 ) -> bytes:
     """Return a POST of `body`, with an optional trace context."""
     host, port = address(url)
-    auth = f"authorization: Bearer {api_key}\r\n" if api_key else ""
+    headers = f"authorization: Bearer {api_key}\r\n" if api_key else ""
     if trace is not None:
-        auth += f"traceparent: {trace}\r\n" + (f"tracestate: {trace.state}\r\n" if trace.state else "")
+        headers += f"traceparent: {trace}\r\n" + (f"tracestate: {trace.state}\r\n" if trace.state else "")
     return (
         f"POST {path} HTTP/1.1\r\nhost: {in_url(host)}:{port}\r\ncontent-type: application/json\r\n"
-        f"content-length: {len(body)}\r\n{auth}\r\n"
+        f"content-length: {len(body)}\r\n{headers}\r\n"
     ).encode("latin-1") + body
 
 

@@ -10,7 +10,7 @@ import pytest
 from infctl.domain.ids import Epoch
 from infctl_daemon.gateway.health import output_stall as module
 from infctl_daemon.gateway.health.output_stall import OutputStallDetector
-from infctl_daemon.gateway.routing.engine_client import _loads as read_loads
+from infctl_daemon.gateway.routing.engine_client import _loads_decoder as read_loads
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
@@ -22,13 +22,13 @@ class Attempt(SimpleNamespace):
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
-class World:
+class Worker:
     """A worker `a-1` with three streams that are looked at each second."""
 
     def __init__(self, state: str = "ready", silent_steps: int = 0) -> None:
         self.time = 0.0
         self.steps = 0
-        self.left = list[str]()
+        self.stalls = list[str]()
         self.schedulers = 1
         self.moved: list[int] = []
         self.table = SimpleNamespace(
@@ -37,11 +37,11 @@ class World:
             release=lambda launch: None,
         )
         self.last = {"a-1": 0.0}
-        self.muted = OutputStallDetector(
+        self.detector = OutputStallDetector(
             context(now=lambda: self.time),
             self.table,
             self,
-            lambda launch, why, seconds, unreachable: self.left.append(why),
+            lambda launch, why, seconds, unreachable: self.stalls.append(why),
         )
         self.attempts = [self.attempt(n) for n in range(3)]
 
@@ -49,91 +49,89 @@ class World:
         stream = SimpleNamespace(decoding=True, tokens=[7], feed=lambda event: self.moved.append(number))
         return Attempt(stream=stream, epoch=Epoch(1, 1), launch="a-1")
 
-    def second(self, *speak: int, waiting: int = 0, decodes: bool = True, prefilled: int = 0) -> None:
+    def run_second(self, *producing: int, waiting: int = 0, decodes: bool = True, prefilled: int = 0) -> None:
         self.time += 1.0
         self.steps += 30 * decodes
-        for number in speak:
+        for number in producing:
             self.attempts[number].stream.tokens += [7] * 30
             self.last["a-1"] = self.time
         load = EngineLoad(self.time, 3, waiting, [float(self.steps)], prefilled)
         attempts = [attempt for number, attempt in enumerate(self.attempts) if number not in self.moved]
-        self.muted.observe_load("a-1", [load] * self.schedulers, attempts)
+        self.detector.observe_load("a-1", [load] * self.schedulers, attempts)
 
 
-async def test_one_stream_that_stands_still_among_others_leaves_alone() -> None:
-    world = World()
+async def test_single_stalled_stream_moves_alone() -> None:
+    worker = Worker()
     for _ in range(8):
-        world.second(0, 1)
-    assert world.moved == [2] and world.left == []
+        worker.run_second(0, 1)
+    assert worker.moved == [2] and worker.stalls == []
 
 
-async def test_streams_that_were_put_back_into_the_queue_are_waited_for() -> None:
-    world = World()
+async def test_retracted_stream_is_no_stall() -> None:
+    worker = Worker()
     for _ in range(60):
-        world.second(0, 1, waiting=1)
-    assert world.moved == [] and world.left == []
+        worker.run_second(0, 1, waiting=1)
+    assert worker.moved == [] and worker.stalls == []
 
 
-async def test_a_worker_that_decodes_and_says_nothing_is_left_by_all_and_one_that_prefills_is_not() -> None:
-    prefills = World()
-    mute = World()
-    for world in (prefills, mute):
-        world.second(0, 1, 2)
+async def test_silent_decode_is_a_stall_but_prefill_is_not() -> None:
+    prefills = Worker()
+    mute = Worker()
+    for worker in (prefills, mute):
+        worker.run_second(0, 1, 2)
     for _ in range(30):
-        prefills.second(decodes=False, waiting=5)
-    assert prefills.left == []
+        prefills.run_second(decodes=False, waiting=5)
+    assert prefills.stalls == []
     for _ in range(4):
-        mute.second()
-    assert mute.left and mute.moved == []
+        mute.run_second()
+    assert mute.stalls and mute.moved == []
 
 
-async def test_silence_and_a_daemon_without_an_answer_are_two_witnesses() -> None:
-    world = World(state="unfit")
-    world.second(0, 1, 2)
-    world.second(decodes=False)
-    assert world.left == []
-    world.second(decodes=False)
-    assert len(world.left) == 1
+async def test_silent_unfit_worker_is_stalled() -> None:
+    worker = Worker(state="unfit")
+    worker.run_second(0, 1, 2)
+    worker.run_second(decodes=False)
+    assert worker.stalls == []
+    worker.run_second(decodes=False)
+    assert len(worker.stalls) == 1
 
 
-def test_an_engine_that_has_not_decoded_yet_has_a_heartbeat_all_the_same() -> None:
+def test_load_without_decode_moments_is_read() -> None:
     (load,) = read_loads.decode(b'{"loads": [{"timestamp": 7.5, "decode_moments": null}]}').loads
     assert load.timestamp == 7.5 and load.decode_moments is None
 
 
-async def test_a_doubted_worker_with_chunks_of_two_seconds_is_not_left() -> None:
-    world = World("unfit")
-    world.second(0, 1, 2)
+async def test_slow_prefill_chunks_are_no_stall() -> None:
+    worker = Worker("unfit")
+    worker.run_second(0, 1, 2)
     for second in range(19):
-        world.second(decodes=False, prefilled=8192 * (1 + second // 2))
-    assert world.left == []
+        worker.run_second(decodes=False, prefilled=8192 * (1 + second // 2))
+    assert worker.stalls == []
 
 
-async def test_a_doubted_worker_that_prefills_is_left_only_when_that_stands_still() -> None:
-    world = World("unfit")
-    world.second(0, 1, 2)
+async def test_unfit_worker_stalls_when_prefill_stops() -> None:
+    worker = Worker("unfit")
+    worker.run_second(0, 1, 2)
     for chunk in range(1, 20):
-        world.second(decodes=False, prefilled=8192 * chunk)
-    assert world.left == []
+        worker.run_second(decodes=False, prefilled=8192 * chunk)
+    assert worker.stalls == []
     for _ in range(2):
-        world.second(decodes=False, prefilled=8192 * 19)
-    assert len(world.left) == 1
+        worker.run_second(decodes=False, prefilled=8192 * 19)
+    assert len(worker.stalls) == 1
 
 
 @pytest.mark.parametrize("before", [True, False], ids=["known before", "seen later"])
-async def test_the_end_of_a_mute_workers_rest_does_not_let_it_in_where_something_else_speaks_against_it(
-    before: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_quarantine_expiry_keeps_other_reasons(before: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUARANTINE_SECONDS", 0.05)
-    world = World()
-    world.muted._table = table = RoutingTable(TokenizerCache())
+    worker = Worker()
+    worker.detector._table = table = RoutingTable(TokenizerCache())
     if before:
         table.quarantine("a-1", "eof")
-    world.muted._output_lost("a-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
+    worker.detector._on_output_lost("a-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
     if not before:
         table.release("a-1")
         table.quarantine("a-1", "eof")
-    world.muted._output_lost("b-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
+    worker.detector._on_output_lost("b-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
     await until(lambda: "b-1" not in table.quarantined(), 20, "a rest ends by itself")
     assert table.quarantined() == {"a-1": "eof"}
 
@@ -144,44 +142,44 @@ TEN_SECONDS = 299  # silent steps
 @pytest.mark.parametrize("schedulers", [1, 8])
 @pytest.mark.parametrize("streams", [1, 3, 10])
 async def test_stream_interval_is_no_stall(streams: int, schedulers: int) -> None:
-    worker = World(silent_steps=TEN_SECONDS)
+    worker = Worker(silent_steps=TEN_SECONDS)
     worker.schedulers = schedulers
     worker.attempts = [worker.attempt(number) for number in range(streams)]
     for second in range(60):
-        worker.second(*(number for number in range(streams) if number == second % 10))
-    assert worker.moved == [] and worker.left == []
+        worker.run_second(*(number for number in range(streams) if number == second % 10))
+    assert worker.moved == [] and worker.stalls == []
 
 
 async def test_stream_interval_does_not_hide_lost_output() -> None:
-    worker = World(silent_steps=TEN_SECONDS)
-    worker.second(0, 1, 2)
+    worker = Worker(silent_steps=TEN_SECONDS)
+    worker.run_second(0, 1, 2)
     for _ in range(11):
-        worker.second()
-    assert worker.left == []
-    worker.second()
-    assert worker.left and worker.moved == []
+        worker.run_second()
+    assert worker.stalls == []
+    worker.run_second()
+    assert worker.stalls and worker.moved == []
 
 
 async def test_stream_interval_does_not_hide_one_stalled_stream() -> None:
-    worker = World(silent_steps=TEN_SECONDS)
+    worker = Worker(silent_steps=TEN_SECONDS)
     for _ in range(2):
-        worker.second(0, 1)
+        worker.run_second(0, 1)
         for _ in range(9):
-            worker.second()
-    assert worker.moved == [2] and worker.left == []
+            worker.run_second()
+    assert worker.moved == [2] and worker.stalls == []
 
 
 async def test_short_pause_between_frames_of_a_suspect_worker_is_no_stall() -> None:
-    worker = World("suspect", silent_steps=TEN_SECONDS)
+    worker = Worker("suspect", silent_steps=TEN_SECONDS)
     for _ in range(5):
-        worker.second()
-    worker.second(decodes=False)
-    assert worker.left == []
+        worker.run_second()
+    worker.run_second(decodes=False)
+    assert worker.stalls == []
 
 
 @pytest.mark.parametrize(("silent_steps", "unsent"), [(0, 0), (TEN_SECONDS, 30)])
 async def test_unsent_tokens_follow_the_decode_steps(silent_steps: int, unsent: int) -> None:
-    worker = World(silent_steps=silent_steps)
-    worker.second(0)
-    worker.second()
-    assert worker.muted.unsent_tokens(worker.attempts[0]) == unsent
+    worker = Worker(silent_steps=silent_steps)
+    worker.run_second(0)
+    worker.run_second()
+    assert worker.detector.unsent_tokens(worker.attempts[0]) == unsent

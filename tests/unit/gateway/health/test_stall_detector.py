@@ -21,34 +21,34 @@ class Worker:
     def __init__(self):
         self.moving = True
         self.answers = True
-        self.beats = 0.0
-        self.asked = 0
+        self.heartbeat = 0.0
+        self.probe_count = 0
 
     async def probe(self, launch, timeout):
-        self.asked += 1
+        self.probe_count += 1
         if not self.answers:
             await asyncio.sleep(timeout)
             return None
         if self.moving:
-            self.beats += 1
-        return self.beats
+            self.heartbeat += 1
+        return self.heartbeat
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr(module, "TICK", 0.02)
+def short_tick(monkeypatch):
+    monkeypatch.setattr(module, "TICK_SECONDS", 0.02)
 
 
 @contextlib.asynccontextmanager
 async def watching(worker, streams=1):
     frozen: list[str] = []
-    watch = StallDetector(
+    detector = StallDetector(
         SimpleNamespace(limits=LIMITS), worker.probe, lambda launch, why, seconds, unreachable: frozen.append(why), {}
     )
-    watch.streams("a-1", streams)
-    task = asyncio.create_task(watch.run())
+    detector.streams("a-1", streams)
+    task = asyncio.create_task(detector.run())
     try:
-        yield watch, frozen
+        yield detector, frozen
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -69,26 +69,26 @@ async def test_silence_with_a_still_heartbeat_is_frozen():
         assert "did not move" in frozen[0]
 
 
-async def test_a_heartbeat_that_moves_seldom_is_fine():
+async def test_slow_heartbeat_is_no_stall():
     """One prefill after another: the scheduler shows itself after each chunk only."""
     worker = Worker()
     worker.moving = False
-    async with watching(worker) as (watch, frozen):
-        watch._context.limits = replace(LIMITS, stall=1.0)  # a busy machine may hold us up for most of it
+    async with watching(worker) as (detector, frozen):
+        detector._context.limits = replace(LIMITS, stall=1.0)  # a busy machine may hold us up for most of it
         for _ in range(10):
-            worker.beats += 1
+            worker.heartbeat += 1
             await asyncio.sleep(0.2)
         assert frozen == []
 
 
-async def test_how_long_a_heartbeat_stands_still_is_counted_from_the_beginning_of_the_silence():
+async def test_stall_is_timed_from_the_last_frame():
     worker = Worker()
-    async with watching(worker) as (watch, frozen):
-        watch._context.limits = replace(LIMITS, loads_poll=60.0, stall=2.0)
+    async with watching(worker) as (detector, frozen):
+        detector._context.limits = replace(LIMITS, loads_poll=60.0, stall=2.0)
         await asyncio.sleep(0.1)
-        worker.beats = worker.beats + 1
+        worker.heartbeat = worker.heartbeat + 1
         worker.moving = False
-        last = watch.last["a-1"] = asyncio.get_running_loop().time()
+        last = detector.last["a-1"] = asyncio.get_running_loop().time()
         await until(lambda: frozen, 20, "frozen")
         assert asyncio.get_running_loop().time() - last < 30
 
@@ -105,30 +105,30 @@ async def test_silence_without_an_answer_is_frozen():
 async def test_tokens_with_a_still_heartbeat_are_fine():
     worker = Worker()
     worker.moving = False
-    async with watching(worker) as (watch, frozen):
-        watch._context.limits = replace(LIMITS, stall=1.0)
+    async with watching(worker) as (detector, frozen):
+        detector._context.limits = replace(LIMITS, stall=1.0)
         loop = asyncio.get_running_loop()
         for _ in range(100):
-            watch.last["a-1"] = loop.time()
+            detector.last["a-1"] = loop.time()
             await asyncio.sleep(0.02)
         assert frozen == []
 
 
-async def test_an_idle_worker_is_not_asked_and_never_frozen():
+async def test_idle_worker_is_not_probed():
     worker = Worker()
     worker.answers = False
     async with watching(worker, streams=0) as (_, frozen):
         await asyncio.sleep(0.6)
-        assert frozen == [] and worker.asked == 0
+        assert frozen == [] and worker.probe_count == 0
 
 
-async def test_the_silence_before_a_stream_came_does_not_count():
+async def test_idle_time_is_no_stall():
     worker = Worker()
-    async with watching(worker) as (watch, frozen):
-        watch.streams("a-1", 0)
+    async with watching(worker) as (detector, frozen):
+        detector.streams("a-1", 0)
         worker.answers = False
         await asyncio.sleep(0.5)
         began = asyncio.get_running_loop().time()
-        watch.streams("a-1", 1)
+        detector.streams("a-1", 1)
         await until(lambda: frozen, 20, "frozen")
         assert asyncio.get_running_loop().time() - began >= LIMITS.stall

@@ -31,9 +31,7 @@ class WithRoles(MemoryStore):
         (WithRoles, KEYS.dedicated, "auto", 400, True),
     ],
 )
-async def test_only_an_etcd_that_is_known_to_be_ours_is_compacted(
-    monkeypatch, kind, other_key, setting, size, compacted
-):
+async def test_only_a_dedicated_etcd_is_compacted(monkeypatch, kind, other_key, setting, size, compacted):
     monkeypatch.setattr(compaction, "HISTORY", 0.0)
     store = kind()
     await store.put(other_key, b"{}")

@@ -41,12 +41,15 @@ def stored(api, batch, jobs=None):
 
 
 def chat(extra: bytes = b"") -> RequestBatch:
-    asked = read_chat(b'{"model":"m","messages":[{"role":"user","content":"hi"}],"stream":true%s}' % extra)
-    return fallback_batch(asked, [1, 2, 3], ServedVariant(ENDPOINT, TOKENIZER))
+    request = read_chat(b'{"model":"m","messages":[{"role":"user","content":"hi"}],"stream":true%s}' % extra)
+    return fallback_batch(request, [1, 2, 3], ServedVariant(ENDPOINT, TOKENIZER))
 
 
 def jobs_of(batch: RequestBatch):
-    return [validate(a, [1, 2, 3], context_length=4096, vocab_size=256, deterministic=False) for a in batch.answers]
+    return [
+        validate(request, [1, 2, 3], context_length=4096, vocab_size=256, deterministic=False)
+        for request in batch.answers
+    ]
 
 
 @pytest.mark.parametrize(
@@ -63,42 +66,47 @@ def jobs_of(batch: RequestBatch):
         ("completion", read_completion(b'{"model":"m","prompt":[[1,2,3],[1,2,3]],"n":2,"best_of":3}')),
     ],
 )
-def test_a_request_is_the_same_after_the_store(api: str, batch: RequestBatch) -> None:
+def test_prompt_record_round_trip(api: str, batch: RequestBatch) -> None:
     jobs = jobs_of(batch)
     for job in jobs:
         job.text = "hi"
-    kept = encode(stored(api, batch, jobs))
-    shown, same = restore_jobs(decode(PromptRecord, kept), ENDPOINT)
-    assert decode(PromptRecord, kept).surface == api
-    for job, again in zip(jobs, same, strict=True):
-        assert (again.sampling, again.stops, again.text, again.prompt_ids) == (job.sampling, job.stops, "hi", [1, 2, 3])
-        assert (again.request.sampling, again.request.extra) == (job.request.sampling, job.request.extra)
-    batch.answers = shown.answers = []
+    encoded = encode(stored(api, batch, jobs))
+    restored_batch, restored_jobs = restore_jobs(decode(PromptRecord, encoded), ENDPOINT)
+    assert decode(PromptRecord, encoded).surface == api
+    for job, restored in zip(jobs, restored_jobs, strict=True):
+        assert (restored.sampling, restored.stops, restored.text, restored.prompt_ids) == (
+            job.sampling,
+            job.stops,
+            "hi",
+            [1, 2, 3],
+        )
+        assert (restored.request.sampling, restored.request.extra) == (job.request.sampling, job.request.extra)
+    batch.answers = restored_batch.answers = []
     if batch.parsing is not None:
-        assert shown.parsing is not None and list(shown.parsing.tools) == list(batch.parsing.tools)
-        batch.parsing = shown.parsing = None
-    assert shown == batch
+        assert restored_batch.parsing is not None and list(restored_batch.parsing.tools) == list(batch.parsing.tools)
+        batch.parsing = restored_batch.parsing = None
+    assert restored_batch == batch
 
 
-def test_a_strangers_record_makes_no_request() -> None:
+def test_invalid_record_is_unreadable() -> None:
     batch = chat()
     record = stored("chat", batch)
-    for strange in ({"surface": "poem"}, {"asked": {"model": 5}}, {"ids": [999]}):
+    for invalid in ({"surface": "poem"}, {"asked": {"model": 5}}, {"ids": [999]}):
         with pytest.raises(UnreadablePromptRecord):
-            restore_jobs(msgspec.structs.replace(record, **strange), ENDPOINT)
+            restore_jobs(msgspec.structs.replace(record, **invalid), ENDPOINT)
 
 
-def test_what_no_other_gateway_could_go_on_with_is_known_beforehand() -> None:
+def test_takeover_blockers() -> None:
     batch = chat()
     assert blocker(batch, jobs_of(batch), Contract.CONTINUABLE) == ""
     assert blocker(batch, jobs_of(batch), Contract.NONE) == "not-continuable"
-    listed = chat(b',"n":2,"logprobs":true,"top_logprobs":20')
-    assert blocker(listed, jobs_of(listed), Contract.EXACT) == ""
+    with_logprobs = chat(b',"n":2,"logprobs":true,"top_logprobs":20')
+    assert blocker(with_logprobs, jobs_of(with_logprobs), Contract.EXACT) == ""
     (large,) = jobs_of(batch)
     large.prompt_ids = [1] * 1_000_000
     assert blocker(batch, [large], Contract.EXACT) == ""
-    for much in (
+    for too_large in (
         chat(b',"n":%d' % (MAX_CHOICES + 1)),
         read_generate(b'{"input_ids":[1,2,3],"return_logprob":true,"top_logprobs_num":%d}' % MAX_LOGPROBS),
     ):
-        assert blocker(much, jobs_of(much), Contract.EXACT) == "too-large"
+        assert blocker(too_large, jobs_of(too_large), Contract.EXACT) == "too-large"

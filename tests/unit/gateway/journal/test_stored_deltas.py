@@ -12,7 +12,7 @@ from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.journal.test_writer import running
 from tests.unit.gateway.protocols.test_chat_request import chat
-from tests.unit.gateway.resume.test_stored_request import KEYS, REQUEST, kept_of, stream_of
+from tests.unit.gateway.resume.test_stored_request import KEYS, REQUEST, read_request, stream_of
 
 
 async def test_deltas_survive_two_takeovers():
@@ -28,7 +28,7 @@ async def test_deltas_survive_two_takeovers():
             token_log.flush()
         await until(lambda: journal.lag == 0, 20, "written")
     for term in (1, 2, 3):
-        parsed, plain = (await kept_of(store, term)).choices
+        parsed, plain = (await read_request(store, term)).choices
         assert parsed.tokens == stream.tokens
         assert parsed.deltas == stream.job.deltas
         assert plain.deltas == []

@@ -14,7 +14,7 @@ from infctl.store.records import StreamRecord
 from infctl.store.stream_records import PromptRecord, SegmentRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
-from infctl_daemon.gateway.journal.token_log import SEGMENT, JournalSettings, TokenLog
+from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, JournalSettings, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.store.storage import make_token_log
@@ -32,7 +32,7 @@ def fence_of(lost: list[int]) -> Fence:
     return Fence(KEY, "a", 7, 1, lost.append)
 
 
-async def test_after_a_takeover_the_old_owner_overwrites_nothing() -> None:
+async def test_takeover_fences_the_old_owner() -> None:
     store = MemoryStore()
     lost = []
     lease = (await store.grant(60)).id
@@ -53,7 +53,7 @@ async def test_after_a_takeover_the_old_owner_overwrites_nothing() -> None:
 
 
 @pytest.mark.parametrize(("owner", "gone"), [("a-old-0007", False), ("a-old-0008", True)])
-async def test_a_replaced_process_knows_its_own_write_under_its_new_name(owner: str, gone: bool) -> None:
+async def test_fence_accepts_a_replaced_name(owner: str, gone: bool) -> None:
     store = MemoryStore()
     fence = fence_of([])
     await store.put(KEY, record(owner, 1))
@@ -61,7 +61,7 @@ async def test_a_replaced_process_knows_its_own_write_under_its_new_name(owner: 
     assert fence.gone is gone
 
 
-async def test_a_write_that_was_applied_without_a_word_fences_nobody() -> None:
+async def test_unacknowledged_write_does_not_fence() -> None:
     store = MemoryStore()
     lost = []
     lease = (await store.grant(60)).id
@@ -90,89 +90,89 @@ def stream_of(lost: list[int]) -> SimpleNamespace:
     )
 
 
-async def test_tokens_go_to_the_store_as_they_grow_and_all_of_it_goes_in_the_end() -> None:
+async def test_tokens_are_journalled_then_erased() -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     stream = stream_of([])
     async with running(store) as journal:
-        ledger = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
-        work = asyncio.create_task(ledger.run())
-        ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
-        for n in range(SEGMENT + 40):
+        token_log = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
+        task = asyncio.create_task(token_log.run())
+        token_log.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
+        for n in range(SEGMENT_TOKENS + 40):
             stream.tokens.append(n)
             if n % 30 == 0:
                 await asyncio.sleep(0.02)
-        await until(lambda: journal.lag == 0 and not ledger_behind(ledger), 20, "written")
-        listed = (await store.range(KEYS.stream_tokens("r1"))).kvs
-        assert 1 < len(listed) <= 3 and await store.get(KEYS.prompt("r1"))
-        ledger.ended(stream, 0.05)
-        await until(lambda: gone(store), 20, "nothing is left of it")
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
+        await until(lambda: journal.lag == 0 and not is_behind(token_log), 20, "written")
+        segments = (await store.range(KEYS.stream_tokens("r1"))).kvs
+        assert 1 < len(segments) <= 3 and await store.get(KEYS.prompt("r1"))
+        token_log.ended(stream, 0.05)
+        await until(lambda: is_erased(store), 20, "nothing is left of it")
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_tokens_that_came_before_the_journal_was_opened_are_written_too() -> None:
+async def test_tokens_before_open_are_journalled() -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     stream = stream_of([])
     stream.tokens += [7, 8]
     async with running(store) as journal:
-        ledger = make_token_log(store, journal, lambda: lease, JournalSettings())
-        ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
+        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
+        token_log.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         stream.tokens.append(9)
-        ledger.flush()
+        token_log.flush()
         await until(lambda: journal.lag == 0, 20, "written")
     (segment,) = (await store.range(KEYS.stream_tokens("r1"))).kvs
     assert decode(SegmentRecord, segment.value).ids == [7, 8, 9]
 
 
-def ledger_behind(ledger: TokenLog) -> bool:
-    return any(book.upto != len(book.stream.tokens) for book in ledger._cursors.values())
+def is_behind(token_log: TokenLog) -> bool:
+    return any(cursor.upto != len(cursor.stream.tokens) for cursor in token_log._cursors.values())
 
 
-async def gone(store: MemoryStore) -> bool:
+async def is_erased(store: MemoryStore) -> bool:
     return not (await store.range(KEYS.stream_tokens("r1"))).kvs and await store.get(KEYS.prompt("r1")) is None
 
 
-async def test_many_streams_share_the_writes_that_a_gateway_has(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_rate_is_shared_by_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WRITES_PER_SECOND", 100)
     monkeypatch.setattr(module, "FLUSH_BATCH", 10)
     written: Counter[str] = Counter()
     journal = SimpleNamespace(put=lambda key, *_, **__: written.update([key.split("/")[-3]]))
     streams = [stream_of([]) for _ in range(50)]
-    ledger = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings(interval=0.01))
+    token_log = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings(interval=0.01))
     for number, stream in enumerate(streams):
         stream.id = f"r{number}"
-        ledger.follow(stream, sync=False)
+        token_log.follow(stream, sync=False)
     began = time.monotonic()
-    work = asyncio.create_task(ledger.run())
+    task = asyncio.create_task(token_log.run())
     while len(written) < len(streams) or time.monotonic() < began + 1.0:
         for stream in streams:
             stream.tokens.append(1)
         await asyncio.sleep(0.005)
-    work.cancel()
-    await asyncio.gather(work, return_exceptions=True)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
     assert written.total() <= 10 + 110 * (time.monotonic() - began), "each had its turn, but not at every look"
 
 
-async def test_a_stream_that_begins_while_the_clock_sleeps_is_written_when_it_wakes(
+async def test_new_stream_joins_the_next_flush(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     written: list[str] = []
     journal = SimpleNamespace(put=lambda key, *_, **__: written.append(key))
     stream = stream_of([])
-    ledger = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings())
-    ledger._now = lambda: 0.0
+    token_log = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings())
+    token_log._now = lambda: 0.0
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
         if len(slept) == 2:
             raise asyncio.CancelledError
-        ledger.follow(stream, sync=False)
+        token_log.follow(stream, sync=False)
         stream.tokens.append(1)
 
     monkeypatch.setattr(module, "asyncio", SimpleNamespace(sleep=sleep))
     with pytest.raises(asyncio.CancelledError):
-        await ledger._flush_periodically()
+        await token_log._flush_periodically()
     assert written == [KEYS.segment("r1", 1, 0)] and slept == [0.25, 0.25]

@@ -11,46 +11,48 @@ from infctl_daemon.gateway.journal.txn_batch import MAX_BYTES, MAX_OPS, TxnBatch
 from tests.unit.gateway.journal.test_writer import Counting
 
 
-async def test_a_hundred_questions_of_one_moment_are_a_few_and_each_has_its_own_answer() -> None:
+async def test_concurrent_reads_are_merged() -> None:
     store = Counting()
     for number in range(100):
         await store.put(f"/k{number:03}", b"%d" % number)
-    together = TxnBatcher(store)
-    told = await asyncio.gather(*(together.txn([], [Get(f"/k{n:03}"), Get("/none")]) for n in range(100)))
+    batcher = TxnBatcher(store)
+    replies = await asyncio.gather(*(batcher.txn([], [Get(f"/k{n:03}"), Get("/none")]) for n in range(100)))
     sizes = store.sizes[100:]
     assert len(sizes) == 2 and max(sizes) <= MAX_OPS
-    assert [(one.gets[0][0].value, one.gets[1]) for one in told] == [(b"%d" % n, ()) for n in range(100)]
+    assert [(reply.gets[0][0].value, reply.gets[1]) for reply in replies] == [(b"%d" % n, ()) for n in range(100)]
 
 
-async def test_one_that_cannot_hold_takes_nothing_from_the_others() -> None:
+async def test_failed_compare_affects_only_its_caller() -> None:
     store = MemoryStore()
     await store.put("/b", b"taken")
-    together = TxnBatcher(store)
-    told = await asyncio.gather(*(together.txn([Compare.absent(k)], [Put(k, b"mine")]) for k in ("/a", "/b", "/c")))
-    assert [one.succeeded for one in told] == [True, False, True]
+    batcher = TxnBatcher(store)
+    replies = await asyncio.gather(*(batcher.txn([Compare.absent(k)], [Put(k, b"mine")]) for k in ("/a", "/b", "/c")))
+    assert [reply.succeeded for reply in replies] == [True, False, True]
     assert [kv.value for kv in (await store.range("/")).kvs] == [b"mine", b"taken", b"mine"]
 
 
-async def test_who_goes_away_leaves_the_others_their_answers_and_an_error_is_everybodys() -> None:
+async def test_cancel_affects_one_caller_and_error_all() -> None:
     store = MemoryStore()
-    together = TxnBatcher(store)
-    one, two = (asyncio.create_task(together.txn([], [Put(key, b"x")])) for key in ("/a", "/b"))
+    batcher = TxnBatcher(store)
+    first, second = (asyncio.create_task(batcher.txn([], [Put(key, b"x")])) for key in ("/a", "/b"))
     await asyncio.sleep(0)
-    one.cancel()
-    assert (await two).succeeded
+    first.cancel()
+    assert (await second).succeeded
     store.unavailable = True
-    for told in await asyncio.gather(*(together.txn([], [Get("/a")]) for _ in range(3)), return_exceptions=True):
-        assert isinstance(told, StoreError)
+    for error in await asyncio.gather(*(batcher.txn([], [Get("/a")]) for _ in range(3)), return_exceptions=True):
+        assert isinstance(error, StoreError)
     store.unavailable = False
-    assert (await together.txn([], [Get("/b")])).gets[0], "and it goes on"
+    assert (await batcher.txn([], [Get("/b")])).gets[0], "and it goes on"
 
 
 @pytest.mark.parametrize(("count", "size"), [(0, 0), (3, 10), (250, 10), (5, MAX_BYTES // 2)])
-def test_what_is_too_much_for_one_transaction_goes_before_the_last(count: int, size: int) -> None:
+def test_batches_respect_limits(count: int, size: int) -> None:
     puts = [Put(f"/{n}", b"x" * size) for n in range(count)]
     last = [Put("/last", b"")]
-    made = batches(puts, last)
-    assert last[0] in made[-1] and sorted(p.key for some in made for p in some) == sorted(p.key for p in puts + last)
-    for some in made:
-        assert len(some) <= MAX_OPS and sum(len(put.value) for put in some) <= MAX_BYTES
-    assert count > 3 or len(made) == 1
+    transactions = batches(puts, last)
+    assert last[0] in transactions[-1] and sorted(p.key for batch in transactions for p in batch) == sorted(
+        p.key for p in puts + last
+    )
+    for batch in transactions:
+        assert len(batch) <= MAX_OPS and sum(len(put.value) for put in batch) <= MAX_BYTES
+    assert count > 3 or len(transactions) == 1

@@ -33,7 +33,7 @@ async def running(store):
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_values_of_one_moment_go_in_one_transaction():
+async def test_simultaneous_puts_share_a_transaction():
     store = Counting()
     lease = await store.grant(60)
     async with running(store) as journal:
@@ -54,7 +54,7 @@ async def test_no_transaction_is_larger_than_the_bound():
     assert max(store.sizes) <= module.BATCH and sum(store.sizes) == 350
 
 
-async def test_large_values_are_spread_over_transactions_that_the_store_takes():
+async def test_large_values_are_split_over_transactions():
     store = Counting()
     lease = await store.grant(60)
     async with running(store) as journal:
@@ -64,7 +64,7 @@ async def test_large_values_are_spread_over_transactions_that_the_store_takes():
     assert store.sizes == [2, 2]
 
 
-async def test_a_value_that_the_store_never_takes_does_not_hold_up_the_others():
+async def test_oversized_value_is_dropped():
     store = Counting()
     lease = await store.grant(60)
     async with running(store) as journal:
@@ -84,7 +84,7 @@ async def test_only_the_newest_value_of_a_key_is_written():
     assert (await store.get("/k")).value == b"19" and store.sizes == [1]
 
 
-async def test_while_the_store_is_away_values_wait_and_then_go_out():
+async def test_writes_wait_out_an_outage():
     store = Counting()
     lease = await store.grant(60)
     store.unavailable = True
@@ -98,7 +98,7 @@ async def test_while_the_store_is_away_values_wait_and_then_go_out():
     assert (await store.get("/k")).value == b"2"
 
 
-async def test_a_value_without_a_lease_waits_and_does_not_hold_up_others():
+async def test_value_without_lease_blocks_no_others():
     store = Counting()
     lease = await store.grant(60)
     late = [0]
@@ -111,7 +111,7 @@ async def test_a_value_without_a_lease_waits_and_does_not_hold_up_others():
         await until(lambda: journal.lag == 0, 20, "the other follows")
 
 
-async def test_a_lease_that_is_gone_costs_no_value():
+async def test_write_is_retried_with_a_new_lease():
     store = Counting()
     old = await store.grant(60)
     new = await store.grant(60)
@@ -134,7 +134,7 @@ async def test_the_queue_is_bounded_and_counts_what_it_drops(monkeypatch):
     assert journal.lag == 10 and journal.dropped == 5
 
 
-async def test_the_end_of_a_stream_that_the_store_has_is_never_dropped(monkeypatch):
+async def test_final_record_is_never_dropped(monkeypatch):
     monkeypatch.setattr(module, "MAX_PENDING", 10)
     store = Counting()
     lease = await store.grant(60)
@@ -157,21 +157,21 @@ async def test_the_end_of_a_stream_that_the_store_has_is_never_dropped(monkeypat
     assert {(await store.get(fence.key)).value for fence in known} == {b"ended"}
 
 
-async def test_who_waits_for_the_last_word_of_a_stream_has_it_with_the_next_write():
+async def test_settled_waits_for_the_write():
     store = Counting()
     lease = 0
     async with running(store) as journal:
         journal.put("/streams/r1", b"v", lambda: lease)
         await asyncio.wait_for(journal.settled("r2", 60), 20)
-        waits = asyncio.create_task(journal.settled("r1", 60))
+        settling = asyncio.create_task(journal.settled("r1", 60))
         await asyncio.sleep(0.1)
-        assert not waits.done()
+        assert not settling.done()
         lease = (await store.grant(60)).id
-        await asyncio.wait_for(waits, 20)
+        await asyncio.wait_for(settling, 20)
         assert await store.get("/streams/r1")
 
 
-async def test_who_drains_does_not_overtake_what_is_on_its_way():
+async def test_drain_keeps_write_order():
     class Late(Counting):
         """Its first transaction takes long."""
 
@@ -191,38 +191,38 @@ async def test_who_drains_does_not_overtake_what_is_on_its_way():
     assert journal.lag == 0 and (await store.get("/k")).value == b"new"
 
 
-async def test_many_values_fly_at_once_but_never_two_of_one_stream():
+async def test_concurrent_transactions_share_no_stream():
     class Slow(Counting):
         """Notes which streams are in each transaction that is under way."""
 
         def __init__(self):
             super().__init__()
-            self.flying: list[set[str]] = []
-            self.most = 0
+            self.in_flight: list[set[str]] = []
+            self.max_in_flight = 0
             self.shared = False
 
         async def txn(self, compares, then, orelse=(), *, timeout=5.0):
-            mine = {put.key.split("/")[2] for put in then}
-            self.shared |= any(mine & other for other in self.flying)
-            self.flying.append(mine)
-            self.most = max(self.most, len(self.flying))
+            streams = {put.key.split("/")[2] for put in then}
+            self.shared |= any(streams & other for other in self.in_flight)
+            self.in_flight.append(streams)
+            self.max_in_flight = max(self.max_in_flight, len(self.in_flight))
             await asyncio.sleep(0.01)
-            self.flying.remove(mine)
+            self.in_flight.remove(streams)
             return await super().txn(compares, then, orelse, timeout=timeout)
 
     store = Slow()
     lease = await store.grant(60)
     fences = [Fence(f"/streams/{n}", "gw", 1, 1, lambda term: None) for n in range(400)]
     async with running(store) as journal:
-        for place in range(3):
+        for segment in range(3):
             for n, fence in enumerate(fences):
-                journal.put(f"/tokens/{n}/{place}", b"v", lambda: lease.id, fence, fenced=place == 0)
+                journal.put(f"/tokens/{n}/{segment}", b"v", lambda: lease.id, fence, fenced=segment == 0)
         await until(lambda: journal.lag == 0, 20, "everything written")
-    assert store.most > 2 and not store.shared
+    assert store.max_in_flight > 2 and not store.shared
     assert journal.written == 1200 and max(store.sizes) <= module.BATCH
 
 
-async def test_what_has_time_goes_with_the_next_that_has_none_or_else_by_itself(monkeypatch):
+async def test_deferred_write_joins_the_next_batch(monkeypatch):
     store = Counting()
     lease = await store.grant(60)
     async with running(store) as journal:
@@ -239,7 +239,7 @@ async def test_what_has_time_goes_with_the_next_that_has_none_or_else_by_itself(
         await until(lambda: journal.lag == 0, 20, "that one, too")
 
 
-async def test_a_value_that_cannot_be_made_is_dropped_and_the_others_are_written():
+async def test_unencodable_value_is_dropped():
     store = Counting()
     lease = await store.grant(60)
     async with running(store) as journal:

@@ -21,7 +21,7 @@ from tests.unit.gateway.delivery.test_readers import context
 
 
 @pytest.mark.filterwarnings("ignore::aiohttp.web.NotAppKeyWarning")
-async def test_who_has_no_key_is_refused_and_does_not_stay() -> None:
+async def test_wrong_peer_key_is_refused_and_disconnected() -> None:
     nothing = cast("Any", None)
     key = PeerKey(nothing, Keys("test"))
     key.text = "secret"
@@ -30,12 +30,12 @@ async def test_who_has_no_key_is_refused_and_does_not_stay() -> None:
     tls = PeerTls(None, log.get("test"))
     peers = Peers(context(), requests, nothing, JournalWriter(nothing), key, nothing, limiter, tls)
     listener = Listener(peers.app(), limiter, None, 75.0)
-    at = address(await listener.open(("127.0.0.1", 0), "--peer"))
+    peer_address = address(await listener.open(("127.0.0.1", 0), "--peer"))
 
-    async def ask(given: bytes) -> tuple[bytes, bool]:
+    async def probe(authorization: bytes) -> tuple[bytes, bool]:
         """The status, and whether the connection is closed a while later."""
-        reader, writer = await asyncio.open_connection(*at)
-        writer.write(b"GET /v1/has/x HTTP/1.1\r\nhost: a\r\nauthorization: %s\r\n\r\n" % given)
+        reader, writer = await asyncio.open_connection(*peer_address)
+        writer.write(b"GET /v1/has/x HTTP/1.1\r\nhost: a\r\nauthorization: %s\r\n\r\n" % authorization)
         status = (await reader.readline()).split()[1]
         try:
             async with asyncio.timeout(2.0):
@@ -51,7 +51,7 @@ async def test_who_has_no_key_is_refused_and_does_not_stay() -> None:
                 await writer.wait_closed()
 
     try:
-        assert await ask(b"Bearer \xff") == (b"401", True)
-        assert await ask(b"Bearer secret") == (b"200", False)
+        assert await probe(b"Bearer \xff") == (b"401", True)
+        assert await probe(b"Bearer secret") == (b"200", False)
     finally:
         await listener.close()

@@ -45,7 +45,7 @@ RECORD = StreamRecord(
 
 
 def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
-    async def probe(*asked: object) -> OwnerProbe:
+    async def probe(*args: object) -> OwnerProbe:
         return OwnerProbe.REFUSED
 
     requests = SimpleNamespace(find=lambda _: None)
@@ -53,40 +53,40 @@ def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
     return Takeover(context(loopback=loopback), store, store, requests, None, None, peers, None, lambda _: None, None)
 
 
-async def test_an_answer_whose_last_token_completed_a_stop_string_ends_where_it_comes_back() -> None:
+async def test_takeover_after_a_stop_string_ends_the_stream() -> None:
     stream = stream_of(["STOP"])
     reader = Reader("completion")
-    said = ids_of("a STOP")
-    stream.state = replace(stream.state, phase=Phase.ADMITTED, epoch=Epoch(2, 0), launch="", committed=len(said))
+    ids = ids_of("a STOP")
+    stream.state = replace(stream.state, phase=Phase.ADMITTED, epoch=Epoch(2, 0), launch="", committed=len(ids))
     stream._dispatcher.dispatch = lambda *_, **__: pytest.fail("a worker would go on past the end")
-    stream.restore(said)
+    stream.restore(ids)
     stream.feed(ev.TakenOver())
     stream.show(reader.part)
     reader.read()
-    assert (reader.text, reader.ids, reader.end) == ("a ", said, "stop")
+    assert (reader.text, reader.ids, reader.end) == ("a ", ids, "stop")
     assert (stream.state.phase, stream.matched) == (Phase.COMPLETED, "STOP")
 
 
-async def test_a_refusal_at_our_own_loopback_says_nothing_of_an_owner_on_another_host() -> None:
+async def test_other_hosts_loopback_is_not_probed() -> None:
     assert await takeover_at("here", MemoryStore())._probe_owner(RECORD) is OwnerProbe.REFUSED
     assert await takeover_at("there", MemoryStore())._probe_owner(RECORD) is OwnerProbe.SILENCE
     routed = msgspec.structs.replace(RECORD, owner_peer="http://10.0.0.1:7")
     assert await takeover_at("there", MemoryStore())._probe_owner(routed) is OwnerProbe.REFUSED
 
 
-async def test_a_later_process_with_the_owners_name_does_not_keep_the_owner_alive() -> None:
+async def test_successors_lease_is_not_the_owners() -> None:
     store = MemoryStore()
     takeover = takeover_at("here", store)
     key = Keys().gateway("a")
-    assert not await takeover._leased(RECORD)
+    assert not await takeover._holds_lease(RECORD)
     for peer, leased in ((RECORD.owner_peer, True), ("http://127.0.0.1:8", False)):
         await store.put(key, encode(GatewayRecord(gateway="a", incarnation="x", url="", peer=peer)))
-        assert await takeover._leased(RECORD) is leased
+        assert await takeover._holds_lease(RECORD) is leased
     await store.put(key, b"?")
-    assert await takeover._leased(RECORD), "what cannot be read takes nothing from anybody"
+    assert await takeover._holds_lease(RECORD), "what cannot be read takes nothing from anybody"
 
 
-async def test_a_stream_that_changes_hands_keeps_its_deadline() -> None:
+async def test_takeover_keeps_the_deadline() -> None:
     batch = read_completion(b'{"model":"m","prompt":[1,2,3]}')
     start = now_ms() - 500_000
     record = msgspec.structs.replace(RECORD, started_at=text_of(start), deadline_at=text_of(start + 600_000))
@@ -98,7 +98,7 @@ async def test_a_stream_that_changes_hands_keeps_its_deadline() -> None:
     assert stream.started_ms + stream.allowed * 1000.0 == pytest.approx(ms_of(record.deadline_at), abs=1)
 
 
-async def test_a_client_that_is_ahead_hears_the_streams_own_error_or_that_it_may_come_again(
+async def test_client_ahead_of_the_stream_gets_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(respond, "CATCH_UP", 0.0)
@@ -107,75 +107,81 @@ async def test_a_client_that_is_ahead_hears_the_streams_own_error_or_that_it_may
         say(stream, [5])
         stream.state = replace(stream.state, epoch=Epoch(2, 1))
         stream.error = error
-        call: Any = SimpleNamespace(principal=ANYONE, batch=BUNDLE, streams=[stream])
-        responder = respond.Responder(context(), SimpleNamespace(find=lambda named, call=call: call), None, None, 15.0)
-        with pytest.raises(ClientError) as told:
-            view = respond.ResumeOptions(event_id="3-00000000")
-            await responder.reconnect(make_mocked_request("GET", "/"), "r1", ANYONE, view)
-        assert told.value.error is (error[0] if error else ErrorType.UNAVAILABLE)
+        client_request: Any = SimpleNamespace(principal=ANYONE, batch=BUNDLE, streams=[stream])
+        responder = respond.Responder(
+            context(),
+            SimpleNamespace(find=lambda request_id, client_request=client_request: client_request),
+            None,
+            None,
+            15.0,
+        )
+        with pytest.raises(ClientError) as raised:
+            options = respond.ResumeOptions(event_id="3-00000000")
+            await responder.reconnect(make_mocked_request("GET", "/"), "r1", ANYONE, options)
+        assert raised.value.error is (error[0] if error else ErrorType.UNAVAILABLE)
 
 
-async def test_who_waits_for_a_token_is_told_when_it_is_there_and_takes_nothing_from_others() -> None:
+async def test_caught_up_waits_and_keeps_the_note() -> None:
     stream = stream_of()
     say(stream, [5])
     stream.note = "infctl taken-over term=2 at=1"
-    waits = asyncio.create_task(caught_up([(stream, 3)], 60))
+    waiter = asyncio.create_task(caught_up([(stream, 3)], 60))
     await asyncio.sleep(0)
     say(stream, [6])
     await asyncio.sleep(0.01)
-    assert not waits.done()
+    assert not waiter.done()
     say(stream, [7])
-    await asyncio.wait_for(waits, 20)
+    await asyncio.wait_for(waiter, 20)
     assert stream.subscribers == [] and stream.note, "the next reader is told of the move"
-    waits = asyncio.create_task(caught_up([(stream, 9)], 60))
+    waiter = asyncio.create_task(caught_up([(stream, 9)], 60))
     await asyncio.sleep(0)
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 3))
-    await asyncio.wait_for(waits, 20)
+    await asyncio.wait_for(waiter, 20)
 
 
 @pytest.mark.parametrize(
-    ("heard", "questions"), [(OwnerProbe.REFUSED, 1), (OwnerProbe.SILENCE, 1), (OwnerProbe.OWNER, 10)]
+    ("finding", "probe_count"), [(OwnerProbe.REFUSED, 1), (OwnerProbe.SILENCE, 1), (OwnerProbe.OWNER, 10)]
 )
-async def test_clients_of_one_dead_gateway_ask_for_it_once(heard: OwnerProbe, questions: int) -> None:
-    asked: list[str] = []
+async def test_dead_owner_is_probed_once(finding: OwnerProbe, probe_count: int) -> None:
+    probed: list[str] = []
 
-    async def ask(peer: str, incarnation: int, named: str) -> OwnerProbe:
-        asked.append(named)
+    async def probe(peer: str, incarnation: int, request_id: str) -> OwnerProbe:
+        probed.append(request_id)
         await asyncio.sleep(0.01)
-        return heard
+        return finding
 
     nothing: Any = None
     peers = Peers(*[nothing] * 8)
-    peers._probe = ask  # type: ignore[method-assign]
-    assert await asyncio.gather(*(peers.probe_owner("http://a", 7, f"r{n}") for n in range(10))) == [heard] * 10
-    assert len(asked) == questions
+    peers._probe = probe  # type: ignore[method-assign]
+    assert await asyncio.gather(*(peers.probe_owner("http://a", 7, f"r{n}") for n in range(10))) == [finding] * 10
+    assert len(probed) == probe_count
 
 
-async def test_an_owner_that_lets_go_after_it_was_asked_is_no_end_of_the_stream() -> None:
-    said: list[object] = [ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found"), "shown"]
+async def test_relay_retries_after_not_found() -> None:
+    replies: list[object] = [ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found"), "shown"]
 
-    async def relay(*asked: object) -> object:
-        if isinstance(answer := said.pop(0), Exception):
+    async def relay(*args: object) -> object:
+        if isinstance(answer := replies.pop(0), Exception):
             raise answer
         return answer
 
-    async def settle(*asked: object) -> str:
+    async def resolve_owner(*args: object) -> str:
         return "http://a"
 
     takeover = takeover_at("here", MemoryStore())
     takeover._peers = SimpleNamespace(relay=relay)  # type: ignore[assignment]
-    takeover._settle = settle  # type: ignore[method-assign, assignment]
+    takeover._resolve_owner = resolve_owner  # type: ignore[method-assign, assignment]
     request = make_mocked_request("GET", "/")
     assert await takeover.reconnect(request, "r1", ANYONE, respond.ResumeOptions()) == "shown"
 
 
 @pytest.mark.parametrize(("state", "ended"), [("CANCELLED", True), ("FAILED", True), ("COMPLETED", False)])
-def test_only_an_answer_that_went_well_is_made_again_where_tokens_are_missing(state: str, ended: bool) -> None:
+def test_only_a_completed_choice_needs_all_tokens(state: str, ended: bool) -> None:
     record = msgspec.structs.replace(RECORD, state=state, committed=3)
     assert StoredChoice(Stored(record, {}), [5]).complete is ended
 
 
-async def test_an_end_that_the_store_did_not_take_in_time_keeps_nobody_waiting() -> None:
+async def test_late_journal_fails_readers_until_written() -> None:
     stream = stream_of()
     late = Reader("completion")
     after = Reader("completion")
@@ -191,9 +197,9 @@ async def test_an_end_that_the_store_did_not_take_in_time_keeps_nobody_waiting()
     assert after.ids == [5] and after.end == "length", "it did later"
 
 
-def test_an_answer_kept_with_log_probabilities_counts_by_their_size() -> None:
+def test_request_size_includes_logprobs() -> None:
     stream = stream_of()
     stream.job.logprobs = Logprobs()
     stream.job.logprobs.lists = {"output_top_logprobs": [[[-1.0, 5, None]] * 20] * 100}
-    call = ClientRequest("r1", ANYONE, BUNDLE, lambda: None, {}, [stream])  # type: ignore[arg-type, return-value]
-    assert call.size >= 100 * 20 * PER_ENTRY
+    client_request = ClientRequest("r1", ANYONE, BUNDLE, lambda: None, {}, [stream])  # type: ignore[arg-type, return-value]
+    assert client_request.size >= 100 * 20 * PER_ENTRY

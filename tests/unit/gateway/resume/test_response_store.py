@@ -32,11 +32,11 @@ def record(size=0, principal="ann"):
 async def stores(**settings):
     """Yield a gateway and two running stores on its etcd."""
     async with in_process() as gateway:
-        given = gateway.context, gateway.blocks, ResponseSettings(**settings)
-        pair = ResponseStore(*given), ResponseStore(*given)
-        tasks = [asyncio.create_task(part.run()) for one in pair for part in (one, one.lease)]
+        args = gateway.context, gateway.blocks, ResponseSettings(**settings)
+        pair = ResponseStore(*args), ResponseStore(*args)
+        tasks = [asyncio.create_task(part.run()) for store in pair for part in (store, store.lease)]
         try:
-            await until(lambda: all(one.lease.id for one in pair), 30, "leases")
+            await until(lambda: all(store.lease.id for store in pair), 30, "leases")
             yield gateway, *pair
         finally:
             for task in tasks:
@@ -64,8 +64,8 @@ async def test_only_its_principal_or_an_operator_finds_a_response():
 async def test_only_gateways_and_admins_have_the_keys_in_etcd():
     keys = Keys()
     for key in (keys.response(ID), keys.response_deleted(ID)):
-        found = {role: one.write for role in Role for one in grants(keys, role) if key.startswith(one.prefix)}
-        assert found == {Role.GATEWAY: True, Role.ADMIN: True}
+        may_write = {role: grant.write for role in Role for grant in grants(keys, role) if key.startswith(grant.prefix)}
+        assert may_write == {Role.GATEWAY: True, Role.ADMIN: True}
 
 
 async def test_full_memory_drops_the_largest_principals_oldest():
@@ -86,32 +86,32 @@ async def test_history_in_memory_does_not_wait_for_the_store(monkeypatch):
 
 
 async def test_a_response_expires_everywhere(monkeypatch):
-    async with stores(retention=600) as (_, ours, theirs):
-        await ours.put("a", record())
-        stored = await until(lambda: theirs.get("a"), 30, "it is shared")
+    async with stores(retention=600) as (_, local, remote):
+        await local.put("a", record())
+        stored = await until(lambda: remote.get("a"), 30, "it is shared")
         monkeypatch.setattr(response_store, "now_ms", lambda: stored.expires_ms)
-        assert [await ours.get("a"), await theirs.get("a")] == [None, None]
+        assert [await local.get("a"), await remote.get("a")] == [None, None]
 
 
 async def test_a_deletion_hides_a_late_write():
-    async with stores() as (gateway, ours, theirs):
-        await theirs.delete("a", "ann")
-        await ours.put("a", record(20_000))
-        await ours.drain(30)
+    async with stores() as (gateway, local, remote):
+        await remote.delete("a", "ann")
+        await local.put("a", record(20_000))
+        await local.drain(30)
         assert [kv.key for kv in (await gateway.store.range("/")).kvs] == [Keys().response_deleted("a")]
-        for one in (ours, theirs):
+        for store in (local, remote):
             with pytest.raises(ResponseDeleted):
-                await one.get("a")
+                await store.get("a")
 
 
 async def test_a_filling_etcd_gets_nothing_until_it_has_room():
-    async with stores() as (gateway, ours, theirs):
+    async with stores() as (gateway, local, remote):
         gateway.budget.total = 0
-        await ours.put("a", record())
-        await ours.drain(30)
-        assert await ours.get("a") and await in_etcd(gateway) == set()
+        await local.put("a", record())
+        await local.drain(30)
+        assert await local.get("a") and await in_etcd(gateway) == set()
         gateway.budget.total = 1 << 20
-        await until(lambda: theirs.get("a"), 30, "it is shared")
+        await until(lambda: remote.get("a"), 30, "it is shared")
 
 
 async def test_without_etcd_a_gateway_serves_its_own_responses(monkeypatch):

@@ -31,72 +31,76 @@ def stream_of(name: str, logprobs: Logprobs | None = None) -> SimpleNamespace:
     return SimpleNamespace(id=name, tokens=[], buffer=None, fence=fence, state=state, job=job, caller=caller)
 
 
-async def kept_of(store: MemoryStore, term: int = 1) -> StoredRequest:
+async def read_request(store: MemoryStore, term: int = 1) -> StoredRequest:
     for name in (f"{REQUEST}00", f"{REQUEST}01"):
         record = StreamRecord(stream=name, owner="a", term=term, attempt=1, state="DECODING")
         await store.put(KEYS.stream(name), encode(record))
-    retained = read_stored(KEYS, (await store.txn([], wanted(KEYS, REQUEST))).gets)
-    assert retained is not None
-    return retained
+    stored = read_stored(KEYS, (await store.txn([], wanted(KEYS, REQUEST))).gets)
+    assert stored is not None
+    return stored
 
 
 @pytest.mark.parametrize("top", [1, 40])
-async def test_log_probabilities_of_each_answer_are_kept_with_its_tokens(top: int) -> None:
+async def test_logprobs_survive_takeovers(top: int) -> None:
     store = MemoryStore()
-    known = Logprobs()
+    logprobs = Logprobs()
     lease = (await store.grant(60)).id
-    listed = stream_of(f"{REQUEST}00", known)
+    with_logprobs = stream_of(f"{REQUEST}00", logprobs)
     plain = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        ledger = make_token_log(store, journal, lambda: lease, JournalSettings())
-        for stream in (listed, plain):
-            ledger.follow(stream, sync=False)
+        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
+        for stream in (with_logprobs, plain):
+            token_log.follow(stream, sync=False)
         for number in range(300):
-            told = meta((-number / 7, number), input_token_logprobs=[[None, 1, None]])
-            told["output_top_logprobs"] = [[[-number / 7, other, None] for other in range(top)]]
-            take(known, told, 0, [number])
-            listed.tokens.append(number)
+            meta_info = meta((-number / 7, number), input_token_logprobs=[[None, 1, None]])
+            meta_info["output_top_logprobs"] = [[[-number / 7, other, None] for other in range(top)]]
+            take(logprobs, meta_info, 0, [number])
+            with_logprobs.tokens.append(number)
             plain.tokens.append(-number)
             if number % 17 == 0:
-                ledger.flush()
+                token_log.flush()
                 await until(lambda: journal.lag == 0, 20, "written")
-        ledger.flush()
+        token_log.flush()
         await until(lambda: journal.lag == 0, 20, "written")
-    retained = await kept_of(store)
+    stored = await read_request(store)
     for term in (2, 3):
-        first, second = retained.choices
-        assert (first.tokens, second.tokens) == (listed.tokens, plain.tokens)
-        again = Logprobs()
-        again.restore(first.logprobs, first.about_prompt)
-        assert (again.lists, again.offsets, again.prompt) == (known.lists, known.offsets, known.prompt)
+        first, second = stored.choices
+        assert (first.tokens, second.tokens) == (with_logprobs.tokens, plain.tokens)
+        restored = Logprobs()
+        restored.restore(first.logprobs, first.about_prompt)
+        assert (restored.lists, restored.offsets, restored.prompt) == (
+            logprobs.lists,
+            logprobs.offsets,
+            logprobs.prompt,
+        )
         assert not second.logprobs
-        for answer in retained.choices:
-            for put in answer.segments(KEYS, 0):
+        for choice in stored.choices:
+            for put in choice.segments(KEYS, 0):
                 await store.put(put.key, put.value)
-        assert (await kept_of(store, term - 1)).choices[0].tokens == first.tokens, "nobody believes a term to come"
-        retained = await kept_of(store, term)
+        assert (await read_request(store, term - 1)).choices[0].tokens == first.tokens, "nobody believes a term to come"
+        stored = await read_request(store, term)
 
 
-async def test_an_answer_that_ended_is_kept_until_the_last_one_of_its_request_has() -> None:
+async def test_ended_choice_stays_until_its_request_ends() -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     first = stream_of(f"{REQUEST}00")
     second = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        ledger = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
-        work = asyncio.create_task(ledger.run())
+        token_log = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
+        task = asyncio.create_task(token_log.run())
         for stream in (first, second):
-            ledger.follow(stream, sync=False)
+            token_log.follow(stream, sync=False)
             stream.tokens.append(5)
-        ledger.ended(first, 0.02)
+        token_log.ended(first, 0.02)
         await until(lambda: journal.lag == 0, 20, "written")
         await asyncio.sleep(0.2)
-        assert [answer.tokens for answer in (await kept_of(store)).choices] == [[5], [5]]
-        ledger.ended(second, 0.02)
+        assert [choice.tokens for choice in (await read_request(store)).choices] == [[5], [5]]
+        token_log.ended(second, 0.02)
 
-        async def gone() -> bool:
+        async def is_erased() -> bool:
             return not (await store.range(KEYS.request_tokens(REQUEST))).kvs
 
-        await until(gone, 20, "all of it goes")
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
+        await until(is_erased, 20, "all of it goes")
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

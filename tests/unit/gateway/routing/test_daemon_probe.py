@@ -41,21 +41,21 @@ class Host:
     """An engine and a daemon that answer on one port."""
 
     def __init__(self) -> None:
-        self.said: object = GOOD
+        self.reply: object = GOOD
         self.status = 200
-        self.asked = 0
-        self.probed = 0
-        self.patience = 0.0
+        self.daemon_probes = 0
+        self.engine_probes = 0
+        self.delay = 0.0
 
     async def loads(self, request: web.Request) -> web.Response:
-        self.probed += 1
+        self.engine_probes += 1
         return web.Response(text="{}")
 
     async def serving(self, request: web.Request) -> web.Response:
-        self.asked += 1
+        self.daemon_probes += 1
         assert request.headers["authorization"] == f"Bearer {KEY}"
-        await asyncio.sleep(self.patience)
-        text = self.said if isinstance(self.said, str) else json.dumps(self.said)
+        await asyncio.sleep(self.delay)
+        text = self.reply if isinstance(self.reply, str) else json.dumps(self.reply)
         return web.Response(status=self.status, text=text, headers={"location": "/health"})
 
     def app(self) -> web.Application:
@@ -74,14 +74,14 @@ def endpoint(url: str, tokenizer: str = "", digest: str = "", read_api: str | No
 
 
 @contextlib.asynccontextmanager
-async def hosted() -> AsyncIterator[tuple[Host, str, aiohttp.ClientSession]]:
+async def running_host() -> AsyncIterator[tuple[Host, str, aiohttp.ClientSession]]:
     host = Host()
     async with TestServer(host.app()) as server, aiohttp.ClientSession() as http:
         yield host, str(server.make_url("")).rstrip("/"), http
 
 
 @pytest.mark.parametrize(
-    ("said", "status", "word"),
+    ("reply", "status", "expected"),
     [
         (GOOD, 200, ProbeResult.SERVES),
         (
@@ -104,38 +104,36 @@ async def hosted() -> AsyncIterator[tuple[Host, str, aiohttp.ClientSession]]:
         ({"error": {"code": "unauthorized"}}, 401, ProbeResult.NONE),
     ],
 )
-async def test_only_a_clear_answer_about_the_right_launch_is_evidence(
-    said: object, status: int, word: ProbeResult
-) -> None:
-    async with hosted() as (host, url, http):
-        host.said = said
+async def test_probe_results(reply: object, status: int, expected: ProbeResult) -> None:
+    async with running_host() as (host, url, http):
+        host.reply = reply
         host.status = status
-        assert await DaemonProbe(http).probe(endpoint(url), KEY, 20.0) is word
-        assert host.asked == 1
+        assert await DaemonProbe(http).probe(endpoint(url), KEY, 20.0) is expected
+        assert host.daemon_probes == 1
 
 
-async def test_a_daemon_that_is_silent_or_not_there_is_no_evidence() -> None:
-    async with hosted() as (host, url, http):
-        host.patience = 5.0
+async def test_unreachable_daemon_is_no_evidence() -> None:
+    async with running_host() as (host, url, http):
+        host.delay = 5.0
         assert await DaemonProbe(http).probe(endpoint(url), KEY, 0.1) is ProbeResult.NONE
         assert (
             await DaemonProbe(http).probe(endpoint(url, read_api="http://127.0.0.1:1"), KEY, 20.0) is ProbeResult.NONE
         )
 
 
-async def test_the_key_goes_to_no_loopback_address_that_is_another_hosts() -> None:
-    async with hosted() as (host, url, http):
+async def test_key_is_not_sent_to_another_hosts_loopback() -> None:
+    async with running_host() as (host, url, http):
         daemons = DaemonProbe(http)
         for far in ("http://10.0.0.7:12000", "http://gpu-7:12000"):
             assert await daemons.probe(endpoint(far, read_api=url), KEY, 20.0) is ProbeResult.NONE
         for no_address in ("", "unix:/x", url.removeprefix("http://")):
             assert await daemons.probe(endpoint(url, read_api=no_address), KEY, 20.0) is ProbeResult.NONE
         assert await daemons.probe(endpoint(url), "", 20.0) is ProbeResult.NONE
-        assert host.asked == 0
+        assert host.daemon_probes == 0
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-async def test_a_daemon_that_asks_for_certificates_is_shown_those_for_etcd(tmp_path: Path) -> None:
+async def test_probe_presents_the_client_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     for name in ("node", "gw"):
         authority.issue(name)
@@ -143,11 +141,11 @@ async def test_a_daemon_that_asks_for_certificates_is_shown_those_for_etcd(tmp_p
         record = msgspec.structs.replace(endpoint("http://127.0.0.1:1", read_api=daemon.url), node="n1")
         assert await DaemonProbe(http, authority.files("gw")).probe(record, KEY, 20.0) is ProbeResult.SERVES
         async with aiohttp.ClientSession() as other:
-            for none in (authority.files(), None, TlsFiles(tmp_path / "gone.pem")):
-                assert await DaemonProbe(other, none).probe(record, KEY, 5.0) is ProbeResult.NONE
+            for files in (authority.files(), None, TlsFiles(tmp_path / "gone.pem")):
+                assert await DaemonProbe(other, files).probe(record, KEY, 5.0) is ProbeResult.NONE
 
 
-class World:
+class Cluster:
     """A routing table over a store in memory, one published group, and the grace."""
 
     def __init__(self, host: Host, store: MemoryStore, table: RoutingWatcher, record: EndpointRecord) -> None:
@@ -159,7 +157,7 @@ class World:
     def routable(self) -> list[str]:
         return [e.launch for e in self.table.endpoints()]
 
-    async def served(self) -> None:
+    async def wait_until_routable(self) -> None:
         """Routable. An answer counts for half a second here, which is over when this process stood still for longer."""
         await until(lambda: self.routable() == [LAUNCH], 15, "routable")
 
@@ -171,86 +169,86 @@ class World:
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
-    monkeypatch.setattr(grace_module, "WINDOW", 0.5)
+    monkeypatch.setattr(grace_module, "PROBE_TTL_SECONDS", 0.5)
     write_model(tmp_path)
     path = tmp_path / "tokenizer.json"
     store = MemoryStore()
     table = RoutingWatcher(store, KEYS, TokenizerCache())
-    async with hosted() as (host, url, http):
+    async with running_host() as (host, url, http):
         record = endpoint(url, str(path), hashlib.sha256(path.read_bytes()).hexdigest())
         tasks = [asyncio.create_task(table.run()), asyncio.create_task(LeaseGrace(table, http, 0.5).run())]
-        made = World(host, store, table, record)
+        cluster = Cluster(host, store, table, record)
         try:
-            await made.publish(1)
-            await until(lambda: made.routable() == [LAUNCH], 15, "routable")
-            yield made
+            await cluster.publish(1)
+            await until(lambda: cluster.routable() == [LAUNCH], 15, "routable")
+            yield cluster
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def lose_lease(world: World) -> None:
-    await world.store.txn([], [Delete(KEYS.endpoint("a")), Delete(KEYS.secret("a"))])
-    await until(lambda: LAUNCH in world.table.unverified, 15, "in doubt")
+async def lose_lease(cluster: Cluster) -> None:
+    await cluster.store.txn([], [Delete(KEYS.endpoint("a")), Delete(KEYS.secret("a"))])
+    await until(lambda: LAUNCH in cluster.table.unverified, 15, "in doubt")
 
 
-async def test_while_the_store_is_heard_and_vouches_nobody_is_asked(world: World) -> None:
+async def test_verified_launch_is_not_probed(cluster: Cluster) -> None:
     await asyncio.sleep(0.3)
-    assert (world.host.asked, world.host.probed) == (0, 0)
+    assert (cluster.host.daemon_probes, cluster.host.engine_probes) == (0, 0)
 
 
-async def test_a_launch_in_doubt_that_its_daemon_calls_over_gets_nothing_though_its_engine_answers(
-    world: World,
+async def test_daemon_ends_an_unverified_launch(
+    cluster: Cluster,
 ) -> None:
-    await lose_lease(world)
-    await until(lambda: world.host.asked > 2, 15, "the daemon is asked")
-    await world.served()
-    world.host.said = {**GOOD, "over": True}
-    await until(lambda: world.routable() == [], 15, "not routable")
-    probed = world.host.probed
-    await until(lambda: world.host.probed > probed + 3, 15, "the engine goes on answering")
-    assert world.routable() == []
+    await lose_lease(cluster)
+    await until(lambda: cluster.host.daemon_probes > 2, 15, "the daemon is asked")
+    await cluster.wait_until_routable()
+    cluster.host.reply = {**GOOD, "over": True}
+    await until(lambda: cluster.routable() == [], 15, "not routable")
+    probed = cluster.host.engine_probes
+    await until(lambda: cluster.host.engine_probes > probed + 3, 15, "the engine goes on answering")
+    assert cluster.routable() == []
 
 
-async def test_a_launch_whose_daemon_does_not_hear_the_store_that_we_hear_runs_out_of_proof(world: World) -> None:
-    world.host.said = {**GOOD, "lease": "uncertain"}
-    await lose_lease(world)
-    await until(lambda: world.routable() == [], 15, "no longer proven")
-    world.host.said = GOOD
-    await until(lambda: world.routable() == [LAUNCH], 15, "its daemon hears the store again")
+async def test_cut_off_daemon_withdraws_its_launch(cluster: Cluster) -> None:
+    cluster.host.reply = {**GOOD, "lease": "uncertain"}
+    await lose_lease(cluster)
+    await until(lambda: cluster.routable() == [], 15, "no longer proven")
+    cluster.host.reply = GOOD
+    await until(lambda: cluster.routable() == [LAUNCH], 15, "its daemon hears the store again")
 
 
-async def test_while_the_store_is_away_for_all_a_daemon_without_it_speaks_against_nobody(world: World) -> None:
-    world.host.said = {**GOOD, "lease": "uncertain"}
-    world.store.unavailable = True
-    await until(lambda: world.table.away, 15, "away")
-    await until(lambda: world.host.asked > 5, 15, "the daemon is asked")
-    await world.served()
-    assert world.host.probed == 0
-    world.table.unverified.add(LAUNCH, 60.0, proven=True)
-    await until(lambda: world.host.probed > 15, 15, "in doubt for longer than one answer counts")
-    await world.served()
+async def test_cut_off_daemon_is_ignored_in_a_store_outage(cluster: Cluster) -> None:
+    cluster.host.reply = {**GOOD, "lease": "uncertain"}
+    cluster.store.unavailable = True
+    await until(lambda: cluster.table.away, 15, "away")
+    await until(lambda: cluster.host.daemon_probes > 5, 15, "the daemon is asked")
+    await cluster.wait_until_routable()
+    assert cluster.host.engine_probes == 0
+    cluster.table.unverified.add(LAUNCH, 60.0, proven=True)
+    await until(lambda: cluster.host.engine_probes > 15, 15, "in doubt for longer than one answer counts")
+    await cluster.wait_until_routable()
 
 
-async def test_while_the_store_is_away_a_launch_that_its_daemon_ended_gets_nothing(world: World) -> None:
-    world.store.unavailable = True
-    await until(lambda: world.table.away, 15, "away")
-    world.host.said = {**GOOD, "over": True}
-    await until(lambda: world.routable() == [], 15, "not routable")
-    asked = world.host.asked
+async def test_daemon_ends_a_launch_in_a_store_outage(cluster: Cluster) -> None:
+    cluster.store.unavailable = True
+    await until(lambda: cluster.table.away, 15, "away")
+    cluster.host.reply = {**GOOD, "over": True}
+    await until(lambda: cluster.routable() == [], 15, "not routable")
+    probes = cluster.host.daemon_probes
     await asyncio.sleep(0.3)
-    assert world.host.asked == asked, "over is for good: it is asked no more"
-    world.store.unavailable = False
-    await until(lambda: not world.table.away, 15, "the store is back")
-    await world.publish(2)
-    await until(lambda: world.routable() == [LAUNCH], 15, "the store's own word counts more")
+    assert cluster.host.daemon_probes == probes, "over is for good: it is asked no more"
+    cluster.store.unavailable = False
+    await until(lambda: not cluster.table.away, 15, "the store is back")
+    await cluster.publish(2)
+    await until(lambda: cluster.routable() == [LAUNCH], 15, "the store's own word counts more")
 
 
-async def test_a_daemon_that_is_away_with_the_store_changes_nothing(world: World) -> None:
-    world.host.status = 503
-    world.store.unavailable = True
-    await until(lambda: world.host.asked > 5, 15, "the daemon is asked")
-    await world.served()
+async def test_daemon_error_in_a_store_outage_changes_nothing(cluster: Cluster) -> None:
+    cluster.host.status = 503
+    cluster.store.unavailable = True
+    await until(lambda: cluster.host.daemon_probes > 5, 15, "the daemon is asked")
+    await cluster.wait_until_routable()

@@ -26,10 +26,10 @@ def pages(ids, start, size=1):
     return [hash(tuple(ids[:end])) for end in range(start + size, len(ids) + 1, size)]
 
 
-def stored(ids, start=0, size=1, **more):
+def stored(ids, start=0, size=1, **overrides):
     parent = hash(tuple(ids[:start])) if start else None
     fields = {"block_hashes": pages(ids, start, size), "parent_block_hash": parent, "token_ids": ids[start:]}
-    return {"type": "BlockStored", **fields, "block_size": size, "lora_id": None, "medium": "GPU", **more}
+    return {"type": "BlockStored", **fields, "block_size": size, "lora_id": None, "medium": "GPU", **overrides}
 
 
 def removed(ids, start=0, size=1, medium="GPU"):
@@ -66,32 +66,32 @@ class Link:
 @pytest.fixture
 async def link():
     async with in_process() as gateway:
-        made = Link(gateway)
-        await made.cached()
-        yield made
+        link = Link(gateway)
+        await link.cached()
+        yield link
 
 
 @pytest.mark.parametrize("size", [1, 16, 48, 256])
-async def test_the_index_follows_a_tree_that_branches_and_is_evicted_anywhere(link, size):
-    chance = random.Random(size)
-    held = set()
+async def test_index_follows_branches_and_evictions(link, size):
+    rng = random.Random(size)
+    cached_pages = set()
     prompts = [[]]
     for _ in range(40):
-        base = chance.choice(prompts)
-        ids = base[: chance.randint(0, len(base))] + chance.choices(range(9999), k=300)
+        base = rng.choice(prompts)
+        ids = base[: rng.randint(0, len(base))] + rng.choices(range(9999), k=300)
         ids = ids[: len(ids) // size * size]
-        known = sum(page in held for page in pages(ids, 0, size)) * size
-        link.publish(stored(ids, known, size))
-        held.update(pages(ids, 0, size))
+        cached_tokens = sum(page in cached_pages for page in pages(ids, 0, size)) * size
+        link.publish(stored(ids, cached_tokens, size))
+        cached_pages.update(pages(ids, 0, size))
         prompts.append(ids)
-        if chance.random() < 0.5:  # the newest prompt is a leaf
-            cut = chance.randrange(known, len(ids) + 1, size)
+        if rng.random() < 0.5:  # the newest prompt is a leaf
+            cut = rng.randrange(cached_tokens, len(ids) + 1, size)
             link.publish(removed(ids, cut, size))
-            held.difference_update(pages(ids, cut, size))
+            cached_pages.difference_update(pages(ids, cut, size))
     for ids in prompts:
-        tokens = sum(page in held for page in pages(ids, 0, size)) * size
+        tokens = sum(page in cached_pages for page in pages(ids, 0, size)) * size
         assert tokens // BLOCK * BLOCK <= await link.cached(ids) < tokens + size  # a block may end inside a page
-    link.publish({"type": "BlockRemoved", "block_hashes": list(held), "medium": "GPU"})
+    link.publish({"type": "BlockRemoved", "block_hashes": list(cached_pages), "medium": "GPU"})
     await link.cached()
     assert (len(link.cache()), link.feed._replicas[0].cache.tokens, link.counted("snapshot")) == (0, 0, 1)
 

@@ -13,28 +13,28 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 
 
-def test_alone_it_counts_its_own() -> None:
+def test_load_without_peers() -> None:
     cluster_load = ClusterLoad()
-    cluster_load.ours("a-1", 3)
+    cluster_load.set_own_count("a-1", 3)
     assert cluster_load.load == cluster_load.soon == {"a-1": 3}
-    cluster_load.ours("a-1", 0)
+    cluster_load.set_own_count("a-1", 0)
     assert cluster_load.load == cluster_load.soon == {}
 
 
-def test_others_count_while_they_are_heard_and_never_take_our_share() -> None:
+def test_peer_load_leaves_our_share() -> None:
     cluster_load = ClusterLoad()
-    cluster_load.ours("a-1", 1)
+    cluster_load.set_own_count("a-1", 1)
     cluster_load.update_peers(PeerLoad(2, busy=1, load={"a-1": 5, "b-1": 16, "gone-1": 9}), {"a-1": 16, "b-1": 16})
     assert cluster_load.load == {"a-1": 6, "b-1": 8}
     assert cluster_load.soon == {"a-1": 6, "b-1": 16}
-    cluster_load.ours("a-1", 3)
+    cluster_load.set_own_count("a-1", 3)
     assert (cluster_load.load["a-1"], cluster_load.soon["a-1"]) == (8, 10), "the other one sends there as well"
     cluster_load.update_peers(ALONE, {"a-1": 16, "b-1": 16})
     assert cluster_load.load == cluster_load.soon == {"a-1": 3}
 
 
 @pytest.mark.parametrize("gateways", [1, 2, 9, 10, 11, 16, 50, 200])
-def test_however_many_gateways_share_a_group_each_may_fill_its_share_but_for_its_part_of_the_reserve(
+def test_each_gateway_may_fill_its_share(
     gateways: int,
 ) -> None:
     cluster_load = ClusterLoad()
@@ -42,17 +42,17 @@ def test_however_many_gateways_share_a_group_each_may_fill_its_share_but_for_its
     cluster_load.update_peers(
         PeerLoad(gateways, busy=gateways - 1, load={"a-1": 100 if gateways > 1 else 0}), {"a-1": 100}
     )
-    set_principal = 0
-    while free([group], cluster_load.load, Priority.STANDARD, AdmissionLimits(), ours={"a-1": set_principal}) > 0:
-        set_principal += 1
-        cluster_load.ours("a-1", set_principal)
-    assert 0.9 * (100 // gateways) <= set_principal <= max(1, 100 // gateways)
+    own_load = 0
+    while free([group], cluster_load.load, Priority.STANDARD, AdmissionLimits(), ours={"a-1": own_load}) > 0:
+        own_load += 1
+        cluster_load.set_own_count("a-1", own_load)
+    assert 0.9 * (100 // gateways) <= own_load <= max(1, 100 // gateways)
 
 
-def test_who_waits_for_memory_is_waited_for_and_then_a_few_come_at_a_time() -> None:
+def test_kv_pressure_limits_admission() -> None:
     """A pair with room for a hundred requests, whose decode worker has memory for sixteen of these."""
     table = RoutingTable(TokenizerCache())
-    table._routable = lambda record: True  # type: ignore[method-assign]
+    table._is_routable = lambda record: True  # type: ignore[method-assign]
     for role in ("prefill", "decode"):
         table.put_endpoint(
             EndpointRecord(
@@ -68,7 +68,7 @@ def test_who_waits_for_memory_is_waited_for_and_then_a_few_come_at_a_time() -> N
             table.cluster_load.load,
             Priority.STANDARD,
             AdmissionLimits(),
-            ours=table.cluster_load.mine,
+            ours=table.cluster_load.own_load,
         )
 
     running = 40  # a burst that nobody could foresee
@@ -83,4 +83,4 @@ def test_who_waits_for_memory_is_waited_for_and_then_a_few_come_at_a_time() -> N
         running += max(0, room())  # all who can
     assert max(unplaced[100:]) <= 3 and min(unplaced[100:]) >= -4
     table.set_load("decode-1", 0)
-    assert not table.cluster_load.limits and not table.cluster_load.load and not table.cluster_load.mine
+    assert not table.cluster_load.limits and not table.cluster_load.load and not table.cluster_load.own_load

@@ -65,7 +65,7 @@ def snapshot(tokenizer, **change):
     return Snapshot(**{**fields, **change})
 
 
-def test_what_was_written_is_read_and_is_private(file, tokenizer):
+def test_snapshot_round_trip_and_permissions(file, tokenizer):
     file.write(snapshot(tokenizer))
     assert stat.S_IMODE(file.path.stat().st_mode) == 0o600
     assert stat.S_IMODE(file.path.parent.stat().st_mode) == 0o700
@@ -73,7 +73,7 @@ def test_what_was_written_is_read_and_is_private(file, tokenizer):
     assert [p.name for p in file.path.parent.iterdir()] == [file.path.name], "no half-written file stays"
 
 
-def test_the_defaults_of_flags_and_of_the_file_are_the_same():
+def test_flag_and_config_defaults_agree():
     config = GatewayConfig()
     assert (config.state_dir, config.snapshot_max_age_seconds) == (module.STATE_DIR, module.MAX_AGE)
 
@@ -105,21 +105,21 @@ def rewrite(file, **change):
         (lambda f: (f.path.rename(f.path.with_name("x")), f.path.symlink_to(f.path.with_name("x"))), "opened"),
     ],
 )
-def test_a_file_that_cannot_be_trusted_is_refused_with_its_reason(file, tokenizer, harm, why):
+def test_untrusted_file_is_rejected(file, tokenizer, harm, why):
     file.write(snapshot(tokenizer))
     harm(file)
     with pytest.raises(SnapshotRejected, match=why):
         file.read()
 
 
-class World:
+class Cluster:
     def __init__(self, file):
         self.store = MemoryStore()
         self.table = RoutingWatcher(self.store, KEYS, TokenizerCache(), grace=0.5, file=file)
         self.replaced: list[str] = []
         self.expected: list[tuple[int, int]] = []
         self.table.on_replaced = self.replaced.append
-        self.store.expect = lambda *known: self.expected.append(known)
+        self.store.expect = lambda *identity: self.expected.append(identity)
 
     async def publish(self, tokenizer, launch="a-1", generation=1):
         await self.store.put(KEYS.group_generation("a"), encode(Generation(generation=generation, launch=launch)))
@@ -134,8 +134,8 @@ class World:
 
 
 @contextlib.asynccontextmanager
-async def started(world, *more):
-    tasks = [asyncio.create_task(world.table.run()), *(asyncio.create_task(one) for one in more)]
+async def running(cluster, *coroutines):
+    tasks = [asyncio.create_task(cluster.table.run()), *(asyncio.create_task(coroutine) for coroutine in coroutines)]
     try:
         yield
     finally:
@@ -145,76 +145,78 @@ async def started(world, *more):
 
 
 @pytest.fixture
-def away(file, tokenizer, monkeypatch):
-    """A world whose store does not answer, with a file of five seconds ago."""
+def outage(file, tokenizer, monkeypatch):
+    """A cluster whose store does not answer, with a file of five seconds ago."""
     monkeypatch.setattr(watcher_module, "SNAPSHOT_AFTER", 0.1)
     file.write(snapshot(tokenizer))
-    world = World(file)
-    world.store.unavailable = True
-    return world
+    cluster = Cluster(file)
+    cluster.store.unavailable = True
+    return cluster
 
 
-async def test_nobody_in_a_snapshot_is_believed_before_a_probe(away, tokenizer):
+async def test_snapshot_endpoint_needs_a_probe(outage, tokenizer):
     _, digest = tokenizer
-    async with started(away):
-        await until(lambda: away.table.source == "snapshot", 15, "served from the file")
-        body, status = away.ready()
-        assert status == 503 and body["from_snapshot"] and "probe" in body["reason"] and away.routable() == []
-        away.table.unverified.probed("a-1", Liveness.SILENT)
-        await until(lambda: away.table.tokenizer(digest) is not None, 15, "the tokenizer is loaded")
-        assert away.routable() == []
-        away.table.unverified.probed("a-1", Liveness.ALIVE)
-        assert away.routable() == ["a-1"]
-        body, status = away.ready()
+    async with running(outage):
+        await until(lambda: outage.table.source == "snapshot", 15, "served from the file")
+        body, status = outage.ready()
+        assert status == 503 and body["from_snapshot"] and "probe" in body["reason"] and outage.routable() == []
+        outage.table.unverified.probed("a-1", Liveness.SILENT)
+        await until(lambda: outage.table.tokenizer(digest) is not None, 15, "the tokenizer is loaded")
+        assert outage.routable() == []
+        outage.table.unverified.probed("a-1", Liveness.ALIVE)
+        assert outage.routable() == ["a-1"]
+        body, status = outage.ready()
         assert status == 200 and body["store"] == "away" and body["snapshot_revision"] == 40
         assert 5000 <= body["snapshot_age_ms"] < 15_000
-        assert away.table.faulted("b-9") is not None and away.expected == [(7, 40)]
+        assert outage.table.faulted("b-9") is not None and outage.expected == [(7, 40)]
 
 
-async def test_the_store_s_word_replaces_the_snapshot_and_generations_never_fall(away, tokenizer):
-    async with started(away):
-        await until(lambda: away.table.source == "snapshot", 15, "served from the file")
-        away.store.unavailable = False
-        await away.publish(tokenizer, launch="a-0", generation=2)
-        await until(lambda: away.table.source == "store", 15, "the store is read")
-        await until(lambda: away.table.record("a-0") is not None, 15, "the record is in the table")
-        assert away.routable() == [], "the store's generation is below the one that the snapshot knew"
-        await away.publish(tokenizer, launch="a-2", generation=4)
-        await until(lambda: away.routable() == ["a-2"], 15, "a higher one counts")
+async def test_store_replaces_snapshot_but_generations_never_fall(outage, tokenizer):
+    async with running(outage):
+        await until(lambda: outage.table.source == "snapshot", 15, "served from the file")
+        outage.store.unavailable = False
+        await outage.publish(tokenizer, launch="a-0", generation=2)
+        await until(lambda: outage.table.source == "store", 15, "the store is read")
+        await until(lambda: outage.table.record("a-0") is not None, 15, "the record is in the table")
+        assert outage.routable() == [], "the store's generation is below the one that the snapshot knew"
+        await outage.publish(tokenizer, launch="a-2", generation=4)
+        await until(lambda: outage.routable() == ["a-2"], 15, "a higher one counts")
 
 
-async def test_an_endpoint_that_the_store_does_not_list_any_more_stays_in_doubt(away, tokenizer):
+async def test_unlisted_endpoint_stays_unverified(outage, tokenizer):
     _, digest = tokenizer
-    async with started(away):
-        await until(lambda: away.table.source == "snapshot", 15, "served from the file")
-        await until(lambda: away.table.tokenizer(digest) is not None, 15, "the tokenizer is loaded")
-        away.store.unavailable = False
-        await until(lambda: away.table.source == "store", 15, "the store is read")
-        away.table.unverified.probed("a-1", Liveness.ALIVE)
-        assert away.routable() == ["a-1"] and "a-1" in away.table.unverified, "its lease ran out, its engine may live"
+    async with running(outage):
+        await until(lambda: outage.table.source == "snapshot", 15, "served from the file")
+        await until(lambda: outage.table.tokenizer(digest) is not None, 15, "the tokenizer is loaded")
+        outage.store.unavailable = False
+        await until(lambda: outage.table.source == "store", 15, "the store is read")
+        outage.table.unverified.probed("a-1", Liveness.ALIVE)
+        assert outage.routable() == ["a-1"] and "a-1" in outage.table.unverified, (
+            "its lease ran out, its engine may live"
+        )
 
 
 async def test_a_snapshot_that_is_too_old_is_not_served(file, tokenizer, monkeypatch):
     monkeypatch.setattr(watcher_module, "SNAPSHOT_AFTER", 0.1)
     file.write(snapshot(tokenizer))
     file.max_age = 4.0
-    world = World(file)
-    world.store.unavailable = True
-    async with started(world):
+    cluster = Cluster(file)
+    cluster.store.unavailable = True
+    async with running(cluster):
         await asyncio.sleep(0.6)
-        assert world.table.source == "" and world.ready()[1] == 503 and world.table.record("a-1") is None
+        assert cluster.table.source == "" and cluster.ready()[1] == 503 and cluster.table.record("a-1") is None
 
 
-async def test_a_store_that_answers_is_asked_and_not_the_file(file, tokenizer):
-    world = World(file)
-    await world.publish(tokenizer, launch="a-0")
-    await world.store.put(KEYS.group_generation("b"), encode(Generation(generation=9, launch="b-9")))
-    known = {"cluster_id": (await world.store.status()).cluster_id, "revision": world.store.revision}
-    file.write(snapshot(tokenizer, **known, generations={"b": Generation(generation=9, launch="b-9")}))
-    async with started(world):
-        await until(lambda: world.routable() == ["a-0"], 15, "routable at once")
+async def test_available_store_wins_over_the_snapshot(file, tokenizer):
+    cluster = Cluster(file)
+    await cluster.publish(tokenizer, launch="a-0")
+    await cluster.store.put(KEYS.group_generation("b"), encode(Generation(generation=9, launch="b-9")))
+    identity = {"cluster_id": (await cluster.store.status()).cluster_id, "revision": cluster.store.revision}
+    file.write(snapshot(tokenizer, **identity, generations={"b": Generation(generation=9, launch="b-9")}))
+    async with running(cluster):
+        await until(lambda: cluster.routable() == ["a-0"], 15, "routable at once")
         await asyncio.sleep(0.1)
-        assert world.table.source == "store" and world.replaced == [] and world.expected == []
+        assert cluster.table.source == "store" and cluster.replaced == [] and cluster.expected == []
 
 
 @pytest.mark.parametrize("compacted", [False, True])
@@ -222,44 +224,44 @@ async def test_a_store_that_answers_is_asked_and_not_the_file(file, tokenizer):
     "change",
     [{"revision": 99}, {"cluster_id": 4711}, {"generations": {"a": Generation(generation=2, launch="a-9")}}],
 )
-async def test_a_database_that_is_not_the_one_of_the_file_is_said_aloud(file, tokenizer, change, compacted):
-    world = World(file)
-    await world.publish(tokenizer, launch="a-0")
+async def test_replaced_database_is_reported(file, tokenizer, change, compacted):
+    cluster = Cluster(file)
+    await cluster.publish(tokenizer, launch="a-0")
     if compacted:
-        await world.store.compact(world.store.revision)
-    known = {"cluster_id": (await world.store.status()).cluster_id, "revision": 2}
-    file.write(snapshot(tokenizer, **{**known, **change}))
-    async with started(world):
-        await until(lambda: world.replaced, 15, "told")
-        assert "another database" in world.replaced[0] and world.routable() == ["a-0"]
+        await cluster.store.compact(cluster.store.revision)
+    identity = {"cluster_id": (await cluster.store.status()).cluster_id, "revision": 2}
+    file.write(snapshot(tokenizer, **{**identity, **change}))
+    async with running(cluster):
+        await until(lambda: cluster.replaced, 15, "told")
+        assert "another database" in cluster.replaced[0] and cluster.routable() == ["a-0"]
 
 
-async def test_the_file_is_written_soon_and_not_for_each_change(file, tokenizer, monkeypatch):
-    monkeypatch.setattr(module, "SPACING", 0.2)
+async def test_snapshot_writes_are_rate_limited(file, tokenizer, monkeypatch):
+    monkeypatch.setattr(module, "MIN_WRITE_INTERVAL", 0.2)
     writes: list[Snapshot] = []
     original = file.write
-    file.write = lambda made: (writes.append(made), original(made))
-    world = World(file)
-    async with started(world, SnapshotWriter(world.table, file).run()):
-        await until(lambda: world.table.source == "store", 15, "read")
+    file.write = lambda captured: (writes.append(captured), original(captured))
+    cluster = Cluster(file)
+    async with running(cluster, SnapshotWriter(cluster.table, file).run()):
+        await until(lambda: cluster.table.source == "store", 15, "read")
         began = asyncio.get_running_loop().time()
         for n in range(1, 50):
-            await world.publish(tokenizer, launch=f"a-{n}", generation=n)
+            await cluster.publish(tokenizer, launch=f"a-{n}", generation=n)
             await asyncio.sleep(0.01)
-        await until(lambda: (kept := file.read()) and kept.revision == world.store.revision, 15, "on disk")
+        await until(lambda: (on_disk := file.read()) and on_disk.revision == cluster.store.revision, 15, "on disk")
         assert len(writes) <= 2 + (asyncio.get_running_loop().time() - began) / 0.2
-        kept = file.read()
-        assert {kept.endpoints[0].launch, kept.secrets["a"].launch, kept.generations["a"].launch} == {"a-49"}
-        assert kept.revision == world.table.revision and kept.age() < 20
+        on_disk = file.read()
+        assert {on_disk.endpoints[0].launch, on_disk.secrets["a"].launch, on_disk.generations["a"].launch} == {"a-49"}
+        assert on_disk.revision == cluster.table.revision and on_disk.age() < 20
 
 
-async def test_what_a_killed_write_left_behind_is_removed(file, tokenizer):
+async def test_temporary_files_are_removed(file, tokenizer):
     file.write(snapshot(tokenizer))
-    left = file.path.with_name(f".{file.path.name}.4711.tmp")
-    left.write_bytes(b"half")
-    world = World(file)
-    async with started(world, SnapshotWriter(world.table, file).run()):
-        await until(lambda: not left.exists(), 15, "removed")
+    leftover = file.path.with_name(f".{file.path.name}.4711.tmp")
+    leftover.write_bytes(b"half")
+    cluster = Cluster(file)
+    async with running(cluster, SnapshotWriter(cluster.table, file).run()):
+        await until(lambda: not leftover.exists(), 15, "removed")
     assert file.path.exists()
 
 
@@ -268,49 +270,49 @@ async def test_an_age_of_zero_writes_and_reads_no_file(file, tokenizer, monkeypa
     file.write(snapshot(tokenizer))
     before = file.path.read_bytes()
     file.max_age = 0.0
-    world = World(file)
-    world.store.unavailable = True
-    async with started(world, SnapshotWriter(world.table, file).run()):
+    cluster = Cluster(file)
+    cluster.store.unavailable = True
+    async with running(cluster, SnapshotWriter(cluster.table, file).run()):
         await asyncio.sleep(0.4)
-        assert world.table.source == ""
-        world.store.unavailable = False
-        await until(lambda: world.table.source == "store", 15, "read")
+        assert cluster.table.source == ""
+        cluster.store.unavailable = False
+        await until(lambda: cluster.table.source == "store", 15, "read")
         await asyncio.sleep(0.3)
     assert file.path.read_bytes() == before
 
 
-async def test_a_table_that_the_store_did_not_vouch_for_is_never_written(away, file):
+async def test_restored_table_is_not_written_back(outage, file):
     before = file.path.read_bytes()
-    async with started(away, SnapshotWriter(away.table, file).run()):
-        await until(lambda: away.table.source == "snapshot", 15, "served from the file")
+    async with running(outage, SnapshotWriter(outage.table, file).run()):
+        await until(lambda: outage.table.source == "snapshot", 15, "served from the file")
         await asyncio.sleep(0.5)
     assert file.path.read_bytes() == before
 
 
-async def test_a_quiet_cluster_keeps_its_snapshot_young(file, tokenizer, monkeypatch):
-    monkeypatch.setattr(module, "SPACING", 0.1)
-    monkeypatch.setattr(module, "REFRESH", 0.2)
-    world = World(file)
-    await world.publish(tokenizer)
-    async with started(world, SnapshotWriter(world.table, file).run()):
+async def test_unchanged_snapshot_is_refreshed(file, tokenizer, monkeypatch):
+    monkeypatch.setattr(module, "MIN_WRITE_INTERVAL", 0.1)
+    monkeypatch.setattr(module, "REFRESH_INTERVAL", 0.2)
+    cluster = Cluster(file)
+    await cluster.publish(tokenizer)
+    async with running(cluster, SnapshotWriter(cluster.table, file).run()):
         await until(lambda: file.read(), 15, "written")
         first = file.read().taken_ms
         for _ in range(8):
             await asyncio.sleep(0.1)
-            world.table._seen(world.table.revision)  # an answer without news
+            cluster.table._advance_revision(cluster.table.revision)  # an answer without news
         await until(lambda: file.read().taken_ms > first + 300, 15, "refreshed without a change")
 
 
-async def test_a_folder_that_cannot_be_written_costs_the_file_only(tmp_path, tokenizer):
+async def test_unwritable_folder_does_not_affect_routing(tmp_path, tokenizer):
     (tmp_path / "state").write_text("a file where the folder should be")
     file = SnapshotFile(tmp_path / "state" / "gw.json", "default", 900.0)
-    world = World(None)
-    await world.publish(tokenizer)
-    keeper = SnapshotWriter(world.table, file)
-    async with started(world):
-        await until(lambda: world.routable() == ["a-1"], 15, "routable")
-        await keeper._write(changed=True)
-        assert keeper._failed and world.routable() == ["a-1"]
+    cluster = Cluster(None)
+    await cluster.publish(tokenizer)
+    writer = SnapshotWriter(cluster.table, file)
+    async with running(cluster):
+        await until(lambda: cluster.routable() == ["a-1"], 15, "routable")
+        await writer._write(changed=True)
+        assert writer._failed and cluster.routable() == ["a-1"]
         os.unlink(tmp_path / "state")
-        await keeper._write(changed=True)
-        assert not keeper._failed and file.read() is not None
+        await writer._write(changed=True)
+        assert not writer._failed and file.read() is not None

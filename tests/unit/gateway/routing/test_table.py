@@ -17,7 +17,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 groups = st.sampled_from(["a", "b", "c"])
 numbers = st.integers(1, 2)
 switch = st.booleans()
-news = st.lists(
+update_lists = st.lists(
     st.one_of(
         st.tuples(st.just("endpoint"), groups, numbers, switch),
         st.tuples(st.just("endpoint"), groups, numbers, switch),
@@ -47,27 +47,27 @@ def record(group: str, number: int) -> EndpointRecord:
     )  # fmt: skip
 
 
-class World:
+class Cluster:
     def __init__(self) -> None:
         self.clock = 0.0
-        self.known = {"a", "b"}
-        self.rests: set[str] = set()
-        tokenizers: Any = SimpleNamespace(get=lambda digest: digest if digest in self.known else None, count=2)
+        self.loaded_digests = {"a", "b"}
+        self.open_circuits: set[str] = set()
+        tokenizers: Any = SimpleNamespace(get=lambda digest: digest if digest in self.loaded_digests else None, count=2)
         self.tokenizers = tokenizers
         self.table = RoutingTable(tokenizers)
         self.table.unverified._now = lambda: self.clock
-        self.table.open_circuits = lambda: frozenset(self.rests)
+        self.table.open_circuits = lambda: frozenset(self.open_circuits)
 
-    def apply(self, what: str, group: str = "", number: Any = 1, more: bool = False) -> None:
+    def apply(self, kind: str, group: str = "", number: Any = 1, flag: bool = False) -> None:
         table = self.table
         launch = f"{group}-{number}"
-        match what:
+        match kind:
             case "endpoint":
-                table.put_endpoint(record(group, number), until=self.clock + 9 if more else FOREVER)
+                table.put_endpoint(record(group, number), until=self.clock + 9 if flag else FOREVER)
             case "secret":
                 table.put_secret(group, Secret(launch=launch, api_key="k"))
             case "generation":
-                table.put_generation(group, Generation(generation=number, launch=launch, fenced=more))
+                table.put_generation(group, Generation(generation=number, launch=launch, fenced=flag))
             case "fault":
                 notice = FaultNotice(fault_id="f", group=group, launch=launch, generation=number, reason="x")
                 table.put_fault(notice)
@@ -78,14 +78,14 @@ class World:
             case "quarantine":
                 table.quarantine(launch, "why", silent=number == 1)
             case "release" | "over" | "forget":
-                getattr(table, what)(launch)
+                getattr(table, kind)(launch)
             case "rests":
-                self.rests ^= {launch}
+                self.open_circuits ^= {launch}
             case "alive" | "refused":
-                table.unverified.probed(launch, Liveness(what))
+                table.unverified.probed(launch, Liveness(kind))
             case "busy":
                 table.set_load(launch, 3)
-                table.observe_load(launch, kv_pressure=more)
+                table.observe_load(launch, kv_pressure=flag)
             case "company":
                 table.update_peers(PeerLoad(gateways=int(group)))
             case "pool":
@@ -93,7 +93,7 @@ class World:
             case "gone pool":
                 table.delete_pool(group)
             case "vocabulary":
-                self.known.add("c")
+                self.loaded_digests.add("c")
                 self.tokenizers.count = 3
             case "later":
                 self.clock += 2.0
@@ -101,19 +101,19 @@ class World:
 
 @pytest.mark.parametrize("settled", [True, False], ids=["with two groups", "from nothing"])
 @settings(max_examples=700)
-@given(told=news)
-def test_whatever_happens_it_knows_what_looking_again_would_tell(settled: bool, told: list[tuple[Any, ...]]) -> None:
-    world = World()
-    world.table.put_pool("p", PoolSpec(name="p", model="m"))
+@given(updates=update_lists)
+def test_cached_candidates_equal_fresh_ones(settled: bool, updates: list[tuple[Any, ...]]) -> None:
+    cluster = Cluster()
+    cluster.table.put_pool("p", PoolSpec(name="p", model="m"))
     for group in ("a", "b") if settled else ():
-        world.apply("generation", group)
-        world.apply("secret", group)
-        world.apply("endpoint", group)
-    assert len(world.table.endpoints()) == (2 if settled else 0)
-    for what, *about in told:
-        world.apply(what, *about)
-        known = list(world.table.endpoints())
-        models = world.table.models()
-        world.table._changed()
-        assert known == list(world.table.endpoints()), what
-        assert models == world.table.models(), what
+        cluster.apply("generation", group)
+        cluster.apply("secret", group)
+        cluster.apply("endpoint", group)
+    assert len(cluster.table.endpoints()) == (2 if settled else 0)
+    for kind, *args in updates:
+        cluster.apply(kind, *args)
+        cached = list(cluster.table.endpoints())
+        models = cluster.table.models()
+        cluster.table._invalidate_caches()
+        assert cached == list(cluster.table.endpoints()), kind
+        assert models == cluster.table.models(), kind

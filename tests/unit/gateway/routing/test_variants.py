@@ -28,7 +28,7 @@ def variants(**tokenizers):
     return Variants(table)
 
 
-def test_a_finished_stream_is_decoded_with_its_own_tokenizer_after_the_model_was_replaced():
+def test_finished_stream_keeps_its_tokenizer():
     assert variants(new="new one", old="old one").of_stream(STREAM, ended=True).tokenizer == "old one"
 
 

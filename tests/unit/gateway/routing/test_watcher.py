@@ -33,7 +33,7 @@ def tokenizer(tmp_path_factory):
     return str(path), hashlib.sha256(path.read_bytes()).hexdigest()
 
 
-class World:
+class Cluster:
     def __init__(self, tokenizer):
         self.store = MemoryStore()
         self.table = RoutingWatcher(self.store, KEYS, TokenizerCache())
@@ -76,86 +76,86 @@ class World:
 
 
 @contextlib.asynccontextmanager
-async def running(world):
-    task = asyncio.create_task(world.table.run())
+async def running(cluster):
+    task = asyncio.create_task(cluster.table.run())
     try:
-        await asyncio.wait_for(world.table.ready.wait(), 15)
-        yield world
+        await asyncio.wait_for(cluster.table.ready.wait(), 15)
+        yield cluster
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
 @pytest.fixture
-def world(tokenizer):
-    return World(tokenizer)
+def cluster(tokenizer):
+    return Cluster(tokenizer)
 
 
-async def test_what_was_there_before_is_listed(world):
-    await world.publish()
-    async with running(world):
-        assert world.routable() == ["a-1"] and world.table.api_key("a-1") == "k"
+async def test_existing_endpoints_are_listed(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        assert cluster.routable() == ["a-1"] and cluster.table.api_key("a-1") == "k"
 
 
-async def test_an_endpoint_that_we_cannot_speak_to_gets_no_requests(world):
-    await world.publish(url="https://127.0.0.1:1")
-    async with running(world):
-        assert [e.state for e in world.table.endpoints()] == [EndpointState.UNFIT]
+async def test_tls_endpoint_without_ca_is_unfit(cluster):
+    await cluster.publish(url="https://127.0.0.1:1")
+    async with running(cluster):
+        assert [e.state for e in cluster.table.endpoints()] == [EndpointState.UNFIT]
 
 
-async def test_news_comes_by_watch(world):
-    async with running(world):
-        assert world.routable() == []
-        await world.publish()
-        await until(lambda: world.routable() == ["a-1"], 15, "routable")
-        await world.fault()
-        await world.store.txn((), [Delete(KEYS.endpoint("a"))])
-        await until(lambda: world.table.record("a-1") is None, 15, "gone")
-        assert world.routable() == [] and world.table.api_key("a-1") == ""
+async def test_watch_applies_updates(cluster):
+    async with running(cluster):
+        assert cluster.routable() == []
+        await cluster.publish()
+        await until(lambda: cluster.routable() == ["a-1"], 15, "routable")
+        await cluster.fault()
+        await cluster.store.txn((), [Delete(KEYS.endpoint("a"))])
+        await until(lambda: cluster.table.record("a-1") is None, 15, "gone")
+        assert cluster.routable() == [] and cluster.table.api_key("a-1") == ""
 
 
-async def lose_lease(world):
+async def lose_lease(cluster):
     """The store drops what hung on the owner's lease; nobody wrote a notice."""
-    await world.store.txn((), [Delete(KEYS.endpoint("a")), Delete(KEYS.secret("a"))])
-    await until(lambda: "a-1" in world.table.unverified, 15, "in doubt")
+    await cluster.store.txn((), [Delete(KEYS.endpoint("a")), Delete(KEYS.secret("a"))])
+    await until(lambda: "a-1" in cluster.table.unverified, 15, "in doubt")
 
 
-async def test_an_endpoint_whose_lease_was_lost_stays_until_a_probe_fails(world):
-    await world.publish()
-    async with running(world):
-        await lose_lease(world)
-        assert world.routable() == ["a-1"] and world.table.api_key("a-1") == "k"
-        world.table.unverified.probed("a-1", Liveness.SILENT)
-        assert world.routable() == ["a-1"], "one silence is no answer"
-        world.table.unverified.probed("a-1", Liveness.REFUSED)
-        assert world.routable() == []
-        world.table.unverified.probed("a-1", Liveness.ALIVE)
-        assert world.routable() == ["a-1"]
-        world.table.unverified.window = -1.0
-        assert world.routable() == [], "an answer counts for a moment only"
+async def test_an_endpoint_whose_lease_was_lost_stays_until_a_probe_fails(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        await lose_lease(cluster)
+        assert cluster.routable() == ["a-1"] and cluster.table.api_key("a-1") == "k"
+        cluster.table.unverified.probed("a-1", Liveness.SILENT)
+        assert cluster.routable() == ["a-1"], "one silence is no answer"
+        cluster.table.unverified.probed("a-1", Liveness.REFUSED)
+        assert cluster.routable() == []
+        cluster.table.unverified.probed("a-1", Liveness.ALIVE)
+        assert cluster.routable() == ["a-1"]
+        cluster.table.unverified.window = -1.0
+        assert cluster.routable() == [], "an answer counts for a moment only"
 
 
-async def test_the_next_generation_of_the_same_launch_settles_the_doubt_without_a_gap(world):
-    await world.publish()
-    async with running(world):
-        await lose_lease(world)
+async def test_new_generation_verifies_the_same_launch(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        await lose_lease(cluster)
         raised = encode(Generation(generation=2, launch="a-1"))
-        await world.store.put(KEYS.group_generation("a"), raised)
+        await cluster.store.put(KEYS.group_generation("a"), raised)
         await asyncio.sleep(0.05)
-        assert world.routable() == ["a-1"], "the generation was raised for this very launch"
-        await world.publish(generation=2)
-        await until(lambda: "a-1" not in world.table.unverified, 15, "settled")
-        assert world.routable() == ["a-1"]
+        assert cluster.routable() == ["a-1"], "the generation was raised for this very launch"
+        await cluster.publish(generation=2)
+        await until(lambda: "a-1" not in cluster.table.unverified, 15, "settled")
+        assert cluster.routable() == ["a-1"]
 
 
-async def test_a_notice_or_another_launch_ends_what_is_in_doubt(world):
-    await world.publish()
-    async with running(world):
-        await lose_lease(world)
-        await world.fault()
-        await until(lambda: world.notices == ["a-1"], 15, "told")
-        assert world.routable() == [] and world.table.record("a-1") is None
-    other = World(world.tokenizer)
+async def test_notice_or_new_launch_drops_an_unverified_one(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        await lose_lease(cluster)
+        await cluster.fault()
+        await until(lambda: cluster.notices == ["a-1"], 15, "told")
+        assert cluster.routable() == [] and cluster.table.record("a-1") is None
+    other = Cluster(cluster.tokenizer)
     await other.publish()
     async with running(other):
         await lose_lease(other)
@@ -170,23 +170,23 @@ class Worker:
 
     def __init__(self, key):
         self.key = key
-        self.asked = 0
+        self.probe_count = 0
 
     async def loads(self, request):
-        self.asked += 1
+        self.probe_count += 1
         return web.Response(status=200 if request.headers["authorization"] == f"Bearer {self.key}" else 401, text="{}")
 
 
 @contextlib.asynccontextmanager
-async def grace(world, key="k"):
+async def grace(cluster, key="k"):
     """The worker's endpoint is published; it is in doubt and watched."""
     worker = Worker(key)
     app = web.Application()
     app.router.add_get("/v1/loads", worker.loads)
-    async with TestServer(app) as server, aiohttp.ClientSession() as http, running(world):
-        await world.publish(url=str(server.make_url("")).rstrip("/"))
-        await until(lambda: world.routable() == ["a-1"], 15, "routable")
-        task = asyncio.create_task(LeaseGrace(world.table, http, 0.5).run())
+    async with TestServer(app) as server, aiohttp.ClientSession() as http, running(cluster):
+        await cluster.publish(url=str(server.make_url("")).rstrip("/"))
+        await until(lambda: cluster.routable() == ["a-1"], 15, "routable")
+        task = asyncio.create_task(LeaseGrace(cluster.table, http, 0.5).run())
         try:
             yield worker
         finally:
@@ -194,41 +194,41 @@ async def grace(world, key="k"):
             await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_only_unverified_launches_are_probed_and_those_that_answer_stay(world, monkeypatch):
+async def test_only_unverified_launches_are_probed(cluster, monkeypatch):
     monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
-    monkeypatch.setattr(grace_module, "WINDOW", 0.3)
-    async with grace(world) as worker:
+    monkeypatch.setattr(grace_module, "PROBE_TTL_SECONDS", 0.3)
+    async with grace(cluster) as worker:
         await asyncio.sleep(0.2)
-        assert worker.asked == 0
-        await lose_lease(world)
+        assert worker.probe_count == 0
+        await lose_lease(cluster)
         await asyncio.sleep(1.0)
         # a moment after this process stood still its last answer is too old, and the next one on its way
-        await until(lambda: worker.asked > 3 and world.routable() == ["a-1"], 15, "kept by its answers")
+        await until(lambda: worker.probe_count > 3 and cluster.routable() == ["a-1"], 15, "kept by its answers")
 
 
-async def test_a_worker_with_another_key_gets_nothing_while_in_doubt(world, monkeypatch):
+async def test_unverified_worker_with_another_key_is_unroutable(cluster, monkeypatch):
     monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
-    monkeypatch.setattr(grace_module, "WINDOW", 600.0)  # only the refusal can take it out of routing
-    async with grace(world, key="of another launch"):
-        assert world.routable() == ["a-1"]
-        await lose_lease(world)
-        await until(lambda: world.routable() == [], 15, "refused")
-        assert "a-1" in world.table.unverified, "it is refused, not forgotten"
+    monkeypatch.setattr(grace_module, "PROBE_TTL_SECONDS", 600.0)  # only the refusal can take it out of routing
+    async with grace(cluster, key="of another launch"):
+        assert cluster.routable() == ["a-1"]
+        await lose_lease(cluster)
+        await until(lambda: cluster.routable() == [], 15, "refused")
+        assert "a-1" in cluster.table.unverified, "it is refused, not forgotten"
 
 
-async def test_what_does_not_come_back_is_forgotten_but_not_while_the_store_is_away(world, monkeypatch):
+async def test_grace_period_pauses_in_a_store_outage(cluster, monkeypatch):
     monkeypatch.setattr(grace_module, "PROBE_INTERVAL", 0.05)
-    world.table._grace = 0.5
-    async with grace(world):
-        world.table._interrupted.add(KEYS.endpoints)
-        world.table.unverified.add("a-1", 0.5, proven=True)
+    cluster.table._grace = 0.5
+    async with grace(cluster):
+        cluster.table._interrupted.add(KEYS.endpoints)
+        cluster.table.unverified.add("a-1", 0.5, proven=True)
         await asyncio.sleep(1.2)
-        assert world.routable() == ["a-1"], "a store that is away cannot have it back"
-        world.table._interrupted.clear()
-        await until(lambda: world.table.record("a-1") is None, 15, "forgotten")
+        assert cluster.routable() == ["a-1"], "a store that is away cannot have it back"
+        cluster.table._interrupted.clear()
+        await until(lambda: cluster.table.record("a-1") is None, 15, "forgotten")
 
 
-class Four:
+class FourLaunches:
     """A routing table of four launches in doubt, of which `silent` do not answer and one refuses."""
 
     def __init__(self, silent):
@@ -247,7 +247,7 @@ class Four:
     def forget(self, launch):
         raise AssertionError("nobody's time is over")
 
-    async def round(self, monkeypatch):
+    async def probe_all(self, monkeypatch):
         """Who is routable after a round long after the last good answer, as (launch, routable)."""
         grace = LeaseGrace(self, None, 0.1)
 
@@ -255,181 +255,187 @@ class Four:
             await asyncio.sleep(0.2)
             return Liveness.REFUSED if url == "l3" else Liveness.SILENT if url in self.silent else Liveness.ALIVE
 
-        monkeypatch.setattr(grace, "_probe", probe)
+        monkeypatch.setattr(grace, "_probe_engine", probe)
         self.unverified.window = 0.1  # the last good answers are too old when the round ends
         await grace._probe_all()
         return [f"l{n}" for n in range(4) if self.unverified.allows(f"l{n}")]
 
 
-async def test_half_of_the_probes_silent_at_once_say_nothing_about_the_workers(monkeypatch):
-    assert await Four({"l0"}).round(monkeypatch) == ["l1", "l2"], "one silent worker is that worker's matter"
-    assert await Four({"l0", "l1"}).round(monkeypatch) == ["l0", "l1", "l2"], "a refusal is never held back"
+async def test_half_of_probes_timing_out_blames_no_worker(monkeypatch):
+    assert await FourLaunches({"l0"}).probe_all(monkeypatch) == ["l1", "l2"], (
+        "one silent worker is that worker's matter"
+    )
+    assert await FourLaunches({"l0", "l1"}).probe_all(monkeypatch) == ["l0", "l1", "l2"], "a refusal is never held back"
 
 
-async def test_while_the_watch_is_cut_the_store_counts_as_away(world):
-    async with running(world):
-        assert not world.table.away
-        world.store.unavailable = True
-        await until(lambda: world.table.away, 15, "away")
-        world.store.unavailable = False
-        await until(lambda: not world.table.away, 15, "back")
+async def test_interrupted_watch_is_an_outage(cluster):
+    async with running(cluster):
+        assert not cluster.table.away
+        cluster.store.unavailable = True
+        await until(lambda: cluster.table.away, 15, "away")
+        cluster.store.unavailable = False
+        await until(lambda: not cluster.table.away, 15, "back")
 
 
-async def test_a_fault_notice_takes_the_launch_away_even_if_the_endpoint_stays(world):
-    await world.publish()
-    async with running(world):
-        await world.fault()
-        await until(lambda: world.notices == ["a-1"], 15, "told")
-        assert world.routable() == []
-        await world.publish()  # a late write of the same launch
+async def test_fault_notice_overrides_the_endpoint(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        await cluster.fault()
+        await until(lambda: cluster.notices == ["a-1"], 15, "told")
+        assert cluster.routable() == []
+        await cluster.publish()  # a late write of the same launch
         await asyncio.sleep(0.05)
-        assert world.routable() == [] and world.notices == ["a-1"]
-        await world.publish(launch="a-2", generation=2)
-        await until(lambda: world.routable() == ["a-2"], 15, "the next launch")
+        assert cluster.routable() == [] and cluster.notices == ["a-1"]
+        await cluster.publish(launch="a-2", generation=2)
+        await until(lambda: cluster.routable() == ["a-2"], 15, "the next launch")
 
 
-async def test_an_endpoint_below_the_durable_generation_does_not_count(world):
-    await world.publish(generation=3)
-    async with running(world):
-        assert world.routable() == ["a-1"]
-        await world.store.put(KEYS.group_generation("a"), encode(Generation(generation=4, launch="a-2")))
-        await until(lambda: world.routable() == [], 15, "old")
-        await world.store.put(KEYS.group_generation("a"), encode(Generation(generation=2, launch="a-0")))
+async def test_an_endpoint_below_the_durable_generation_does_not_count(cluster):
+    await cluster.publish(generation=3)
+    async with running(cluster):
+        assert cluster.routable() == ["a-1"]
+        await cluster.store.put(KEYS.group_generation("a"), encode(Generation(generation=4, launch="a-2")))
+        await until(lambda: cluster.routable() == [], 15, "old")
+        await cluster.store.put(KEYS.group_generation("a"), encode(Generation(generation=2, launch="a-0")))
         await asyncio.sleep(0.05)
-        assert world.routable() == [], "a generation never falls"
+        assert cluster.routable() == [], "a generation never falls"
 
 
-async def test_without_its_key_an_endpoint_is_not_routable(world):
-    await world.publish(secret=False)
-    async with running(world):
-        assert world.routable() == []
-        await world.store.put(KEYS.secret("a"), encode(Secret(launch="a-0", api_key="old")))
+async def test_without_its_key_an_endpoint_is_not_routable(cluster):
+    await cluster.publish(secret=False)
+    async with running(cluster):
+        assert cluster.routable() == []
+        await cluster.store.put(KEYS.secret("a"), encode(Secret(launch="a-0", api_key="old")))
         await asyncio.sleep(0.05)
-        assert world.routable() == [], "the key of another launch opens nothing"
-        await world.store.put(KEYS.secret("a"), encode(Secret(launch="a-1", api_key="k")))
-        await until(lambda: world.routable() == ["a-1"], 15, "complete")
+        assert cluster.routable() == [], "the key of another launch opens nothing"
+        await cluster.store.put(KEYS.secret("a"), encode(Secret(launch="a-1", api_key="k")))
+        await until(lambda: cluster.routable() == ["a-1"], 15, "complete")
 
 
-async def test_what_goes_wrong_with_those_who_hear_of_a_change_does_not_end_the_table(world):
-    def fails(*news):
+async def test_callback_errors_do_not_stop_the_watcher(cluster):
+    def fail(*args):
         raise KeyError("somebody else's mistake")
 
-    world.table.on_fault = world.table.on_capacity = world.table.on_endpoint = fails
-    async with running(world):
-        await world.publish()
-        await until(lambda: world.routable() == ["a-1"], 15, "routable")
-        await world.fault()
-        await until(lambda: world.routable() == [], 15, "out of routing")
-        await world.publish("a-2", 2)
-        await until(lambda: world.routable() == ["a-2"], 15, "the next launch")
+    cluster.table.on_fault = cluster.table.on_capacity = cluster.table.on_endpoint = fail
+    async with running(cluster):
+        await cluster.publish()
+        await until(lambda: cluster.routable() == ["a-1"], 15, "routable")
+        await cluster.fault()
+        await until(lambda: cluster.routable() == [], 15, "out of routing")
+        await cluster.publish("a-2", 2)
+        await until(lambda: cluster.routable() == ["a-2"], 15, "the next launch")
 
 
 @pytest.mark.parametrize("last", ["endpoint", "secret", "generation"])
-async def test_whoever_waits_for_room_is_told_once_it_is_there_whichever_key_comes_last(world, last):
+async def test_capacity_is_announced_whichever_key_is_last(cluster, last):
     """Each prefix has a watch of its own: a stream that wanted to leave once missed the group that came back."""
-    seen: list[list[str]] = []
-    world.table.on_capacity = lambda: seen.append(world.routable())
-    world.table.on_endpoint = lambda record: seen.append(world.routable())
+    notified: list[list[str]] = []
+    cluster.table.on_capacity = lambda: notified.append(cluster.routable())
+    cluster.table.on_endpoint = lambda record: notified.append(cluster.routable())
     keys = {
-        "endpoint": (KEYS.endpoint("a"), encode(world.endpoint("a-2", 2))),
+        "endpoint": (KEYS.endpoint("a"), encode(cluster.endpoint("a-2", 2))),
         "secret": (KEYS.secret("a"), encode(Secret(launch="a-2", api_key="k"))),
         "generation": (KEYS.group_generation("a"), encode(Generation(generation=2, launch="a-2"))),
     }
     if last == "generation":  # a lower one does not keep the endpoint away; one of another launch does
-        await world.store.put(KEYS.group_generation("a"), encode(Generation(generation=3, launch="a-0")))
+        await cluster.store.put(KEYS.group_generation("a"), encode(Generation(generation=3, launch="a-0")))
         keys["generation"] = (KEYS.group_generation("a"), encode(Generation(generation=4, launch="a-2")))
-    async with running(world):
+    async with running(cluster):
         for name in (*(k for k in keys if k != last), last):
-            before = len(seen)
-            await world.store.put(*keys[name])
-            await until(lambda before=before: len(seen) > before, 15, f"the {name} was told")
-        assert seen[-1] == ["a-2"]
+            before = len(notified)
+            await cluster.store.put(*keys[name])
+            await until(lambda before=before: len(notified) > before, 15, f"the {name} was told")
+        assert notified[-1] == ["a-2"]
 
 
 @pytest.mark.parametrize("change", [{"tokenizer_digest": "0" * 64}, {"tokenizer": "/nonexistent"}])
-async def test_a_tokenizer_that_does_not_fit_is_not_routable(world, change):
-    await world.publish(**change)
-    async with running(world):
-        assert world.routable() == []
-        assert world.table.serves("m"), "the model is known all the same"
+async def test_a_tokenizer_that_does_not_fit_is_not_routable(cluster, change):
+    await cluster.publish(**change)
+    async with running(cluster):
+        assert cluster.routable() == []
+        assert cluster.table.serves("m"), "the model is known all the same"
 
 
-async def test_quarantine_holds_until_release_and_falls_with_the_launch(world):
-    await world.publish()
-    async with running(world):
-        assert world.table.quarantine("a-1", "eof") is True
-        assert world.table.quarantine("a-1", "again") is False
-        assert world.routable() == []
-        world.table.release("a-1")
-        assert world.routable() == ["a-1"]
+async def test_quarantine_holds_until_release(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        assert cluster.table.quarantine("a-1", "eof") is True
+        assert cluster.table.quarantine("a-1", "again") is False
+        assert cluster.routable() == []
+        cluster.table.release("a-1")
+        assert cluster.routable() == ["a-1"]
 
 
-async def test_stalled_groups_stay_as_the_last_resort(world):
+async def test_stalled_groups_stay_as_the_last_resort(cluster):
     launches = [f"{group}-1" for group in "abcd"]
     for launch in launches:
         group = launch[0]
-        world.table.put_secret(group, Secret(launch=launch, api_key="k"))
-        world.table.put_endpoint(world.endpoint(launch, group=group))
-    await world.table._load_tokenizer(world.endpoint())
-    assert world.table.quarantine("a-1", "silent", silent=True)
-    world.table.quarantine("b-1", "silent", silent=True)
-    world.table.quarantine("c-1", "refused")
-    held = {e.launch: e.state for e in world.table.endpoints()}
-    assert held == {"a-1": "suspect", "b-1": "suspect", "d-1": "ready"}, "what is broken is gone all the same"
-    world.table.release("a-1")
-    assert [e.launch for e in world.table.endpoints() if e.state == "ready"] == ["a-1", "d-1"]
+        cluster.table.put_secret(group, Secret(launch=launch, api_key="k"))
+        cluster.table.put_endpoint(cluster.endpoint(launch, group=group))
+    await cluster.table._load_tokenizer(cluster.endpoint())
+    assert cluster.table.quarantine("a-1", "silent", silent=True)
+    cluster.table.quarantine("b-1", "silent", silent=True)
+    cluster.table.quarantine("c-1", "refused")
+    states = {e.launch: e.state for e in cluster.table.endpoints()}
+    assert states == {"a-1": "suspect", "b-1": "suspect", "d-1": "ready"}, "what is broken is gone all the same"
+    cluster.table.release("a-1")
+    assert [e.launch for e in cluster.table.endpoints() if e.state == "ready"] == ["a-1", "d-1"]
 
 
-async def test_a_launch_that_rests_is_the_last_resort(world):
-    world.table.put_secret("a", Secret(launch="a-1", api_key="k"))
-    world.table.put_endpoint(world.endpoint())
-    await world.table._load_tokenizer(world.endpoint())
-    world.table.open_circuits = lambda: {"a-1"}
-    assert [e.state for e in world.table.endpoints()] == ["suspect"]
+async def test_open_circuit_is_the_last_resort(cluster):
+    cluster.table.put_secret("a", Secret(launch="a-1", api_key="k"))
+    cluster.table.put_endpoint(cluster.endpoint())
+    await cluster.table._load_tokenizer(cluster.endpoint())
+    cluster.table.open_circuits = lambda: {"a-1"}
+    assert [e.state for e in cluster.table.endpoints()] == ["suspect"]
 
 
-async def test_garbage_in_the_store_is_passed_over(world):
-    await world.publish()
-    await world.store.put(KEYS.endpoint("b"), b"\xff not json")
-    await world.store.put(KEYS.fault("b", "b-1"), b"{}")
-    async with running(world):
-        assert world.routable() == ["a-1"]
+async def test_bad_records_are_skipped(cluster):
+    await cluster.publish()
+    await cluster.store.put(KEYS.endpoint("b"), b"\xff not json")
+    await cluster.store.put(KEYS.fault("b", "b-1"), b"{}")
+    async with running(cluster):
+        assert cluster.routable() == ["a-1"]
 
 
-async def test_a_pool_without_a_group_is_a_known_model(world):
-    await world.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="big")))
-    async with running(world):
-        assert world.table.models() == ["big"] and not world.table.endpoints()
+async def test_a_pool_without_a_group_is_a_known_model(cluster):
+    await cluster.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="big")))
+    async with running(cluster):
+        assert cluster.table.models() == ["big"] and not cluster.table.endpoints()
 
 
-async def test_a_store_that_is_away_changes_nothing(world):
-    await world.publish()
-    async with running(world):
-        world.store.unavailable = True
+async def test_a_store_that_is_away_changes_nothing(cluster):
+    await cluster.publish()
+    async with running(cluster):
+        cluster.store.unavailable = True
         await asyncio.sleep(0.1)
-        assert world.routable() == ["a-1"]
-        world.store.unavailable = False
+        assert cluster.routable() == ["a-1"]
+        cluster.store.unavailable = False
 
 
-async def test_a_compacted_watch_forgets_what_is_gone(world):
+async def test_relist_keeps_faults_and_unverifies_endpoints(cluster):
     """Told by a re-list: endpoints go into doubt, facts (faults, generations) stay."""
-    await world.publish()
-    async with running(world):
-        await world.fault("a-9")
-        await until(lambda: world.notices == ["a-9"], 15, "told")
+    await cluster.publish()
+    async with running(cluster):
+        await cluster.fault("a-9")
+        await until(lambda: cluster.notices == ["a-9"], 15, "told")
 
-        async def once():
+        async def relist():
             yield Relist((), 99)
 
-        await world.table._follow(KEYS.endpoints, once())
-        await world.table._follow(KEYS.faults, once())
-        assert "a-1" in world.table.unverified and world.table.faulted("a-9") is not None and world.table.revision >= 99
+        await cluster.table._follow(KEYS.endpoints, relist())
+        await cluster.table._follow(KEYS.faults, relist())
+        assert (
+            "a-1" in cluster.table.unverified
+            and cluster.table.faulted("a-9") is not None
+            and cluster.table.revision >= 99
+        )
 
 
 async def test_no_model_is_unknown_before_anything_was_read(tokenizer):
     """A gateway that has just started would else answer 404, which tells a client never to come back."""
-    world = World(tokenizer)
-    await world.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    assert world.table.serves("m") and world.table.serves("other")
-    async with running(world):
-        assert world.table.serves("m") and not world.table.serves("other")
+    cluster = Cluster(tokenizer)
+    await cluster.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    assert cluster.table.serves("m") and cluster.table.serves("other")
+    async with running(cluster):
+        assert cluster.table.serves("m") and not cluster.table.serves("other")

@@ -21,7 +21,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 
-PLACE = QueueKey("m")
+QUEUE_KEY = QueueKey("m")
 BOUNDS = AdmissionLimits(streams=100, wait=20.0, for_recovery=0.0, for_interactive=0.0)
 
 
@@ -29,11 +29,11 @@ class Fleet:
     def __init__(self, capacity: int) -> None:
         self.load: dict[str, int] = defaultdict(int)
         self.mean_streams = defaultdict(MeanStream)
-        self.cluster_load = SimpleNamespace(load=self.load, mine=self.load, peer_load=ALONE)
-        self.all = [Endpoint("a", "p", 1, "a-1", "http://x", "m", "r", "d", 4096, 100, capacity, 0)]
+        self.cluster_load = SimpleNamespace(load=self.load, own_load=self.load, peer_load=ALONE)
+        self.endpoints = [Endpoint("a", "p", 1, "a-1", "http://x", "m", "r", "d", 4096, 100, capacity, 0)]
 
     def candidates(self) -> Candidates:
-        return Candidates(self.all)
+        return Candidates(self.endpoints)
 
     def serves(self, model: str) -> bool:
         return model == "m"
@@ -46,98 +46,98 @@ class Gateway:
         self.table = Fleet(capacity)
         self.counters: dict[str, int] = defaultdict(int)
         now = asyncio.get_running_loop().time
-        self.room = Admission(
+        self.admission = Admission(
             self.table, SlotQueue(self.table, None), bounds, self.counters, lambda: self.table.load["a-1"], now
         )
         self.order: list[str] = []
 
-    async def come(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1, key="") -> None:
-        await self.room.enter(PLACE, Waiter(Tenant(RANK[priority], key), count, 10), 60.0)
+    async def enter(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1, key="") -> None:
+        await self.admission.enter(QUEUE_KEY, Waiter(Tenant(RANK[priority], key), count, 10), 60.0)
         self.table.load["a-1"] += count
-        assert self.table.load["a-1"] <= self.table.all[0].capacity
+        assert self.table.load["a-1"] <= self.table.endpoints[0].capacity
         self.order.append(name)
 
     def end(self, count: int = 1) -> None:
         self.table.load["a-1"] -= count
-        self.room.wake()
+        self.admission.wake()
 
 
-async def started(work: Any) -> asyncio.Task[None]:
+async def start_task(work: Any) -> asyncio.Task[None]:
     task = asyncio.create_task(work)
     await asyncio.sleep(0.01)
     return task
 
 
-async def test_with_room_nobody_waits_and_without_it_the_higher_class_goes_first() -> None:
+async def test_higher_priority_is_admitted_first() -> None:
     gateway = Gateway(2)
     for name in ("one", "two"):
-        coming = gateway.come(name)
+        entering = gateway.enter(name)
         with pytest.raises(StopIteration):
-            coming.send(None)  # not even a turn of the loop
+            entering.send(None)  # not even a turn of the loop
     waiting = [
-        await started(gateway.come("batch", Priority.BATCH)),
-        await started(gateway.come("standard")),
-        await started(gateway.come("interactive", Priority.INTERACTIVE)),
+        await start_task(gateway.enter("batch", Priority.BATCH)),
+        await start_task(gateway.enter("standard")),
+        await start_task(gateway.enter("interactive", Priority.INTERACTIVE)),
     ]
-    assert gateway.room.stats()["waiting"] == 3
+    assert gateway.admission.stats()["waiting"] == 3
     for _ in waiting:
         gateway.end()
         await asyncio.sleep(0.01)
     await asyncio.gather(*waiting)
     assert gateway.order == ["one", "two", "interactive", "standard", "batch"]
-    assert gateway.room.stats()["waiting"] == 0
+    assert gateway.admission.stats()["waiting"] == 0
 
 
-async def test_a_request_that_waited_in_vain_is_told_when_to_come_back() -> None:
+async def test_wait_timeout_has_retry_after() -> None:
     gateway = Gateway(1, replace(BOUNDS, wait=0.05))
-    await gateway.come("one")
+    await gateway.enter("one")
     with pytest.raises(ClientError) as refused:
-        await gateway.come("two")
+        await gateway.enter("two")
     assert (refused.value.error, refused.value.status, refused.value.retry_after) == (ErrorType.OVERLOADED, 503, 1)
     gateway.end()
-    await gateway.come("three")
+    await gateway.enter("three")
 
 
-async def test_a_client_that_goes_leaves_no_place_behind() -> None:
+async def test_disconnect_frees_its_place() -> None:
     gateway = Gateway(1)
-    await gateway.come("one")
-    first = await started(gateway.come("first"))
-    second = await started(gateway.come("second"))
+    await gateway.enter("one")
+    first = await start_task(gateway.enter("first"))
+    second = await start_task(gateway.enter("second"))
     gateway.end()  # the first is called, and goes before it could begin
     first.cancel()
     await asyncio.wait_for(second, 20)
-    third = await started(gateway.come("third"))
+    third = await start_task(gateway.enter("third"))
     third.cancel()
     await asyncio.gather(first, third, return_exceptions=True)
-    assert gateway.order == ["one", "second"] and gateway.room.stats()["waiting"] == 0
+    assert gateway.order == ["one", "second"] and gateway.admission.stats()["waiting"] == 0
     gateway.end()
-    await gateway.come("fourth", count=1)
+    await gateway.enter("fourth", count=1)
 
 
-async def test_a_client_that_goes_in_the_turn_in_which_a_place_comes_free_leaves_it_to_the_next() -> None:
+async def test_disconnect_races_with_a_free_slot() -> None:
     gateway = Gateway(1)
-    await gateway.come("one")
-    first = await started(gateway.come("first"))
-    second = await started(gateway.come("second"))
+    await gateway.enter("one")
+    first = await start_task(gateway.enter("first"))
+    second = await start_task(gateway.enter("second"))
     first.cancel()
     gateway.end()
     await asyncio.wait_for(second, 20)
     gateway.end()
-    alone = await started(gateway.come("third"))
-    last = await started(gateway.come("last"))
+    alone = await start_task(gateway.enter("third"))
+    last = await start_task(gateway.enter("last"))
     last.cancel()
     gateway.end()  # nobody is left in the line
     with pytest.raises(asyncio.CancelledError):
         await last
-    await gateway.come("fourth")
+    await gateway.enter("fourth")
     assert alone.done() and gateway.order == ["one", "second", "third", "fourth"]
 
 
-async def test_nobody_overtakes_a_request_with_several_answers() -> None:
+async def test_multiple_choices_are_not_overtaken() -> None:
     gateway = Gateway(4)
-    await gateway.come("running", count=4)
-    several = await started(gateway.come("several", count=3))
-    batch = await started(gateway.come("batch", Priority.BATCH))
+    await gateway.enter("running", count=4)
+    several = await start_task(gateway.enter("several", count=3))
+    batch = await start_task(gateway.enter("batch", Priority.BATCH))
     for _ in range(4):
         gateway.end()
         await asyncio.sleep(0.01)
@@ -145,71 +145,73 @@ async def test_nobody_overtakes_a_request_with_several_answers() -> None:
     assert gateway.order == ["running", "several", "batch"]
 
 
-async def test_more_answers_than_the_class_may_ever_have_are_refused_at_once() -> None:
+async def test_choices_beyond_the_class_limit_are_refused() -> None:
     gateway = Gateway(20, replace(BOUNDS, for_interactive=0.1))
     with pytest.raises(ClientError, match="19 choices"):
-        await gateway.come("many", count=19)
-    await gateway.come("person", Priority.INTERACTIVE, count=19)
+        await gateway.enter("many", count=19)
+    await gateway.enter("person", Priority.INTERACTIVE, count=19)
 
 
-async def test_what_can_never_fit_is_refused_at_once() -> None:
+async def test_oversized_request_is_refused_at_once() -> None:
     gateway = Gateway(3)
     with pytest.raises(ClientError, match="4 choices"):
-        await gateway.come("many", count=4)
+        await gateway.enter("many", count=4)
     with pytest.raises(ClientError, match="limit of 100 streams"):
-        await gateway.come("too many", count=101)
+        await gateway.enter("too many", count=101)
 
 
 @pytest.mark.parametrize(("pin", "count"), [("", 4), ("", 101), ("missing", 1)])
 async def test_impossible_request_sheds_no_stream(pin: str, count: int) -> None:
     gateway = Gateway(3)
     gateway.table.load["a-1"] = BOUNDS.streams
-    gateway.room.slot_queue.choose_to_shed = lambda model, newcomer, excess: [newcomer] * excess
-    gateway.room.slot_queue.shed = lambda *_: pytest.fail("a waiting stream was shed")
+    gateway.admission.slot_queue.choose_to_shed = lambda model, newcomer, excess: [newcomer] * excess
+    gateway.admission.slot_queue.shed = lambda *_: pytest.fail("a waiting stream was shed")
     with pytest.raises(ClientError):
-        await gateway.room.enter(PLACE._replace(pin=pin), Waiter(Tenant(RANK[Priority.INTERACTIVE]), count), 1.0)
+        await gateway.admission.enter(
+            QUEUE_KEY._replace(pin=pin), Waiter(Tenant(RANK[Priority.INTERACTIVE]), count), 1.0
+        )
 
 
-async def test_where_nobody_is_ready_it_is_unavailable_and_a_suspect_group_is_the_last_resort() -> None:
+async def test_no_group_is_unavailable_but_a_suspect_serves() -> None:
     gateway = Gateway(1)
-    ready = gateway.table.all
-    gateway.table.all = []
+    ready = gateway.table.endpoints
+    gateway.table.endpoints = []
     with pytest.raises(ClientError) as refused:
-        await gateway.come("one")
+        await gateway.enter("one")
     assert refused.value.error is ErrorType.UNAVAILABLE and refused.value.retry_after
-    gateway.table.all = [Endpoint("a", "p", 1, "a-1", "", "m", "", "", 9, 9, 1, 0, EndpointState.SUSPECT)]
-    await gateway.come("one")
-    gateway.table.all = ready
+    gateway.table.endpoints = [Endpoint("a", "p", 1, "a-1", "", "m", "", "", 9, 9, 1, 0, EndpointState.SUSPECT)]
+    await gateway.enter("one")
+    gateway.table.endpoints = ready
 
 
-async def test_under_overload_tries_of_refused_requests_stay_a_small_share() -> None:
+async def test_retry_budget_is_a_share_of_admissions() -> None:
     gateway = Gateway(100_000, AdmissionLimits(streams=100_000))
     tries = 0
     for _ in range(1000):
-        await gateway.room.enter(PLACE, Waiter(Tenant(1)), 60.0)
-        tries += gateway.room.may_retry()
+        await gateway.admission.enter(QUEUE_KEY, Waiter(Tenant(1)), 60.0)
+        tries += gateway.admission.may_retry()
     assert 0 < tries <= 100
     assert gateway.counters["retries_refused"] == 1000 - tries
 
 
 async def test_a_full_queue_sheds_the_heaviest_key():
     gateway = Gateway(1, replace(BOUNDS, queued=3))
-    await gateway.come("running")
-    flood = [await started(gateway.come("heavy", key="heavy")) for _ in range(4)]
-    light = await started(gateway.come("light", key="light"))
+    await gateway.enter("running")
+    flood = [await start_task(gateway.enter("heavy", key="heavy")) for _ in range(4)]
+    light = await start_task(gateway.enter("light", key="light"))
     assert [task.done() and task.exception().status for task in flood] == [False, False, 503, 503]
     for task in (light, *flood[:2]):
         gateway.end()
         await asyncio.wait_for(task, 20)
 
 
-async def test_tries_beyond_the_floor_are_only_for_a_gateway_that_knows_how_many_share_them() -> None:
-    tried = []
+async def test_retry_budget_is_shared_among_gateways() -> None:
+    retries = []
     for gateways in (0, 1, 5):
-        room = Gateway(1).room
-        room.update_peers(gateways)
-        room._now = lambda: 1e9  # whatever can be saved up has been
-        tried.append(sum(room.may_retry() for _ in range(100)))
-        room.update_peers(0)
-        assert room.stats()["retries_left"] <= tried[0], "the store is away: what was saved up is not ours alone"
-    assert tried == [4, 20, 4]
+        admission = Gateway(1).admission
+        admission.update_peers(gateways)
+        admission._now = lambda: 1e9  # whatever can be saved up has been
+        retries.append(sum(admission.may_retry() for _ in range(100)))
+        admission.update_peers(0)
+        assert admission.stats()["retries_left"] <= retries[0], "the store is away: what was saved up is not ours alone"
+    assert retries == [4, 20, 4]

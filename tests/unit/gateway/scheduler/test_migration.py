@@ -18,31 +18,31 @@ ENDPOINT = EndpointRecord(
 DRAINING = msgspec.structs.replace(ENDPOINT, state="draining", hand_over_at="2026-01-01T00:00:00Z")
 
 
-def made(known: set[str]) -> Migrator:
+def make_migrator(launches: set[str]) -> Migrator:
     table = SimpleNamespace(
-        record=lambda launch: ENDPOINT if launch in known else None, on_endpoint=None, on_capacity=None
+        record=lambda launch: ENDPOINT if launch in launches else None, on_endpoint=None, on_capacity=None
     )
-    moves = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock())
-    assert (table.on_endpoint, table.on_capacity) == (moves.endpoint_changed, moves.wake)
-    return moves
+    migrator = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock())
+    assert (table.on_endpoint, table.on_capacity) == (migrator.endpoint_changed, migrator.wake)
+    return migrator
 
 
-def test_a_launch_is_left_from_its_hand_over_until_it_is_taken_back() -> None:
-    moves = made({"a-1"})
-    moves.endpoint_changed(msgspec.structs.replace(DRAINING, hand_over_at=""))
-    assert moves.draining == {}, "draining alone: streams may finish"
-    moves.endpoint_changed(DRAINING)
-    assert moves.draining == {"a-1": "a"}
-    moves.endpoint_changed(msgspec.structs.replace(DRAINING, hand_over_at=""))
-    assert moves.draining == {"a-1": "a"}, "registered again after a lost lease: it drains on"
-    moves.endpoint_changed(ENDPOINT)
-    assert moves.draining == {}
+def test_hand_over_lasts_until_the_drain_ends() -> None:
+    migrator = make_migrator({"a-1"})
+    migrator.endpoint_changed(msgspec.structs.replace(DRAINING, hand_over_at=""))
+    assert migrator.draining == {}, "draining alone: streams may finish"
+    migrator.endpoint_changed(DRAINING)
+    assert migrator.draining == {"a-1": "a"}
+    migrator.endpoint_changed(msgspec.structs.replace(DRAINING, hand_over_at=""))
+    assert migrator.draining == {"a-1": "a"}, "registered again after a lost lease: it drains on"
+    migrator.endpoint_changed(ENDPOINT)
+    assert migrator.draining == {}
 
 
 def test_a_launch_that_is_over_is_forgotten() -> None:
-    known = {"a-1"}
-    moves = made(known)
-    moves.endpoint_changed(DRAINING)
-    known.clear()
-    moves.endpoint_changed(msgspec.structs.replace(ENDPOINT, group="b", launch="b-1"))
-    assert moves.draining == {}
+    launches = {"a-1"}
+    migrator = make_migrator(launches)
+    migrator.endpoint_changed(DRAINING)
+    launches.clear()
+    migrator.endpoint_changed(msgspec.structs.replace(ENDPOINT, group="b", launch="b-1"))
+    assert migrator.draining == {}

@@ -30,235 +30,235 @@ class Gateway:
     def __init__(self, tokens: int = 100) -> None:
         table = SimpleNamespace(recovery_tokens=lambda model: tokens, endpoints=lambda: ())
         self.streams: dict[str, Any] = {}
-        self.told: list[tuple[str, Any]] = []
+        self.events: list[tuple[str, Any]] = []
         self.recorded: list[str] = []
         records = SimpleNamespace(state_changed=lambda stream: self.recorded.append(stream.id))
         registry = SimpleNamespace(streams=self.streams, largest_load=lambda model: 0)
-        self.recovery = ReplayQueue(context(), table, registry, records)
+        self.replays = ReplayQueue(context(), table, registry, records)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
         state = SimpleNamespace(committed=0, shed=False, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
                                 no_progress=0.0, deadline_setting="",
-                                searching_since=self.recovery._context.now(), patience=30.0)  # fmt: skip
+                                searching_since=self.replays._context.now(), patience=30.0)  # fmt: skip
         job = SimpleNamespace(request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left))
         caller = SimpleNamespace(options=SimpleNamespace(priority=priority))
         attempt = SimpleNamespace(base=0, launches=(launch,))
         stream = SimpleNamespace(id=name, state=state, job=job, caller=caller, attempt=attempt)
-        stream.feed = lambda event: self.told.append((name, event))
+        stream.feed = lambda event: self.events.append((name, event))
         self.streams[name] = stream
         return stream
 
-    def ends(self, launch: str, *aboard: Any, reason: str = "process-exited") -> None:
+    def end_launch(self, launch: str, *running: Any, reason: str = "process-exited") -> None:
         notice = FaultNotice(fault_id="f1", group="a", launch=launch, generation=1, reason=reason)
-        self.recovery.ended(notice, aboard)
+        self.replays.on_launch_ended(notice, running)
 
 
 def eof(launch: str) -> ev.AttemptBroken:
     return ev.AttemptBroken(Epoch(1, 1), launch, Break.EOF, "closed")
 
 
-async def test_what_does_not_fit_is_called_when_others_have_spoken_the_most_urgent_first() -> None:
+async def test_delayed_replays_wake_most_urgent_first() -> None:
     gateway = Gateway(tokens=100)
-    recovery = gateway.recovery
+    replays = gateway.replays
     first = gateway.stream("first")
-    assert recovery.blocker(first, E2, 90, recovering=True) is None
-    recovery.sent(first, "b-1", 90, recovering=True)
+    assert replays.find_blocker(first, E2, 90, recovering=True) is None
+    replays.record_sent(first, "b-1", 90, recovering=True)
     for name, left, priority in (
         ("long", 500, Priority.STANDARD),
         ("short", 5, Priority.STANDARD),
         ("person", 900, Priority.INTERACTIVE),
     ):
-        held = recovery.blocker(gateway.stream(name, left=left, priority=priority), E2, 20, recovering=True)
-        assert held is not None and held.epoch == E2
+        blocker = replays.find_blocker(gateway.stream(name, left=left, priority=priority), E2, 20, recovering=True)
+        assert blocker is not None and blocker.epoch == E2
     await asyncio.sleep(0)
-    assert gateway.told == []
-    recovery.first_token(first)
+    assert gateway.events == []
+    replays.first_token(first)
     await asyncio.sleep(0)
-    assert [name for name, _ in gateway.told] == ["person", "short", "long"]
-    assert {event for _, event in gateway.told} == {ev.TimerFired("retry", E2)}
+    assert [name for name, _ in gateway.events] == ["person", "short", "long"]
+    assert {event for _, event in gateway.events} == {ev.TimerFired("retry", E2)}
 
 
-async def test_who_was_held_for_long_is_still_held_when_every_launch_may_be_asked_again() -> None:
+async def test_budget_applies_after_exclusions_expire() -> None:
     gateway = Gateway(tokens=100)
-    gateway.recovery.sent(gateway.stream("first"), "b-1", 90, recovering=True)
+    gateway.replays.record_sent(gateway.stream("first"), "b-1", 90, recovering=True)
     patient, moved, late = (gateway.stream(name) for name in ("patient", "moved", "late"))
     late.state.searching_since = -15.0
     patient.state.excluded = ()
     patient.state.retries = 7
     moved.state.excluded = ()
     moved.state.retries = 0
-    assert gateway.recovery.blocker(patient, E2, 20, recovering=True) is not None
-    assert gateway.recovery.blocker(moved, E2, 20, recovering=True) is None, "a planned move spends nothing"
-    assert gateway.recovery.blocker(late, E2, 20, recovering=True) is None, "its search would end in vain"
+    assert gateway.replays.find_blocker(patient, E2, 20, recovering=True) is not None
+    assert gateway.replays.find_blocker(moved, E2, 20, recovering=True) is None, "a planned move spends nothing"
+    assert gateway.replays.find_blocker(late, E2, 20, recovering=True) is None, "its search would end in vain"
 
 
-async def test_what_the_lost_group_held_counts_until_its_last_stream_is_back() -> None:
+async def test_budget_does_not_shrink_during_recovery() -> None:
     gateway = Gateway(tokens=0)
-    registry = gateway.recovery._registry
+    registry = gateway.replays._registry
     now = [10.0]
-    gateway.recovery._context.now = lambda: now[0]
+    gateway.replays._context.now = lambda: now[0]
     registry.largest_load = lambda model: 1_000_000
     first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
-    assert gateway.recovery.blocker(first, E2, 600_000, recovering=True) is None
-    gateway.recovery.sent(first, "b-1", 600_000, recovering=True)
+    assert gateway.replays.find_blocker(first, E2, 600_000, recovering=True) is None
+    gateway.replays.record_sent(first, "b-1", 600_000, recovering=True)
     now[0], registry.largest_load = 12.0, lambda model: 400_000  # most of its streams have left it
-    assert gateway.recovery.blocker(second, E2, 400_000, recovering=True) is None
-    gateway.recovery.landed(first)
+    assert gateway.replays.find_blocker(second, E2, 400_000, recovering=True) is None
+    gateway.replays.release_budget(first)
     now[0] = 14.0
-    assert gateway.recovery.blocker(second, E2, 400_000, recovering=True) is None
-    gateway.recovery.sent(second, "b-1", 400_000, recovering=True)
-    assert gateway.recovery.blocker(third, E2, 400_000, recovering=True) is not None, "the fault is over"
+    assert gateway.replays.find_blocker(second, E2, 400_000, recovering=True) is None
+    gateway.replays.record_sent(second, "b-1", 400_000, recovering=True)
+    assert gateway.replays.find_blocker(third, E2, 400_000, recovering=True) is not None, "the fault is over"
 
 
-async def test_no_more_replays_go_at_once_than_the_groups_can_begin_with_soon() -> None:
+async def test_concurrent_replays_are_limited() -> None:
     gateway = Gateway(tokens=0)
-    recovery = gateway.recovery
-    recovery._registry.largest_load = lambda model: 1_000_000
+    replays = gateway.replays
+    replays._registry.largest_load = lambda model: 1_000_000
     cost = FLOOR // EACH
     streams = [gateway.stream(f"s{number}") for number in range(EACH + 2)]
     for stream in streams[:EACH]:
-        assert recovery.blocker(stream, E2, cost, recovering=True) is None
-        recovery.sent(stream, "b-1", cost, recovering=True)
+        assert replays.find_blocker(stream, E2, cost, recovering=True) is None
+        replays.record_sent(stream, "b-1", cost, recovering=True)
     for stream in streams[EACH:]:
-        assert recovery.blocker(stream, E2, cost, recovering=True) is not None
-    recovery.wake()
+        assert replays.find_blocker(stream, E2, cost, recovering=True) is not None
+    replays.wake()
     await asyncio.sleep(0)
-    assert gateway.told == [], "there is no room: nobody is asked"
-    recovery.first_token(streams[0])
+    assert gateway.events == [], "there is no room: nobody is asked"
+    replays.first_token(streams[0])
     await asyncio.sleep(0)
-    assert {name for name, _ in gateway.told} == {stream.id for stream in streams[EACH:]}
+    assert {name for name, _ in gateway.events} == {stream.id for stream in streams[EACH:]}
 
 
 async def test_short_replays_all_go_at_once() -> None:
     gateway = Gateway(tokens=0)
     for number in range(EACH * 2):
         stream = gateway.stream(f"s{number}")
-        assert gateway.recovery.blocker(stream, E2, 100, recovering=True) is None
-        gateway.recovery.sent(stream, "b-1", 100, recovering=True)
+        assert gateway.replays.find_blocker(stream, E2, 100, recovering=True) is None
+        gateway.replays.record_sent(stream, "b-1", 100, recovering=True)
 
 
 async def test_a_new_request_is_never_held_for_the_budget() -> None:
     gateway = Gateway(tokens=10)
-    recovery = gateway.recovery
-    recovery.sent(gateway.stream("first"), "b-1", 90, recovering=True)
-    assert recovery.blocker(gateway.stream("new"), E2, 50, recovering=False) is None
+    replays = gateway.replays
+    replays.record_sent(gateway.stream("first"), "b-1", 90, recovering=True)
+    assert replays.find_blocker(gateway.stream("new"), E2, 50, recovering=False) is None
 
 
 @pytest.mark.parametrize("notice_first", [True, False])
-async def test_each_end_marks_a_stream_once_whichever_was_seen_first(notice_first: bool) -> None:
+async def test_crash_marks_a_stream_once(notice_first: bool) -> None:
     gateway = Gateway()
     stream = gateway.stream("s")
     if notice_first:
-        gateway.ends("a-1", stream)
+        gateway.end_launch("a-1", stream)
     else:
-        gateway.recovery.on_failure(stream, eof("a-1"))
-        assert gateway.told == [("s", eof("a-1"))], "it moves at once"
-        gateway.ends("a-1")
-    assert gateway.recovery.marks == {"s": 1}
+        gateway.replays.on_failure(stream, eof("a-1"))
+        assert gateway.events == [("s", eof("a-1"))], "it moves at once"
+        gateway.end_launch("a-1")
+    assert gateway.replays.marks == {"s": 1}
     assert gateway.recorded == ([] if notice_first else ["s"]), "its next gateway must know it, too"
 
 
-async def test_an_end_that_is_explained_marks_nobody() -> None:
+async def test_explained_exit_marks_no_stream() -> None:
     gateway = Gateway()
     for reason in ("xid", "hang", "host-lost", "operator"):
-        gateway.ends("a-1", gateway.stream("s"), reason=reason)
-    assert gateway.recovery.marks == {}
-    assert all(event.spends for _, event in gateway.told)
+        gateway.end_launch("a-1", gateway.stream("s"), reason=reason)
+    assert gateway.replays.marks == {}
+    assert all(event.spends for _, event in gateway.events)
 
 
-async def test_a_marked_stream_waits_for_the_reason_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "NOTICE_WAIT", 0.05)
     gateway = Gateway()
     stream = gateway.stream("s")
-    gateway.recovery.marks["s"] = 1
-    gateway.recovery.on_failure(stream, eof("a-1"))
-    assert gateway.told == []
+    gateway.replays.marks["s"] = 1
+    gateway.replays.on_failure(stream, eof("a-1"))
+    assert gateway.events == []
     await asyncio.sleep(0.1)
-    assert gateway.told == [("s", eof("a-1"))]
+    assert gateway.events == [("s", eof("a-1"))]
 
 
-def breaks(gateway: Gateway, stream: Any, launch: str, kind: Break) -> None:
+def break_attempt(gateway: Gateway, stream: Any, launch: str, kind: Break) -> None:
     """As an attempt tells it."""
-    detector = Mock(replays=gateway.recovery, quarantine=Mock(on_failure=lambda *_: False))
+    detector = Mock(replays=gateway.replays, quarantine=Mock(on_failure=lambda *_: False))
     FailureDetector.attempt_failed(detector, Mock(stream=stream, epoch=E2), launch, kind, "gone")
 
 
 @pytest.mark.parametrize("kind", [Break.REFUSED, Break.EOF, Break.RESET])
-async def test_a_bystander_of_a_trial_pays_nothing_however_its_connection_ends(kind: Break) -> None:
+async def test_bystander_of_a_trial_spends_no_migration(kind: Break) -> None:
     gateway = Gateway()
     suspect = gateway.stream("suspect")
     bystander = gateway.stream("bystander")
-    gateway.recovery.marks.update(suspect=2, bystander=1)
-    gateway.recovery.sent(suspect, "a-1", 5, recovering=True)
-    breaks(gateway, bystander, "a-1", kind)
-    gateway.ends("a-1", suspect)
-    assert sorted((name, event.spends) for name, event in gateway.told) == [("bystander", False), ("suspect", True)]
+    gateway.replays.marks.update(suspect=2, bystander=1)
+    gateway.replays.record_sent(suspect, "a-1", 5, recovering=True)
+    break_attempt(gateway, bystander, "a-1", kind)
+    gateway.end_launch("a-1", suspect)
+    assert sorted((name, event.spends) for name, event in gateway.events) == [("bystander", False), ("suspect", True)]
 
 
-async def test_a_request_that_ends_engines_before_they_answer_is_found_too() -> None:
+async def test_crash_before_the_response_is_blamed() -> None:
     gateway = Gateway()
     stream = gateway.stream("s")
     for launch in ("a-1", "b-1", "a-2", "b-2"):
-        gateway.recovery.sent(stream, launch, 5, recovering=True)
-        breaks(gateway, stream, launch, Break.REFUSED)
-        gateway.ends(launch)
-    assert [isinstance(event, ev.Condemned) for _, event in gateway.told] == [False, False, False, True]
+        gateway.replays.record_sent(stream, launch, 5, recovering=True)
+        break_attempt(gateway, stream, launch, Break.REFUSED)
+        gateway.end_launch(launch)
+    assert [isinstance(event, ev.Condemned) for _, event in gateway.events] == [False, False, False, True]
 
 
-async def test_who_ends_an_engine_alone_on_trial_is_condemned_and_the_others_pay_nothing() -> None:
+async def test_sole_suspect_is_condemned() -> None:
     gateway = Gateway()
     guilty = gateway.stream("guilty")
     other = gateway.stream("other")
-    gateway.recovery.marks["guilty"] = 3
-    gateway.recovery.sent(guilty, "a-1", 5, recovering=True)
+    gateway.replays.marks["guilty"] = 3
+    gateway.replays.record_sent(guilty, "a-1", 5, recovering=True)
     suspect = gateway.stream("suspect")
-    gateway.recovery.marks["suspect"] = 2
-    assert gateway.recovery.barred(suspect) == ["a-1"] and not gateway.recovery.barred(other)
-    gateway.recovery.on_failure(guilty, eof("a-1"))
-    gateway.ends("a-1", other)
-    told = dict(gateway.told)
-    assert isinstance(told["guilty"], ev.Condemned)
-    assert isinstance(told["other"], ev.LaunchLost) and not told["other"].spends
-    assert "other" not in gateway.recovery.marks and not gateway.recovery.barred(suspect)
+    gateway.replays.marks["suspect"] = 2
+    assert gateway.replays.find_barred_launches(suspect) == ["a-1"] and not gateway.replays.find_barred_launches(other)
+    gateway.replays.on_failure(guilty, eof("a-1"))
+    gateway.end_launch("a-1", other)
+    events = dict(gateway.events)
+    assert isinstance(events["guilty"], ev.Condemned)
+    assert isinstance(events["other"], ev.LaunchLost) and not events["other"].spends
+    assert "other" not in gateway.replays.marks and not gateway.replays.find_barred_launches(suspect)
 
 
-async def test_a_prefill_worker_that_ends_under_a_trial_is_blamed_on_it_however_late_the_notice() -> None:
+async def test_prefill_crash_is_blamed_despite_a_late_notice() -> None:
     """Its half of the attempt is over with the connection: the attempt needs that worker no more."""
     gateway = Gateway()
     guilty = gateway.stream("guilty", launch="d-1")
     other = gateway.stream("other")
-    gateway.recovery.marks["guilty"] = 3
-    gateway.recovery.sent(guilty, "d-1", 5, recovering=True, prefill="p-1")
-    gateway.recovery.on_failure(guilty, eof("p-1"))
-    gateway.recovery._judge()
-    gateway.ends("p-1", other)
-    assert isinstance(dict(gateway.told)["guilty"], ev.Condemned)
-    assert "other" not in gateway.recovery.marks
+    gateway.replays.marks["guilty"] = 3
+    gateway.replays.record_sent(guilty, "d-1", 5, recovering=True, prefill="p-1")
+    gateway.replays.on_failure(guilty, eof("p-1"))
+    gateway.replays._check_trials()
+    gateway.end_launch("p-1", other)
+    assert isinstance(dict(gateway.events)["guilty"], ev.Condemned)
+    assert "other" not in gateway.replays.marks
 
 
-def test_a_worker_that_breaks_connections_and_lives_on_leaves_nothing_behind() -> None:
+def test_broken_connection_history_is_bounded() -> None:
     gateway = Gateway()
     now = 0.0
-    gateway.recovery._context.now = lambda: now  # type: ignore[method-assign]
+    gateway.replays._context.now = lambda: now  # type: ignore[method-assign]
     for number in range(100):
         now += 1.0
-        gateway.recovery.on_failure(gateway.stream(f"s{number}"), eof("a-1"))
-    assert len(gateway.recovery._left["a-1"]) <= module.NOTICE_WINDOW
+        gateway.replays.on_failure(gateway.stream(f"s{number}"), eof("a-1"))
+    assert len(gateway.replays._broken_at["a-1"]) <= module.NOTICE_WINDOW
 
 
-async def test_a_stream_that_ends_on_trial_leaves_its_place_to_the_next() -> None:
+async def test_ended_suspect_frees_the_launch() -> None:
     gateway = Gateway()
     first = gateway.stream("first")
     second = gateway.stream("second")
-    gateway.recovery.marks.update(first=3, second=3)
-    gateway.recovery.sent(first, "a-1", 5, recovering=True)
-    assert gateway.recovery.barred(second) == ["a-1"]
+    gateway.replays.marks.update(first=3, second=3)
+    gateway.replays.record_sent(first, "a-1", 5, recovering=True)
+    assert gateway.replays.find_barred_launches(second) == ["a-1"]
     del gateway.streams["first"]
-    gateway.recovery.forget(first)
-    assert not gateway.recovery.barred(second)
+    gateway.replays.forget(first)
+    assert not gateway.replays.find_barred_launches(second)
 
 
-async def test_whose_lone_run_was_shared_with_a_suspect_of_another_gateway_is_not_condemned(
+async def test_trial_shared_with_a_peer_condemns_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
@@ -266,70 +266,72 @@ async def test_whose_lone_run_was_shared_with_a_suspect_of_another_gateway_is_no
         gateway = Gateway()
         suspect = gateway.stream("suspect")
         innocent = gateway.stream("innocent")
-        gateway.recovery.marks["suspect"] = 3
-        gateway.recovery.sent(suspect, "a-1", 5, recovering=True)
-        gateway.recovery.update_peers(PeerLoad(2))
-        gateway.ends("a-1", suspect, innocent)
-        assert [name for name, _ in gateway.told] == ["innocent"], "who is not marked goes at once"
-        gateway.recovery.update_peers(PeerLoad(2, trials=trials))  # the word comes after the notice
+        gateway.replays.marks["suspect"] = 3
+        gateway.replays.record_sent(suspect, "a-1", 5, recovering=True)
+        gateway.replays.update_peers(PeerLoad(2))
+        gateway.end_launch("a-1", suspect, innocent)
+        assert [name for name, _ in gateway.events] == ["innocent"], "who is not marked goes at once"
+        gateway.replays.update_peers(PeerLoad(2, trials=trials))  # the word comes after the notice
         await asyncio.sleep(0.05)
-        assert isinstance(dict(gateway.told)["suspect"], ev.Condemned) is guilty
-        assert "innocent" not in gateway.recovery.marks
+        assert isinstance(dict(gateway.events)["suspect"], ev.Condemned) is guilty
+        assert "innocent" not in gateway.replays.marks
 
 
-async def test_an_end_under_a_trial_of_another_gateway_marks_nobody_here(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_crash_in_a_peers_trial_adds_no_mark(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
     gateway = Gateway()
     stream = gateway.stream("s")
-    gateway.recovery.marks["s"] = 2
-    gateway.recovery.update_peers(PeerLoad(2, trials={"a-1": [2, 2]}))
-    gateway.ends("a-1", stream)
+    gateway.replays.marks["s"] = 2
+    gateway.replays.update_peers(PeerLoad(2, trials={"a-1": [2, 2]}))
+    gateway.end_launch("a-1", stream)
     await asyncio.sleep(0.05)
-    ((_, told),) = gateway.told
-    assert gateway.recovery.marks == {"s": 2} and not told.spends
+    ((_, event),) = gateway.events
+    assert gateway.replays.marks == {"s": 2} and not event.spends
 
 
-def test_gateways_tell_whom_they_try_where_and_avoid_each_others_trials() -> None:
+def test_gateways_report_and_avoid_trials() -> None:
     gateway = Gateway()
     lone = gateway.stream("lone")
     other = gateway.stream("other")
-    gateway.recovery.marks.update(lone=3, other=1)
-    gateway.recovery.update_peers(PeerLoad(2, trials={"b-1": [2]}))
-    assert gateway.recovery.barred(lone) == ["b-1"] and not gateway.recovery.barred(other)
-    gateway.recovery._trials["a-1"] = {"lone"}
-    assert gateway.recovery.trials() == {"a-1": [3]}
+    gateway.replays.marks.update(lone=3, other=1)
+    gateway.replays.update_peers(PeerLoad(2, trials={"b-1": [2]}))
+    assert gateway.replays.find_barred_launches(lone) == ["b-1"] and not gateway.replays.find_barred_launches(other)
+    gateway.replays._trials["a-1"] = {"lone"}
+    assert gateway.replays.trials() == {"a-1": [3]}
 
 
-async def test_suspicion_goes_with_a_stream_to_its_next_gateway() -> None:
+async def test_marks_survive_a_takeover() -> None:
     old = Gateway()
     new = Gateway()
     stream = old.stream("s")
     stream.state.committed = 40
-    old.ends("a-1", stream)
-    new.recovery.take_over(new.stream("s"), *old.recovery.held_against(stream))
-    assert new.recovery.marks == {"s": 1} and new.recovery.held_against(stream) == (1, 40)
+    old.end_launch("a-1", stream)
+    new.replays.take_over(new.stream("s"), *old.replays.held_against(stream))
+    assert new.replays.marks == {"s": 1} and new.replays.held_against(stream) == (1, 40)
 
 
 @pytest.mark.parametrize("stuck", [False, True])
-async def test_a_wave_of_replays_runs_out_so_that_engines_decode_in_between(stuck: bool) -> None:
+async def test_replay_waves_leave_time_to_decode(stuck: bool) -> None:
     gateway = Gateway(tokens=100)
-    recovery = gateway.recovery
+    replays = gateway.replays
     now = [0.0]
-    recovery._context.now = lambda: now[0]
+    replays._context.now = lambda: now[0]
     first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
     for stream in (first, second):
-        recovery.sent(stream, "b-1", 50, recovering=True)
-    assert recovery.blocker(third, E2, 50, recovering=True) is not None
+        replays.record_sent(stream, "b-1", 50, recovering=True)
+    assert replays.find_blocker(third, E2, 50, recovering=True) is not None
     now[0] = WAVE
-    recovery.first_token(first)
-    assert recovery.blocker(third, E2, 50, recovering=True) is not None, "it fits, and the engine would never decode"
+    replays.first_token(first)
+    assert replays.find_blocker(third, E2, 50, recovering=True) is not None, (
+        "it fits, and the engine would never decode"
+    )
     if stuck:
         now[0] += EBB
     else:
-        recovery.first_token(second)
-    assert recovery.blocker(third, E2, 50, recovering=True) is None
-    recovery.sent(third, "b-1", 50, recovering=True)
-    assert recovery.blocker(first, E2, 60, recovering=True) is not None
+        replays.first_token(second)
+    assert replays.find_blocker(third, E2, 50, recovering=True) is None
+    replays.record_sent(third, "b-1", 50, recovering=True)
+    assert replays.find_blocker(first, E2, 60, recovering=True) is not None
     now[0] += WAVE
-    recovery.first_token(third)
-    assert recovery.blocker(first, E2, 50, recovering=True) is None, "nobody is waited for twice"
+    replays.first_token(third)
+    assert replays.find_blocker(first, E2, 50, recovering=True) is None, "nobody is waited for twice"

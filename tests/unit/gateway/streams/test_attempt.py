@@ -24,23 +24,23 @@ EPOCH = Epoch(1, 2)
 
 
 @pytest.fixture
-def told():
+def received():
     return []
 
 
 @pytest.fixture
-def attempt(told):
-    events = Mock(attempt_ended=lambda attempt: told.append("released"))
-    gateway = Mock(context=context(), replays=Mock(on_failure=lambda stream, event: told.append(event)))
+def attempt(received):
+    events = Mock(attempt_ended=lambda attempt: received.append("released"))
+    gateway = Mock(context=context(), replays=Mock(on_failure=lambda stream, event: received.append(event)))
     gateway.context.spawn = lambda work: None
-    gateway.ownership.confirm = lambda stream, event: told.append(event)
+    gateway.ownership.confirm = lambda stream, event: received.append(event)
     gateway.quarantine.on_failure.return_value = False
     gateway._may_try_peer.return_value = False
     gateway.attempt_failed = partial(FailureDetector.attempt_failed, gateway)
     stream = Mock(contract=Contract.CONTINUABLE, job=Mock(logprobs=None), shows_meta=False, tokens=[1] * 10)
     stream.job.parsed_differently = False
     stream.grow.return_value = False
-    stream.feed.side_effect = stream.complete.side_effect = lambda event, more=None: told.append(event)
+    stream.feed.side_effect = stream.complete.side_effect = lambda event, more=None: received.append(event)
     return Attempt(stream, EPOCH, Placement(launch="a-1"), b"", CumulativeReader(4096), events, gateway, Mock())
 
 
@@ -48,22 +48,22 @@ def suspected(attempt):
     return [call.args[1] for call in attempt.failures.quarantine.on_failure.mock_calls]
 
 
-def say(attempt, ids, finish=None, **extra):
+def send_frame(attempt, ids, finish=None, **extra):
     meta = {"id": "r", "finish_reason": finish}
     data = msgspec.json.encode({"text": "", "output_ids": ids, "meta_info": meta, **extra})
     attempt.on_frame(attempt.upstream.frames.read(data))
 
 
-def test_tokens_are_placed_after_the_committed_ones(attempt, told):
-    say(attempt, [7])
-    say(attempt, [7, 8, 9])
-    assert told == [ev.TokensArrived(EPOCH, "a-1", 10, 1), ev.TokensArrived(EPOCH, "a-1", 11, 2)]
+def test_tokens_are_placed_after_the_committed_ones(attempt, received):
+    send_frame(attempt, [7])
+    send_frame(attempt, [7, 8, 9])
+    assert received == [ev.TokensArrived(EPOCH, "a-1", 10, 1), ev.TokensArrived(EPOCH, "a-1", 11, 2)]
     assert attempt.stream.feed.call_args.args[1] == [8, 9]
 
 
-def test_the_end_counts_every_token_of_the_stream(attempt, told):
-    say(attempt, [7, 8], {"type": "stop", "matched": 8})
-    assert told == [
+def test_the_end_counts_every_token_of_the_stream(attempt, received):
+    send_frame(attempt, [7, 8], {"type": "stop", "matched": 8})
+    assert received == [
         ev.TokensArrived(EPOCH, "a-1", 10, 2),
         "released",
         ev.AttemptFinished(EPOCH, "a-1", "stop", 12),
@@ -75,15 +75,15 @@ def test_the_end_counts_every_token_of_the_stream(attempt, told):
     ("status", "kind"),
     [(400, Break.ERROR_FRAME), (503, Break.OVERLOADED), (500, Break.ENGINE_FAILED), (None, Break.ABORTED)],
 )
-def test_an_abort_is_no_end_and_its_ids_are_no_tokens(attempt, told, status, kind):
-    say(attempt, [0], {"type": "abort", "message": "m", "status_code": status})
-    assert told == ["released", ev.AttemptBroken(EPOCH, "a-1", kind, "m")]
+def test_abort_breaks_the_attempt_without_tokens(attempt, received, status, kind):
+    send_frame(attempt, [0], {"type": "abort", "message": "m", "status_code": status})
+    assert received == ["released", ev.AttemptBroken(EPOCH, "a-1", kind, "m")]
     assert suspected(attempt) == [], "an answer is no sign of a dead worker"
 
 
-def test_an_engines_words_are_one_line_that_the_store_takes(attempt, told):
-    say(attempt, [0], {"type": "abort", "message": "no\nroom " + "x" * 10_000, "status_code": 500})
-    assert told[1].why.startswith("no room x") and len(told[1].why) < 1000
+def test_engine_message_is_one_short_line(attempt, received):
+    send_frame(attempt, [0], {"type": "abort", "message": "no\nroom " + "x" * 10_000, "status_code": 500})
+    assert received[1].why.startswith("no room x") and len(received[1].why) < 1000
 
 
 @pytest.mark.parametrize(
@@ -99,25 +99,25 @@ def test_an_engines_words_are_one_line_that_the_store_takes(attempt, told):
         (ConnectionEnd(True, 500, False, "response ended"), Break.ENGINE_FAILED, False),
     ],
 )
-def test_each_way_a_connection_ends_has_its_name(attempt, told, end, kind, suspect):
+def test_connection_ends_are_classified(attempt, received, end, kind, suspect):
     attempt.on_end(end)
-    assert told[0] == "released" and told[1].kind is kind
+    assert received[0] == "released" and received[1].kind is kind
     assert suspected(attempt) == ([kind] if suspect else [])
 
 
-def test_after_its_end_an_attempt_says_nothing_more(attempt, told):
-    say(attempt, [7], {"type": "length", "length": 1})
-    before = list(told)
+def test_finished_attempt_sends_no_more_events(attempt, received):
+    send_frame(attempt, [7], {"type": "length", "length": 1})
+    before = list(received)
     attempt.on_end(ConnectionEnd(True, 200, True, "connection closed"))
-    assert told == before
+    assert received == before
 
 
-def test_an_error_frame_is_about_the_request(attempt, told):
+def test_an_error_frame_is_about_the_request(attempt, received):
     attempt.on_frame(attempt.upstream.frames.read(b'{"error":{"message":"no","code":400}}'))
-    assert told[1] == ev.AttemptBroken(EPOCH, "a-1", Break.ERROR_FRAME, "no")
+    assert received[1] == ev.AttemptBroken(EPOCH, "a-1", Break.ERROR_FRAME, "no")
 
 
-def test_a_decode_worker_is_not_taken_for_busy_with_prompts_that_another_one_reads():
+def test_decode_worker_has_no_pending_prefill():
     prompt = SimpleNamespace(job=SimpleNamespace(prompt_tokens=9000))
     on_pair = Mock(silent=True, launch="d-1", prefill=SimpleNamespace(launch="p-1"), stream=prompt, base=0)
     registry = StreamRegistry(Mock())
@@ -126,9 +126,9 @@ def test_a_decode_worker_is_not_taken_for_busy_with_prompts_that_another_one_rea
     assert (registry.pending_prefill("d-1"), registry.pending_prefill("p-1")) == (0, 9000)
 
 
-def test_a_bug_of_ours_is_no_word_about_the_worker(attempt, told):
+def test_gateway_bug_blames_no_worker(attempt, received):
     attempt.on_end(ConnectionEnd(True, 200, False, "a bug", bug=True))
-    assert told == [ev.GatewayFailed("a bug")] and suspected(attempt) == []
+    assert received == [ev.GatewayFailed("a bug")] and suspected(attempt) == []
 
 
 @pytest.mark.parametrize("error_type", [PARSED_DIFFERENTLY, PARSER_FAILED])
@@ -140,7 +140,7 @@ def test_a_parser_error_on_carried_tokens_is_retried(attempt, error_type):
 
 
 def test_a_parser_error_on_new_tokens_fails_the_request(attempt):
-    say(attempt, [7])
+    send_frame(attempt, [7])
     attempt.on_frame(Frame(1, [], None, {"type": PARSER_FAILED, "message": "KeyError"}))
     assert isinstance(attempt.stream.feed.call_args.args[0], ev.GatewayFailed)
     assert suspected(attempt) == []

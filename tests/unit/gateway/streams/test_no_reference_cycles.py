@@ -27,17 +27,17 @@ def no_collection():
     gc.enable()
 
 
-async def test_an_ended_stream():
+async def test_ended_stream_is_freed():
     stream = stream_of()
     say(stream, [65])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 1))
     assert stream.ended.is_set()
-    seen = weakref.ref(stream)
+    reference = weakref.ref(stream)
     del stream
-    assert seen() is None
+    assert reference() is None
 
 
-async def test_a_stream_on_a_pair():
+async def test_stream_on_a_pair_is_freed():
     stream = stream_of()
     events = SimpleNamespace(attempt_ended=lambda attempt: None, leave=lambda launch, attempt: None)
     stream.attempt = Attempt(
@@ -46,12 +46,12 @@ async def test_a_stream_on_a_pair():
     stream.attempt.prefill = PrefillAttempt(stream.attempt, "p-1", b"{}", CumulativeReader(1000))
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 0))
     assert stream.ended.is_set()
-    seen = weakref.ref(stream)
+    reference = weakref.ref(stream)
     del stream
-    assert seen() is None
+    assert reference() is None
 
 
-async def test_a_connection_that_was_refused(monkeypatch):
+async def test_refused_connection_is_freed(monkeypatch):
     monkeypatch.setattr(upstream, "CONNECT_TIMEOUT", 0.05)
 
     async def refuse(*_, **__):
@@ -59,17 +59,17 @@ async def test_a_connection_that_was_refused(monkeypatch):
 
     monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", refuse)
     listener = Listener()
-    one = EngineConnection(listener, b"", CumulativeReader(1000))
-    one.start("127.0.0.1", 1)
-    gone = asyncio.Event()
-    weakref.finalize(one, gone.set)
-    del one
+    connection = EngineConnection(listener, b"", CumulativeReader(1000))
+    connection.start("127.0.0.1", 1)
+    freed = asyncio.Event()
+    weakref.finalize(connection, freed.set)
+    del connection
     async with asyncio.timeout(20):
         await listener.ended
-        await gone.wait()
+        await freed.wait()
 
 
-async def test_a_connection_to_an_engine():
+async def test_closed_connection_is_freed():
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(HEAD + b"0\r\n\r\n")
@@ -79,11 +79,11 @@ async def test_a_connection_to_an_engine():
     async with server:
         port = server.sockets[0].getsockname()[1]
         listener = Listener()
-        one = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
-        one.start("127.0.0.1", port)
+        connection = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
+        connection.start("127.0.0.1", port)
         async with asyncio.timeout(20):
             await listener.ended
-            gone = asyncio.Event()
-            weakref.finalize(one, gone.set)
-            del one
-            await gone.wait()
+            freed = asyncio.Event()
+            weakref.finalize(connection, freed.set)
+            del connection
+            await freed.wait()

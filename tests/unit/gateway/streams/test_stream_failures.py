@@ -14,17 +14,17 @@ from infctl_daemon.gateway.streams.stream import Stream
 from tests.unit.gateway.delivery.test_readers import Reader, observe, say, stream_of
 
 
-def shown() -> tuple[Stream, Reader]:
+def make_stream_with_reader() -> tuple[Stream, Reader]:
     stream = stream_of()
     reader = Reader("completion")
     stream.show(reader.part)
     return stream, reader
 
 
-def test_a_token_that_we_cannot_take_in_ends_its_stream_and_leaves_the_worker_alone(
+def test_detokenizer_error_fails_and_aborts_the_stream(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stream, reader = shown()
+    stream, reader = make_stream_with_reader()
     say(stream, [65])
     monkeypatch.setattr(type(stream.detok), "feed", lambda *_: 1 // 0)
     say(stream, [66])
@@ -34,10 +34,10 @@ def test_a_token_that_we_cannot_take_in_ends_its_stream_and_leaves_the_worker_al
     assert "ZeroDivisionError" in capsys.readouterr().out
 
 
-def test_an_end_that_we_cannot_make_is_an_end_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    stream, reader = shown()
+def test_error_at_finish_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream, reader = make_stream_with_reader()
     recorded: list[str] = []
-    observer = Mock(state_changed=lambda one: recorded.append(one.why_failed))
+    observer = Mock(state_changed=lambda changed: recorded.append(changed.why_failed))
     observe(stream, observer)
     say(stream, [65])
     monkeypatch.setattr(type(stream.detok), "finish", lambda *_: 1 // 0)

@@ -18,13 +18,13 @@ from infctl_daemon.gateway.upstream.frames import CumulativeReader
 EPOCH = Epoch(1, 1)
 
 
-def worker(launch, **more):
+def worker(launch, **overrides):
     fields = {"group": launch[0], "generation": 1, "revision": "new", "legacy_revision": "old", "kv_identity": ""}
-    return SimpleNamespace(launch=launch, **fields | more)
+    return SimpleNamespace(launch=launch, **fields | overrides)
 
 
-P = worker("p-1")
-D = worker("d-1")
+PREFILL = worker("p-1")
+DECODE = worker("d-1")
 
 
 @pytest.fixture
@@ -32,10 +32,10 @@ def attempt():
     job = Mock(logprobs=None, request=Mock(extra={}))
     stream = Mock(contract=Contract.CONTINUABLE, job=job, shows_meta=False, tokens=[], state=Mock(prefill="p-1"))
     stream.grow.return_value = False
-    placement = Placement(launch="d-1", rid="r", transfer=bind("r", P, D, 10))
-    made = Attempt(stream, EPOCH, placement, b"", CumulativeReader(4096), Mock(), Mock(), Mock())
-    made.prefill = PrefillAttempt(made, "p-1", b"", CumulativeReader(4096))
-    return made
+    placement = Placement(launch="d-1", rid="r", transfer=bind("r", PREFILL, DECODE, 10))
+    attempt = Attempt(stream, EPOCH, placement, b"", CumulativeReader(4096), Mock(), Mock(), Mock())
+    attempt.prefill = PrefillAttempt(attempt, "p-1", b"", CumulativeReader(4096))
+    return attempt
 
 
 def report(half, finish=None, **changed):
@@ -43,18 +43,18 @@ def report(half, finish=None, **changed):
     half.on_frame(half.upstream.frames.read(msgspec.json.encode({"text": "", "output_ids": [7], "meta_info": meta})))
 
 
-def test_everything_that_a_transfer_is_bound_to_changes_its_room():
+def test_room_depends_on_every_binding():
     transfers = [
-        ("r", P, D, 10),
-        ("s", P, D, 10),
-        ("r", P, D, 11),
-        ("r", worker("p-2"), D, 10),
-        ("r", P, worker("d-2"), 10),
-        ("r", worker("p-1", generation=2), D, 10),
-        ("r", P, worker("d-1", generation=2), 10),
-        ("r", worker("p-1", revision="other"), D, 10),
+        ("r", PREFILL, DECODE, 10),
+        ("s", PREFILL, DECODE, 10),
+        ("r", PREFILL, DECODE, 11),
+        ("r", worker("p-2"), DECODE, 10),
+        ("r", PREFILL, worker("d-2"), 10),
+        ("r", worker("p-1", generation=2), DECODE, 10),
+        ("r", PREFILL, worker("d-1", generation=2), 10),
+        ("r", worker("p-1", revision="other"), DECODE, 10),
     ]
-    assert len({bind(*one).room for one in transfers}) == len(transfers)
+    assert len({bind(*args).room for args in transfers}) == len(transfers)
 
 
 @pytest.mark.parametrize("revision", ["new", "old"])
@@ -69,7 +69,7 @@ def test_a_matching_completion_ends_the_transfer(attempt, revision):
 
 @pytest.mark.parametrize("changed", [{"id": "another"}, {"weight_version": "other"}, {"prompt_tokens": 9}])
 @pytest.mark.parametrize("half", ["prefill", "decode"])
-def test_any_other_is_dropped_and_counted(attempt, half, changed):
+def test_mismatched_completion_is_dropped_and_counted(attempt, half, changed):
     report(attempt.prefill if half == "prefill" else attempt, {"type": "length"}, **changed)
     attempt.stream.feed.assert_not_called()
     attempt.failures.transfer_ended.assert_called_once_with("p-1", "d-1", "mismatched")

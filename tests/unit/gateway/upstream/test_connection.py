@@ -24,7 +24,7 @@ class Listener:
     def on_frame(self, frame):
         self.ids += frame.ids
 
-    def on_drained(self, fast_paths, number): ...
+    def on_drained(self, fast_paths, fd): ...
 
     def on_end(self, end):
         self.ended.set_result(end)
@@ -35,7 +35,7 @@ def frame(count, blank=b"\n\n"):
     return b'data: {"text":"t","output_ids":[' + ids + b'],"meta_info":{"id":"r","finish_reason":null}}' + blank
 
 
-async def heard(pieces, before=lambda: None, poller=None, reset=False):
+async def receive(pieces, before=lambda: None, poller=None, reset=False):
     """What a listener is told by an engine that sends `pieces`, each as a chunk and a packet of its own."""
 
     async def serve(reader, writer):
@@ -55,15 +55,15 @@ async def heard(pieces, before=lambda: None, poller=None, reset=False):
     async with server:
         port = server.sockets[0].getsockname()[1]
         listener = Listener()
-        one = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
-        one.start("127.0.0.1", port, None, poller)
+        connection = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
+        connection.start("127.0.0.1", port, None, poller)
         before()
         async with asyncio.timeout(20):
             end = await listener.ended
         return listener.ids, end
 
 
-@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("with_poller", [False, True])
 @pytest.mark.parametrize(
     "pieces",
     [
@@ -74,31 +74,31 @@ async def heard(pieces, before=lambda: None, poller=None, reset=False):
     ],
     ids=["whole", "two at once", "in pieces", "cut before its end"],
 )
-async def test_frames_are_the_same_however_they_come(pieces, together):
-    ids, end = await heard([*pieces, b"data: [DONE]\n\n"], poller=Poller() if together else None)
+async def test_fragmented_frames_are_reassembled(pieces, with_poller):
+    ids, end = await receive([*pieces, b"data: [DONE]\n\n"], poller=Poller() if with_poller else None)
     assert ids == [1, 2, 3]
     assert end.done
 
 
-@pytest.mark.parametrize("together", [False, True])
-async def test_a_connection_that_is_reset_is_told_as_such_after_all_that_came(together):
-    ids, end = await heard([frame(1), frame(2)], poller=Poller() if together else None, reset=True)
+@pytest.mark.parametrize("with_poller", [False, True])
+async def test_reset_is_reported_after_the_frames(with_poller):
+    ids, end = await receive([frame(1), frame(2)], poller=Poller() if with_poller else None, reset=True)
     assert ids == [1, 2]
     assert "reset" in end.why
 
 
-async def test_a_chunk_that_lies_about_its_length_is_no_frame():
+async def test_wrong_chunk_length_is_invalid_http():
     listener = Listener()
-    one = EngineConnection(listener, b"", CumulativeReader(1000))
-    one.data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
-    one.data_received(b"%x\r\n%s\r\n" % (len(frame(2)) - 1, frame(2)))
+    connection = EngineConnection(listener, b"", CumulativeReader(1000))
+    connection.data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
+    connection.data_received(b"%x\r\n%s\r\n" % (len(frame(2)) - 1, frame(2)))
     assert listener.ids == [1]
     assert "invalid HTTP" in (await listener.ended).why
 
 
-async def test_a_gateway_that_stood_still_does_not_blame_the_worker_for_it(monkeypatch):
+async def test_process_pause_does_not_time_out_a_connection(monkeypatch):
     monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.3)
-    ids, end = await heard([frame(2), b"data: [DONE]\n\n"], before=lambda: time.sleep(0.8))
+    ids, end = await receive([frame(2), b"data: [DONE]\n\n"], before=lambda: time.sleep(0.8))
     assert (ids, end.connected) == ([1, 2], True)
 
 
@@ -110,11 +110,11 @@ async def test_slow_loop_turns_do_not_time_out_a_connection(monkeypatch):
         if turns:
             asyncio.get_running_loop().call_soon(hold_loop, turns - 1)
 
-    ids, end = await heard([frame(2), b"data: [DONE]\n\n"], before=hold_loop)
+    ids, end = await receive([frame(2), b"data: [DONE]\n\n"], before=hold_loop)
     assert (ids, end.connected) == ([1, 2], True)
 
 
-async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
+async def test_connect_times_out(monkeypatch):
     monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.3)
 
     async def never(*_, **__):
@@ -128,7 +128,7 @@ async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
     assert (end.connected, end.why) == (False, "connection timed out")
 
 
-async def test_a_bug_of_ours_is_told_as_one_with_its_traceback(capsys):
+async def test_listener_bug_logs_its_traceback(capsys):
     listener = Listener()
     listener.on_frame = lambda frame: 1 // 0
     EngineConnection(listener, b"", CumulativeReader(1000)).data_received(

@@ -30,19 +30,19 @@ from infctl_daemon.runtime import log
 from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 needs_openssl = pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-HERE = "127.0.0.1"
+HOST = "127.0.0.1"
 
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    made = Authority(tmp_path_factory.mktemp("ca"))
-    made.issue("good")
-    made.issue("old", expired=True)
-    made.issue("elsewhere", host="IP:10.0.0.9")
-    return made
+    authority = Authority(tmp_path_factory.mktemp("ca"))
+    authority.issue("good")
+    authority.issue("old", expired=True)
+    authority.issue("elsewhere", host="IP:10.0.0.9")
+    return authority
 
 
-def place(authority: Authority, name: str, folder: Path) -> None:
+def install(authority: Authority, name: str, folder: Path) -> None:
     """As renewal tools do: new files take the place of the old ones."""
     for ending in ("pem", "key"):
         (folder / "new").write_bytes((authority.folder / f"{name}.{ending}").read_bytes())
@@ -50,47 +50,45 @@ def place(authority: Authority, name: str, folder: Path) -> None:
 
 
 @needs_openssl
-def test_engines_get_renewed_files_in_place_and_never_one_that_gateways_would_refuse(
-    authority: Authority, tmp_path: Path
-) -> None:
-    given = tmp_path / "given" / "cert.pem"
-    ours = Authority(tmp_path)  # its own files: only their places count
-    place(authority, "elsewhere", tmp_path)
-    tls = EngineTls(ours.files("engine", ca=authority.folder / "ca.pem"), HERE, given.parent, log.get("test"))
+def test_only_valid_renewals_are_installed(authority: Authority, tmp_path: Path) -> None:
+    cert_path = tmp_path / "given" / "cert.pem"
+    local = Authority(tmp_path)  # its own files: only their places count
+    install(authority, "elsewhere", tmp_path)
+    tls = EngineTls(local.files("engine", ca=authority.folder / "ca.pem"), HOST, cert_path.parent, log.get("test"))
     with pytest.raises(ConfigError, match=r"another name or address: 127\.0\.0\.1 is expected"):
         tls.make_ready()
-    assert not given.exists()
-    place(authority, "good", tmp_path)
+    assert not cert_path.exists()
+    install(authority, "good", tmp_path)
     tls.make_ready()
-    good = given.read_text()
-    inode = os.stat(given).st_ino
-    place(authority, "old", tmp_path)
+    good = cert_path.read_text()
+    inode = os.stat(cert_path).st_ino
+    install(authority, "old", tmp_path)
     tls.make_ready()
     with pytest.raises(ConfigError, match="has expired"):
         tls.give()
-    assert given.read_text() == good
+    assert cert_path.read_text() == good
     authority.issue("good")
-    place(authority, "good", tmp_path)
+    install(authority, "good", tmp_path)
     tls.give()
-    assert given.read_text() == (authority.folder / "good.pem").read_text() != good
-    assert os.stat(given).st_ino == inode
-    assert {oct(os.stat(path).st_mode)[-3:] for path in given.parent.iterdir()} == {"600"}
+    assert cert_path.read_text() == (authority.folder / "good.pem").read_text() != good
+    assert os.stat(cert_path).st_ino == inode
+    assert {oct(os.stat(path).st_mode)[-3:] for path in cert_path.parent.iterdir()} == {"600"}
 
 
 @needs_openssl
-def test_an_engine_that_starts_while_its_certificate_is_renewed_finds_one_pair(
+def test_certificate_writes_do_not_interleave(
     authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place(authority, "good", tmp_path)
+    install(authority, "good", tmp_path)
     files = Authority(tmp_path).files("engine", ca=authority.folder / "ca.pem")
-    tls = EngineTls(files, HERE, tmp_path / "given", log.get("test"))
+    tls = EngineTls(files, HOST, tmp_path / "given", log.get("test"))
     writes: list[str] = []
 
-    def slow(path: Path, data: bytes) -> None:
+    def slow_write(path: Path, data: bytes) -> None:
         writes.append(threading.current_thread().name)
         time.sleep(0.05)
 
-    monkeypatch.setattr(module, "_write_in_place", slow)
+    monkeypatch.setattr(module, "_write_in_place", slow_write)
     writers = [threading.Thread(target=tls.give) for _ in range(2)]
     for writer in writers:
         writer.start()
@@ -99,7 +97,7 @@ def test_an_engine_that_starts_while_its_certificate_is_renewed_finds_one_pair(
     assert len(writes) == 6 and len(set(writes[:3])) == 1, "one writer after the other"
 
 
-class Heard:
+class Listener:
     """Who is told of an attempt."""
 
     def __init__(self) -> None:
@@ -116,7 +114,7 @@ class Heard:
     ("shows", "gateway", "daemon"),
     [("good", "", ""), ("old", "has expired", ""), ("elsewhere", "another name", "CertificateForAnotherName")],
 )
-async def test_gateways_and_daemons_believe_an_engine_by_its_certificate(
+async def test_engine_certificate_is_verified(
     authority: Authority, tmp_path: Path, shows: str, gateway: str, daemon: str
 ) -> None:
     """A daemon goes on with one whose time is over: its streams run."""
@@ -128,43 +126,45 @@ async def test_gateways_and_daemons_believe_an_engine_by_its_certificate(
         writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}")
         writer.close()
 
-    async with await asyncio.start_server(answer, HERE, 0, ssl=server) as listening:
+    async with await asyncio.start_server(answer, HOST, 0, ssl=server) as listening:
         port = listening.sockets[0].getsockname()[1]
-        heard = Heard()
-        trusting = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
-        EngineConnection(heard, http_request("http://h", "key", b""), CumulativeReader(10)).start(HERE, port, trusting)
-        end = await heard.end
+        listener = Listener()
+        client_tls = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
+        EngineConnection(listener, http_request("http://h", "key", b""), CumulativeReader(10)).start(
+            HOST, port, client_tls
+        )
+        end = await listener.end
         assert end.connected is not bool(gateway) and gateway in end.why
 
-        tls = EngineTls(authority.files("good"), HERE, tmp_path, log.get("test"))
-        kept = HttpPool()
+        tls = EngineTls(authority.files("good"), HOST, tmp_path, log.get("test"))
+        http_pool = HttpPool()
         async with aiohttp.ClientSession() as http:
-            for way in (kept, None):
-                engine = EngineClient(http, way, f"https://{HERE}:{port}", "key", tls.context)
+            for pool in (http_pool, None):
+                engine = EngineClient(http, pool, f"https://{HOST}:{port}", "key", tls.context)
                 if daemon:
                     with pytest.raises(NotReady) as caught:
                         await engine.answers(20)
                     assert caught.value.reason == daemon and caught.value.hint
                 else:
                     assert await engine.answers(20) == 200
-                assert await EngineClient(http, way, f"https://{HERE}:{port}", "").answers(20) == 200, (
+                assert await EngineClient(http, pool, f"https://{HOST}:{port}", "").answers(20) == 200, (
                     "who tells no secret"
                 )
-        kept.close()
+        http_pool.close()
 
 
-def test_a_gateway_asks_engines_that_speak_tls_only_when_it_knows_their_ca() -> None:
+def test_tls_engine_needs_a_ca() -> None:
     record = EndpointRecord(
         group="a", pool="p", node="n", generation=1, launch="a-1", url="https://h:1", model="m", revision="r",
         tokenizer="t", tokenizer_digest="d", context_length=1, vocab_size=1, max_running=1, max_queued=1,
     )  # fmt: skip
-    for known, state in ((False, EndpointState.UNFIT), (True, EndpointState.READY)):
+    for has_ca, state in ((False, EndpointState.UNFIT), (True, EndpointState.READY)):
         table = RoutingTable(TokenizerCache())
-        table.has_engine_ca = known
+        table.has_engine_ca = has_ca
         table.put_endpoint(record)
         assert table._views["a"].state is state
 
 
-def test_what_is_not_about_tls_is_not_explained() -> None:
+def test_other_errors_get_no_tls_explanation() -> None:
     assert explain("[Errno 111] Connect call failed ('127.0.0.1', 1)", "it") is None
     assert explain("Server disconnected", "it") is None

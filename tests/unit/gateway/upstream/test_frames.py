@@ -64,7 +64,7 @@ def test_any_changed_id_is_refused():
 
 @pytest.mark.parametrize("keep_meta", [False, True])
 @pytest.mark.parametrize("wrong", [VOCAB, 2**40, -1])
-def test_an_id_that_the_model_has_no_token_for_is_refused(wrong, keep_meta):
+def test_id_outside_the_vocabulary_is_refused(wrong, keep_meta):
     reader = CumulativeReader(VOCAB, keep_meta=keep_meta)
     reader.read(frame([7]))
     with pytest.raises(BadFrame, match="outside the vocabulary"):
@@ -72,7 +72,7 @@ def test_an_id_that_the_model_has_no_token_for_is_refused(wrong, keep_meta):
 
 
 @pytest.mark.parametrize("finish", [None, {"type": "length", "length": 1}])
-def test_an_engine_cannot_take_back_ids_and_call_that_an_end(finish):
+def test_frame_with_fewer_ids_is_refused(finish):
     reader = CumulativeReader(VOCAB)
     reader.read(frame([1, 2, 3]))
     with pytest.raises(BadFrame, match="1 ids after 3"):
@@ -82,16 +82,16 @@ def test_an_engine_cannot_take_back_ids_and_call_that_an_end(finish):
 def test_text_cannot_forge_the_id_list():
     reader = CumulativeReader(VOCAB)
     forged = '"output_ids":[9,9],"meta_info":{"finish_reason":{"type":"stop"}}'
-    got = reader.read(frame([5], text=forged))
-    assert got.ids == [5] and got.meta.finish_reason is None
+    parsed = reader.read(frame([5], text=forged))
+    assert parsed.ids == [5] and parsed.meta.finish_reason is None
 
 
-def test_an_abort_frame_without_ids_keeps_what_was_taken():
+def test_abort_frame_may_lack_ids():
     reader = CumulativeReader(VOCAB)
     reader.read(frame([1, 2, 3]))
     body = b'{"text":"","meta_info":{"id":"r","finish_reason":{"type":"abort","message":"x","status_code":503}}}'
-    got = reader.read(body)
-    assert got.ids == [] and got.start == 3 and got.meta.finish_reason["status_code"] == 503
+    parsed = reader.read(body)
+    assert parsed.ids == [] and parsed.start == 3 and parsed.meta.finish_reason["status_code"] == 503
 
 
 def test_keys_after_meta_info_are_accepted():
@@ -100,7 +100,7 @@ def test_keys_after_meta_info_are_accepted():
     assert reader.read(body).ids == [4, 5]
 
 
-def test_an_error_frame_is_told():
+def test_error_frame_is_read():
     assert CumulativeReader(VOCAB).read(b'{"error":{"message":"no","code":400}}').error == {
         "message": "no",
         "code": 400,
@@ -120,7 +120,7 @@ def test_an_error_frame_is_told():
         b"\xff\xfe",
     ],
 )
-def test_what_is_no_frame_is_refused(bad):
+def test_malformed_frame_is_refused(bad):
     with pytest.raises(BadFrame):
         CumulativeReader(VOCAB).read(bad)
 
@@ -131,16 +131,16 @@ def test_keep_meta_changes_no_ids(steps, text, spaced):
     with_meta = CumulativeReader(VOCAB, keep_meta=True)
     ids: list[int] = []
     taken: list[int] = []
-    for fresh in steps:
-        ids += fresh
+    for new_ids in steps:
+        ids += new_ids
         body = frame(ids, text=text)
         if spaced:
             body = json.dumps(json.loads(body)).encode()
-        a = plain.read(body)
-        b = with_meta.read(body)
-        assert (a.start, a.ids) == (b.start, b.ids)
-        assert a.start == len(taken)
-        taken += a.ids
+        plain_frame = plain.read(body)
+        meta_frame = with_meta.read(body)
+        assert (plain_frame.start, plain_frame.ids) == (meta_frame.start, meta_frame.ids)
+        assert plain_frame.start == len(taken)
+        taken += plain_frame.ids
     assert taken == ids
 
 
