@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.routing.prefix import BLOCK
-from tests.faults.gateway.test_cache_routing import ask, feed, metric
+from tests.faults.gateway.test_cache_routing import complete, metric, read_feed
 from tests.faults.sglang.test_stateful_replay import START_S, spec_of
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
@@ -26,20 +26,22 @@ async def check_repeated_prompts(cluster):
     await until(lambda: metric(cluster.admin, "kv_feeds"), 60, "the gateway follows the KV events", every=0.2)
     ranks = []
     for number, prompt in enumerate(PROMPTS):
-        _, first = await ask(cluster, prompt, headers={"x-infctl-session": str(number)})  # spreads them over the ranks
-        response, second = await ask(cluster, prompt)
+        _, first = await complete(
+            cluster, prompt, headers={"x-infctl-session": str(number)}
+        )  # spreads them over the ranks
+        response, second = await complete(cluster, prompt)
         assert (second.replica, response.cached) == (first.replica, TOKENS)
         ranks.append(first.replica)
     assert set(ranks) == {0, 1}
 
     async def has_all_events():
-        _, reply = await feed(cluster, "a")
+        _, reply = await read_feed(cluster, "a")
         blocks = sum(len(snapshot["blocks"]) for snapshot in reply["snapshot"])
         return await metric(other_admin, "prefix_index_tokens") == blocks * BLOCK >= TOKENS * len(PROMPTS)
 
     await until(has_all_events, 60, "the other gateway has the KV events of both ranks", every=0.2)
     for prompt, rank in zip(PROMPTS, ranks, strict=True):
-        response, choice = await ask(cluster, prompt, other_url)
+        response, choice = await complete(cluster, prompt, other_url)
         assert (choice.replica, response.cached) == (rank, TOKENS)
 
 

@@ -28,7 +28,7 @@ _seeds = itertools.count()
 async def cluster(tmp_path_factory):
     async with running(tmp_path_factory.mktemp("kv"), ("a", "b", "c"), tp=1, sim=SIM, stops_groups=False) as cluster:
         cluster.other, cluster.other_admin = await cluster.spawn_gateway("gw2", "gw2")
-        await feeds(cluster, 3)
+        await wait_for_feeds(cluster, 3)
         yield cluster
 
 
@@ -36,18 +36,18 @@ async def metric(admin, name, *labels):
     return (await scrape(admin))[f"infctl_gateway_{name}", *labels]
 
 
-async def feeds(cluster, count):
+async def wait_for_feeds(cluster, count):
     async def followed():
         return {await metric(admin, "kv_feeds") for admin in (cluster.admin, cluster.other_admin)} == {count}
 
     await until(followed, 30, f"both gateways follow {count} feeds", every=0.1)
 
 
-def fresh(tokens=640):
+def new_prompt(tokens=640):
     return random.Random(next(_seeds)).choices(range(300, 900), k=tokens)
 
 
-async def ask(cluster, prompt, url="", **more):
+async def complete(cluster, prompt, url="", **more):
     """Return what the client saw, and the routing decision in the stream's record."""
     seen = await watch(url or cluster.url, body(prompt, 2), **more)
     assert seen.finish == "length", seen.error
@@ -59,18 +59,18 @@ async def ask(cluster, prompt, url="", **more):
     return seen, await until(recorded, 30, "the stream's record")
 
 
-async def caught_up(cluster, group, sender, follower):
+async def wait_for_events(cluster, group, sender, follower):
     """Wait until the gateway `follower` has the group's events so far: it then knows a prompt that was sent last."""
-    marker = fresh()
-    await ask(cluster, marker, sender, group=group)
+    marker = new_prompt()
+    await complete(cluster, marker, sender, group=group)
     for attempt, tokens in enumerate(range(128, 640, 64)):  # each is longer than what it has sent itself
         await asyncio.sleep(0.2 * 2**attempt)
-        if (await ask(cluster, marker[: tokens + 1], follower, group=group))[1].cached == tokens:
+        if (await complete(cluster, marker[: tokens + 1], follower, group=group))[1].cached == tokens:
             return
     raise AssertionError("the events did not arrive")
 
 
-async def feed(cluster, group, key=None, query=""):
+async def read_feed(cluster, group, key=None, query=""):
     endpoint = await cluster.endpoint(group)
     secret = await cluster.one(cluster.keys.secret(group), Secret)
     url = f"{endpoint.read_api}/v1/groups/{group}/launches/{endpoint.launch}/kv{query}"
@@ -81,86 +81,86 @@ async def feed(cluster, group, key=None, query=""):
         return answer.status, await answer.json()
 
 
-async def test_later_turns_stay_with_their_group_and_operators_see_why(cluster):
-    prompt = fresh()
+async def test_later_turns_follow_their_cache(cluster):
+    prompt = new_prompt()
     before = await scrape(cluster.admin)
-    await ask(cluster, prompt, group="c")
-    seen, choice = await ask(cluster, prompt + fresh(60))
+    await complete(cluster, prompt, group="c")
+    seen, choice = await complete(cluster, prompt + new_prompt(60))
     assert (choice.group, choice.by, choice.cached, seen.cached) == ("c", "cache", 640, 640)
-    grown = (await scrape(cluster.admin)).since(before)
-    counted = [grown[(f"infctl_gateway_{name}_tokens_total",)] for name in ("prompt", "predicted_cached", "cached")]
+    growth = (await scrape(cluster.admin)).since(before)
+    counted = [growth[(f"infctl_gateway_{name}_tokens_total",)] for name in ("prompt", "predicted_cached", "cached")]
     assert counted == [1340, 640, 640]
     explained = " ".join((await cluster.cli("explain", f"stream/{seen.stream}"))[1].split())
     assert "group/c had the shortest expected time" in explained and "640 of 700 tokens expected" in explained
 
-    async def shown():
+    async def shows_hit_ratio():
         status = json.loads((await cluster.cli("top", "groups", "-o", "json"))[1])["items"][2]["status"]
         return status["cacheHitRatio"] and status["cacheHitRatio"] == status["predictedCacheHitRatio"]
 
-    await until(shown, 30, "top shows the hit rate", every=1.0)
+    await until(shows_hit_ratio, 30, "top shows the hit rate", every=1.0)
 
 
 async def test_another_gateway_finds_the_prefix_through_kv_events(cluster):
-    prompt = fresh()
-    await ask(cluster, prompt, group="b")
-    await caught_up(cluster, "b", cluster.url, cluster.other)
-    seen, choice = await ask(cluster, prompt + fresh(60), cluster.other)
+    prompt = new_prompt()
+    await complete(cluster, prompt, group="b")
+    await wait_for_events(cluster, "b", cluster.url, cluster.other)
+    seen, choice = await complete(cluster, prompt + new_prompt(60), cluster.other)
     assert (choice.group, seen.cached) == ("b", 640)
 
 
-async def test_the_daemon_serves_hashes_only_for_the_key_of_the_launch(cluster):
-    prompt = fresh()
-    await ask(cluster, prompt, group="a")
-    await caught_up(cluster, "a", cluster.url, cluster.other)
-    _, reply = await feed(cluster, "a")
+async def test_kv_feed_needs_the_launch_key(cluster):
+    prompt = new_prompt()
+    await complete(cluster, prompt, group="a")
+    await wait_for_events(cluster, "a", cluster.url, cluster.other)
+    _, reply = await read_feed(cluster, "a")
     assert set(block_hashes(prompt)) <= set(reply["snapshot"][0]["blocks"])
-    assert (await feed(cluster, "a", "wrong"))[0] == 401
-    assert (await feed(cluster, "a", query="?after=x"))[0] == 400
+    assert (await read_feed(cluster, "a", "wrong"))[0] == 401
+    assert (await read_feed(cluster, "a", query="?after=x"))[0] == 400
     assert (cluster.folder / "run" / "kv").stat().st_mode & 0o077 == 0
 
 
-async def test_a_gateway_learns_that_the_traffic_of_another_evicted_its_prefix(cluster):
-    prompt = fresh()
-    await ask(cluster, prompt, group="c")
+async def test_eviction_by_another_gateway_is_learnt(cluster):
+    prompt = new_prompt()
+    await complete(cluster, prompt, group="c")
     for _ in range(4):
-        await ask(cluster, fresh(2048), cluster.other, group="c")
-    await caught_up(cluster, "c", cluster.other, cluster.url)
-    seen, choice = await ask(cluster, prompt)
+        await complete(cluster, new_prompt(2048), cluster.other, group="c")
+    await wait_for_events(cluster, "c", cluster.other, cluster.url)
+    seen, choice = await complete(cluster, prompt)
     assert (choice.cached, choice.elsewhere) == (0, {}) and seen.cached < 64
 
 
 async def test_a_session_has_one_group_at_every_gateway(cluster):
     async def group(session, url):
-        return (await ask(cluster, "short", url, headers={"x-infctl-session": session}))[1].group
+        return (await complete(cluster, "short", url, headers={"x-infctl-session": session}))[1].group
 
     first, second = [await asyncio.gather(*(group(s, url) for s in "stuvwx")) for url in (cluster.url, cluster.other)]
     assert first == second and len(set(first)) > 1
     assert (await watch(cluster.url, body(), headers={"x-infctl-session": "x" * 256})).status == 400
 
 
-async def test_routing_goes_on_by_history_without_the_daemon_and_the_next_one_resumes_the_feed(cluster):
-    prompt = fresh()
-    await ask(cluster, prompt, group="b")
+async def test_cache_routing_survives_a_daemon_restart(cluster):
+    prompt = new_prompt()
+    await complete(cluster, prompt, group="b")
     cluster.processes["noded"].kill()
     cluster.processes["noded"].wait()
-    await feeds(cluster, 0)
-    seen, choice = await ask(cluster, prompt + fresh(60))
+    await wait_for_feeds(cluster, 0)
+    seen, choice = await complete(cluster, prompt + new_prompt(60))
     assert (choice.group, seen.cached) == ("b", 640)
     cluster.start_daemon()
-    await feeds(cluster, 3)
+    await wait_for_feeds(cluster, 3)
 
     async def reported():  # the engine reconnects when it likes, and earlier events are lost
-        await ask(cluster, fresh(128), group="b")
-        return (await feed(cluster, "b"))[1]["snapshot"][0]["blocks"]
+        await complete(cluster, new_prompt(128), group="b")
+        return (await read_feed(cluster, "b"))[1]["snapshot"][0]["blocks"]
 
     await until(reported, 30, "the adopted engine's events arrive", every=0.2)
 
 
-async def test_a_replay_goes_to_the_survivor_with_the_longest_prefix_as_planned(cluster):
-    prompt = fresh(1280)
+async def test_replay_follows_the_longest_prefix(cluster):
+    prompt = new_prompt(1280)
     seen = Seen()
-    await ask(cluster, prompt[:256], group="b")
-    await ask(cluster, prompt[:1024], group="c")
+    await complete(cluster, prompt[:256], group="b")
+    await complete(cluster, prompt[:1024], group="c")
     victim = (await cluster.tree("a"))[0]
     streaming = asyncio.create_task(watch(cluster.url, body(prompt, 6000), seen, group="a"))
     await until(lambda: seen.ids, 30, "the first token")
@@ -183,7 +183,7 @@ async def test_a_replay_goes_to_the_survivor_with_the_longest_prefix_as_planned(
     assert (choice.group, choice.cached) == ("c", 1024)
 
 
-async def test_an_engine_that_fails_in_its_code_for_events_is_started_without_them(cluster):
+async def test_engine_restarts_without_failing_kv_events(cluster):
     python = cluster.folder / "python"
     frame = 'File "/sglang/srt/mem_cache/cpp_utils/native_hash.py", line 44'
     fail = f"case \"$*\" in *--kv-events-config*) echo '{frame}'; sleep 0.5; exit 1;; esac"
@@ -191,5 +191,5 @@ async def test_an_engine_that_fails_in_its_code_for_events_is_started_without_th
     python.chmod(0o755)
     await cluster.apply_groups(["d"], tp=1, sim=SIM, python=str(python), restart={"firstDelaySeconds": 0.1})
     assert not (await cluster.ready("d"))[0].kv_feed
-    assert (await ask(cluster, fresh(), group="d"))[1].group == "d"
+    assert (await complete(cluster, new_prompt(), group="d"))[1].group == "d"
     assert any("without KV events" in event.message for event in await cluster.events("launch.warning"))

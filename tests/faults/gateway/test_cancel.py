@@ -26,39 +26,39 @@ from tests.support.clusters.stream_intents import cancel_stream, migrate_group, 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
 SIM = ("--sim-decode-seconds", "0.02", "--sim-load-seconds", "0.1")
-QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}}
-LONG = 3000
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}}
+LONG_TOKENS = 3000
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("cluster"), tp=1, sim=SIM, **QUICK) as made:
-        made.spawn(
+    async with running(tmp_path_factory.mktemp("cluster"), tp=1, sim=SIM, **FAST_RESTART) as cluster:
+        cluster.spawn(
             "gw2",
             [
-                str(BIN / "infctl-gateway"), "--name", "gw2", "--state-dir", str(made.folder / "gw2"),
+                str(BIN / "infctl-gateway"), "--name", "gw2", "--state-dir", str(cluster.folder / "gw2"),
                 "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0",
             ],
         )  # fmt: skip
-        await until(lambda: "gateway.listening" in made.log("gw2"), 20, "the second gateway listens")
-        yield made
+        await until(lambda: "gateway.listening" in cluster.log("gw2"), 20, "the second gateway listens")
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def cluster(shared: Cluster) -> AsyncIterator[Cluster]:
     await shared.healthy("a", "b")
     for group in ("a", "b"):
-        await until(lambda g=group: idle(shared, g), 10, f"{group} is idle")
+        await until(lambda g=group: is_idle(shared, g), 10, f"{group} is idle")
     yield shared
 
 
-def second(cluster: Cluster) -> str:
-    (line,) = [one for one in cluster.log("gw2").splitlines() if "gateway.listening" in one]
+def second_gateway_url(cluster: Cluster) -> str:
+    (line,) = [line for line in cluster.log("gw2").splitlines() if "gateway.listening" in line]
     return str(json.loads(line)["url"])
 
 
 async def start(
-    cluster: Cluster, tokens: int = LONG, at: int = 5, group: str = "a", **more: object
+    cluster: Cluster, tokens: int = LONG_TOKENS, at: int = 5, group: str = "a", **more: object
 ) -> tuple[Seen, asyncio.Task[Seen]]:
     seen = Seen()
     task = asyncio.create_task(watch(cluster.url, body(tokens=tokens, **more), seen, group=group))
@@ -66,7 +66,7 @@ async def start(
     return seen, task
 
 
-async def idle(cluster: Cluster, group: str) -> bool:
+async def is_idle(cluster: Cluster, group: str) -> bool:
     """By the engine's own count."""
     endpoint = await cluster.endpoint(group)
     key = await cluster.store.get(cluster.keys.secret(group))
@@ -74,7 +74,7 @@ async def idle(cluster: Cluster, group: str) -> bool:
     headers = {"authorization": "Bearer " + json.loads(key.value)["api_key"]}
     async with aiohttp.ClientSession() as http, http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
         loads = (await answer.json())["loads"]
-    return sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in loads) == 0
+    return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads) == 0
 
 
 async def delete(url: str, stream: str) -> tuple[int, dict[str, object]]:
@@ -82,27 +82,27 @@ async def delete(url: str, stream: str) -> tuple[int, dict[str, object]]:
         return answer.status, await answer.json()
 
 
-async def word(cluster: Cluster, written: WrittenIntent, gateway: str = "gw1") -> IntentStatus:
-    async def look() -> IntentStatus | None:
+async def wait_for_status(cluster: Cluster, written: WrittenIntent, gateway: str = "gw1") -> IntentStatus:
+    async def read_status() -> IntentStatus | None:
         kv = await cluster.store.get(cluster.keys.intent_status(written.intent.intent, gateway))
         return decode(IntentStatus, kv.value) if kv else None
 
-    found: IntentStatus = await until(look, 20, "the gateway's word")
-    return found
+    status: IntentStatus = await until(read_status, 20, "the gateway's word")
+    return status
 
 
-async def ended(cluster: Cluster, seen: Seen, task: asyncio.Task[Seen]) -> None:
+async def assert_cancelled(cluster: Cluster, seen: Seen, task: asyncio.Task[Seen]) -> None:
     """The client has its typed end, the record says it, and the engines have nothing left."""
     await asyncio.wait_for(task, 45)
     assert seen.error is not None and seen.error["type"] == "cancelled" and not seen.done and seen.broken == []
 
-    async def told() -> bool:
+    async def is_cancelled() -> bool:
         record = await cluster.stream(seen.stream)
         return record is not None and record.state == "CANCELLED"
 
-    await until(told, 20, "the record says CANCELLED")
+    await until(is_cancelled, 20, "the record says CANCELLED")
     for group in ("a", "b"):
-        await until(lambda g=group: idle(cluster, g), 20, f"{group} is idle")
+        await until(lambda g=group: is_idle(cluster, g), 20, f"{group} is idle")
 
 
 @pytest.mark.parametrize("moment", ["prefill", "mid-stream"])
@@ -112,16 +112,16 @@ async def test_a_delete_ends_the_stream_at_any_gateway(cluster: Cluster, where: 
     seen, task = await start(cluster, at=0 if moment == "prefill" else 10, **more)
     record = await until(lambda: cluster.stream(seen.stream), 20, "the record")
     assert record.owner == "gw1"
-    url = cluster.url if where == "its own gateway" else second(cluster)
-    status, told = await delete(url, seen.stream)
-    assert (status, told["id"]) == (200, seen.stream) and told["state"] in ("CANCELLING", "CANCELLED")
-    await ended(cluster, seen, task)
-    assert (await delete(second(cluster), seen.stream))[0] == 200, "a second time it is no error"
+    url = cluster.url if where == "its own gateway" else second_gateway_url(cluster)
+    status, reply = await delete(url, seen.stream)
+    assert (status, reply["id"]) == (200, seen.stream) and reply["state"] in ("CANCELLING", "CANCELLED")
+    await assert_cancelled(cluster, seen, task)
+    assert (await delete(second_gateway_url(cluster), seen.stream))[0] == 200, "a second time it is no error"
 
 
-async def test_nobody_else_learns_of_a_stream_that_does_not_exist(cluster: Cluster) -> None:
-    status, told = await delete(second(cluster), "r" + "a" * 26)
-    assert (status, told["error"]["code"]) == (404, "not_found")  # type: ignore[index]
+async def test_delete_of_an_unknown_stream_is_404(cluster: Cluster) -> None:
+    status, reply = await delete(second_gateway_url(cluster), "r" + "a" * 26)
+    assert (status, reply["error"]["code"]) == (404, "not_found")  # type: ignore[index]
 
 
 async def test_a_cancel_reaches_a_stream_that_is_moving(cluster: Cluster) -> None:
@@ -147,27 +147,27 @@ async def test_a_cancel_reaches_a_stream_that_is_moving(cluster: Cluster) -> Non
                 process.resume()
     await cluster.ready("a", "b")
     for group in ("a", "b"):
-        await until(lambda g=group: idle(cluster, g), 10, f"{group} is idle")
+        await until(lambda g=group: is_idle(cluster, g), 10, f"{group} is idle")
 
 
-async def test_an_operators_cancel_is_carried_out_by_the_owner_once(cluster: Cluster) -> None:
+async def test_cancel_intent_is_executed_once_by_the_owner(cluster: Cluster) -> None:
     seen, task = await start(cluster)
     written = await cancel_stream(cluster.store, cluster.keys, seen.stream, reason="too long")
-    said = await word(cluster, written)
-    assert (said.executor, said.state, said.outcome) == ("gateway/gw1", "done", "cancelled")
+    intent_status = await wait_for_status(cluster, written)
+    assert (intent_status.executor, intent_status.state, intent_status.outcome) == ("gateway/gw1", "done", "cancelled")
     record = await cluster.store.get(cluster.keys.stream(seen.stream))
     (status,) = (await cluster.store.range(cluster.keys.intent_statuses(written.intent.intent))).kvs
     assert decode(StreamRecord, record.value).state == "CANCELLED" and record.mod_revision < status.mod_revision
-    await ended(cluster, seen, task)
+    await assert_cancelled(cluster, seen, task)
     statuses = await cluster.store.range(cluster.keys.intent_statuses(written.intent.intent))
     assert len(statuses.kvs) == 1, "no other gateway and no daemon said anything"
     assert statuses.kvs[0].lease != 0, "it fades"
 
 
-async def test_an_intent_for_another_term_or_an_old_one_is_expired_and_does_nothing(cluster: Cluster) -> None:
+async def test_stale_intent_expires(cluster: Cluster) -> None:
     seen, task = await start(cluster)
     written = await cancel_stream(cluster.store, cluster.keys, seen.stream)
-    await word(cluster, written)
+    await wait_for_status(cluster, written)
     await asyncio.wait_for(task, 45)
     seen, task = await start(cluster)
     terms = {"terms": {seen.stream: 7}}
@@ -179,79 +179,83 @@ async def test_an_intent_for_another_term_or_an_old_one_is_expired_and_does_noth
     )  # fmt: skip
     for intent in (other, late):
         await cluster.store.put(cluster.keys.intent(intent.intent), encode(intent))
-        said = await word(cluster, WrittenIntent(intent, ("gw1",), 0))
-        assert (said.state, said.outcome) == ("expired", "expired"), said
-    assert "2 d ago" in said.message
+        intent_status = await wait_for_status(cluster, WrittenIntent(intent, ("gw1",), 0))
+        assert (intent_status.state, intent_status.outcome) == ("expired", "expired"), intent_status
+    assert "2 d ago" in intent_status.message
     count = len(seen.ids)
     await until(lambda: len(seen.ids) > count + 5, 20, "the stream goes on")
     await delete(cluster.url, seen.stream)
-    await ended(cluster, seen, task)
+    await assert_cancelled(cluster, seen, task)
 
 
-async def test_an_operator_moves_a_stream_and_its_client_sees_one_answer(cluster: Cluster) -> None:
+async def test_operator_migration_keeps_the_answer(cluster: Cluster) -> None:
     whole = asyncio.create_task(watch(cluster.url, body(tokens=400), group="b"))
     seen, task = await start(cluster, 400, at=20)
-    said = await word(cluster, await migrate_stream(cluster.store, cluster.keys, seen.stream, to="b"))
-    assert (said.outcome, said.moved) == ("migrated", 1)
+    intent_status = await wait_for_status(
+        cluster, await migrate_stream(cluster.store, cluster.keys, seen.stream, to="b")
+    )
+    assert (intent_status.outcome, intent_status.moved) == ("migrated", 1)
     expected, _ = await asyncio.gather(whole, task)
     assert (seen.error, seen.broken, seen.ids, seen.usage) == (None, [], expected.ids, expected.usage)
     record = await cluster.stream(seen.stream)
     assert record is not None and (record.group, record.migrations) == ("b", 0)
 
 
-async def test_a_move_is_refused_where_it_cannot_be(cluster: Cluster) -> None:
+async def test_impossible_migration_is_refused(cluster: Cluster) -> None:
     seen, task = await start(cluster, watermark={"enabled": True})
-    said = await word(cluster, await migrate_stream(cluster.store, cluster.keys, seen.stream))
-    assert (said.outcome, said.message.split(":")[0]) == ("refused", "not-recoverable")
-    free, other = await start(cluster)
-    said = await word(cluster, await migrate_stream(cluster.store, cluster.keys, free.stream, to="a"))
-    assert (said.outcome, said.message.split(":")[0]) == ("refused", "no-other-worker")
-    for one, running_ in ((seen, task), (free, other)):
-        assert one.error is None and not running_.done(), "a refused move touches nothing"
-        await delete(cluster.url, one.stream)
-    for one, running_ in ((seen, task), (free, other)):
-        await ended(cluster, one, running_)
+    intent_status = await wait_for_status(cluster, await migrate_stream(cluster.store, cluster.keys, seen.stream))
+    assert (intent_status.outcome, intent_status.message.split(":")[0]) == ("refused", "not-recoverable")
+    movable, other = await start(cluster)
+    intent_status = await wait_for_status(
+        cluster, await migrate_stream(cluster.store, cluster.keys, movable.stream, to="a")
+    )
+    assert (intent_status.outcome, intent_status.message.split(":")[0]) == ("refused", "no-other-worker")
+    for stream, reader in ((seen, task), (movable, other)):
+        assert stream.error is None and not reader.done(), "a refused move touches nothing"
+        await delete(cluster.url, stream.stream)
+    for stream, reader in ((seen, task), (movable, other)):
+        await assert_cancelled(cluster, stream, reader)
 
 
 async def test_every_stream_of_a_group_is_moved_away(cluster: Cluster) -> None:
     whole = asyncio.create_task(watch(cluster.url, body(tokens=500), group="b"))
     streams = await asyncio.gather(*(start(cluster, 500) for _ in range(4)))
     written = await migrate_group(cluster.store, cluster.keys, "a")
-    said = await word(cluster, written)
-    assert (said.outcome, said.moved) == ("migrated", 4)
-    assert (await word(cluster, written, "gw2")).outcome == "unchanged"
-    await until(lambda: idle(cluster, "a"), 20, "nothing of it is left on the engine")
+    intent_status = await wait_for_status(cluster, written)
+    assert (intent_status.outcome, intent_status.moved) == ("migrated", 4)
+    assert (await wait_for_status(cluster, written, "gw2")).outcome == "unchanged"
+    await until(lambda: is_idle(cluster, "a"), 20, "nothing of it is left on the engine")
     expected = await whole
     for seen, task in streams:
         await task
         assert (seen.error, seen.broken, seen.ids) == (None, [], expected.ids)
 
 
-async def test_the_time_from_a_cancel_to_an_idle_engine_is_measured(cluster: Cluster) -> None:
+async def test_cancel_to_idle_time_is_published(cluster: Cluster) -> None:
     before = await idle_times(cluster)
     streams = [await start(cluster) for _ in range(3)]
     for seen, _ in streams:
         await delete(cluster.url, seen.stream)
     for seen, task in streams:
-        await ended(cluster, seen, task)
+        await assert_cancelled(cluster, seen, task)
 
     async def measured() -> dict[str, float] | None:
-        now = await idle_times(cluster)
-        return now if now["count"] >= before["count"] + 3 and now["open"] == 0 else None
+        times = await idle_times(cluster)
+        return times if times["count"] >= before["count"] + 3 and times["open"] == 0 else None
 
-    now = await until(measured, 15, "the times are published")
-    assert 0 < now["p50_ms"] <= now["p99_ms"] <= now["max_ms"] < 20_000
-    assert now["orphan_alarms"] == before["orphan_alarms"] == 0
+    times = await until(measured, 15, "the times are published")
+    assert 0 < times["p50_ms"] <= times["p99_ms"] <= times["max_ms"] < 20_000
+    assert times["orphan_alarms"] == before["orphan_alarms"] == 0
 
 
 async def idle_times(cluster: Cluster) -> dict[str, float]:
     record = await cluster.one(cluster.keys.gateway("gw1"), GatewayRecord)
     assert isinstance(record, GatewayRecord)
-    found: dict[str, float] = record.stats["cancel_to_idle"]
-    return found
+    times: dict[str, float] = record.stats["cancel_to_idle"]
+    return times
 
 
-async def test_work_that_no_gateway_claims_is_an_alarm(cluster: Cluster) -> None:
+async def test_unclaimed_engine_work_raises_an_alarm(cluster: Cluster) -> None:
     """Somebody asks the engine past every gateway; a cancel beside it looks at the engine's count."""
     (endpoint,) = await cluster.ready("a")
     key = await cluster.store.get(cluster.keys.secret("a"))

@@ -11,12 +11,12 @@ from tests.support.fakes.scripted_engines import WORD
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
-ABLE = {"capabilities": ["grammar", "penalties", "seed"]}
+CAPABLE = {"capabilities": ["grammar", "penalties", "seed"]}
 GRAMMAR = body(tokens=8, regex="a+")
-WHOLE = {**GRAMMAR, "stream": False, "stream_options": None}
+NOT_STREAMED = {**GRAMMAR, "stream": False, "stream_options": None}
 
 
-async def held(stage, engine, request, path="/v1/completions", **headers):
+async def start_held(stage, engine, request, path="/v1/completions", **headers):
     """Start a request on `engine`; return its id and its task once it has three tokens."""
     engine.hold(3)
     headers["x-infctl-group"] = engine.record.group
@@ -27,7 +27,11 @@ async def held(stage, engine, request, path="/v1/completions", **headers):
 
     async def begun():
         streams = await stage.cluster.get(stage.cluster.admin + "/v1/streams")
-        return [name for name, one in streams.items() if (one["group"], one["committed"]) == (engine.record.group, 3)]
+        return [
+            name
+            for name, stream in streams.items()
+            if (stream["group"], stream["committed"]) == (engine.record.group, 3)
+        ]
 
     return (await until(begun, 20, "the request has three tokens"))[0], task
 
@@ -39,7 +43,7 @@ async def contract(stage, request, path="/v1/completions"):
 
 
 def carried(engine):
-    return [one["sampling_params"].get("custom_params", {}).get("infctl_k") for one in engine.generated]
+    return [request["sampling_params"].get("custom_params", {}).get("infctl_k") for request in engine.generated]
 
 
 def is_whole(seen):
@@ -47,11 +51,11 @@ def is_whole(seen):
 
 
 async def test_a_grammar_is_promised_once_the_pool_can_lose_any_group(stage):
-    await stage.add(**ABLE)
+    await stage.add(**CAPABLE)
     await stage.add()
     assert await contract(stage, GRAMMAR) == "none; reason=grammar"
-    assert await contract(stage, WHOLE) == "restart-only; reason=grammar"
-    await stage.add(**ABLE)
+    assert await contract(stage, NOT_STREAMED) == "restart-only; reason=grammar"
+    await stage.add(**CAPABLE)
     assert await contract(stage, GRAMMAR) == "continuable; reason=endpoint-not-deterministic"
     assert await contract(stage, {**GRAMMAR, "stop_regex": "b"}) == "none; reason=stop-regex"
     beams = {"text": "a", "stream": True, "sampling_params": {"beam_width": 2}}
@@ -59,11 +63,11 @@ async def test_a_grammar_is_promised_once_the_pool_can_lose_any_group(stage):
 
 
 async def test_a_penalty_from_the_models_defaults_is_replayed(stage):
-    fields = {**ABLE, "sampling_defaults": {"repetition_penalty": 1.05}}
+    fields = {**CAPABLE, "sampling_defaults": {"repetition_penalty": 1.05}}
     first = await stage.add(**fields)
     second = await stage.add(**fields)
     chat = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 8}
-    _, task = await held(stage, first, chat, "/v1/chat/completions")
+    _, task = await start_held(stage, first, chat, "/v1/chat/completions")
     await stage.kill(first)
     assert (await task)[1]["choices"][0]["message"]["content"] == WORD * 8
     assert carried(second) == [3] and second.generated[0]["sampling_params"]["repetition_penalty"] == 1.05
@@ -71,10 +75,10 @@ async def test_a_penalty_from_the_models_defaults_is_replayed(stage):
 
 @pytest.mark.parametrize("fields", [{"regex": "a+"}, {"frequency_penalty": 1}, {"temperature": 1, "seed": 5}])
 async def test_a_replay_passes_over_a_group_without_the_capability(stage, fields):
-    first = await stage.add(**ABLE)
+    first = await stage.add(**CAPABLE)
     unable = await stage.add()
-    able = await stage.add(**ABLE)
-    _, task = await held(stage, first, body(tokens=8, **fields))
+    able = await stage.add(**CAPABLE)
+    _, task = await start_held(stage, first, body(tokens=8, **fields))
     await stage.kill(first)
     assert is_whole(await task) and not unable.generated
     assert carried(able) == [None if "seed" in fields else 3]
@@ -83,18 +87,18 @@ async def test_a_replay_passes_over_a_group_without_the_capability(stage, fields
 
 @pytest.mark.parametrize("role", ["unified", "prefill", "decode"])
 async def test_no_token_is_committed_without_the_receipt_of_every_worker(stage, role):
-    first = await stage.add(**ABLE)
-    _, task = await held(stage, first, GRAMMAR)
+    first = await stage.add(**CAPABLE)
+    _, task = await start_held(stage, first, GRAMMAR)
     roles = ["unified"] if role == "unified" else ["prefill", "decode"]
-    workers = {one: await stage.add(**ABLE, role=one) for one in roles}
+    workers = {worker_role: await stage.add(**CAPABLE, role=worker_role) for worker_role in roles}
     workers[role].receipts = False
     if role == "prefill":
         workers[role].hold()  # so that the decode worker is first
     await stage.kill(first)
-    await until(lambda: all(one.generated for one in workers.values()), 20, "the replay is sent")
+    await until(lambda: all(worker.generated for worker in workers.values()), 20, "the replay is sent")
     workers[role].flowing.set()
     await until(lambda: workers[role].record.launch in withdrawn(stage), 20, "the gateway distrusts the worker")
-    last = await stage.add(**ABLE)
+    last = await stage.add(**CAPABLE)
     assert is_whole(await task) and carried(last) == [3] and carried(workers[role]) == [3]
 
 
@@ -103,10 +107,10 @@ def withdrawn(stage):
 
 
 async def test_a_pairs_tokens_wait_for_the_prefill_workers_receipt(stage):
-    first = await stage.add(**ABLE)
-    name, task = await held(stage, first, GRAMMAR)
-    prefill = await stage.add(**ABLE, role="prefill")
-    decode_ = await stage.add(**ABLE, role="decode")
+    first = await stage.add(**CAPABLE)
+    name, task = await start_held(stage, first, GRAMMAR)
+    prefill = await stage.add(**CAPABLE, role="prefill")
+    decode_ = await stage.add(**CAPABLE, role="decode")
     prefill.hold()
     await stage.kill(first)
 
@@ -119,19 +123,19 @@ async def test_a_pairs_tokens_wait_for_the_prefill_workers_receipt(stage):
     assert is_whole(await task) and carried(prefill) == carried(decode_) == [3]
 
 
-async def test_a_worker_that_refuses_a_replay_does_not_make_the_request_invalid(stage):
-    first, refusing, last = [await stage.add(**ABLE) for _ in range(3)]
+async def test_refused_replay_tries_another_worker(stage):
+    first, refusing, last = [await stage.add(**CAPABLE) for _ in range(3)]
     refusing.refuses = True
-    _, task = await held(stage, first, GRAMMAR)
+    _, task = await start_held(stage, first, GRAMMAR)
     await stage.kill(first)
     assert is_whole(await task) and carried(refusing) == carried(last) == [3]
 
 
 @pytest.mark.parametrize("why", ["never continuable", "no capable group is left", "no receipt"])
 async def test_a_request_that_is_not_streamed_starts_again(stage, why):
-    first = await stage.add(**({} if why == "never continuable" else ABLE))
-    _, task = await held(stage, first, {**WHOLE, "logprobs": 0, "stop": WORD * 9})
-    second = await stage.add(**(ABLE if why == "no receipt" else {}))
+    first = await stage.add(**({} if why == "never continuable" else CAPABLE))
+    _, task = await start_held(stage, first, {**NOT_STREAMED, "logprobs": 0, "stop": WORD * 9})
+    second = await stage.add(**(CAPABLE if why == "no receipt" else {}))
     second.receipts = False
     await stage.kill(first)
     if why == "no receipt":
@@ -143,10 +147,10 @@ async def test_a_request_that_is_not_streamed_starts_again(stage, why):
     assert choice["logprobs"]["text_offset"] == [len(WORD) * n for n in range(8)] and len(choice["token_ids"]) == 8
 
 
-async def test_a_request_is_not_restarted_once_a_reader_has_seen_its_tokens(stage):
+async def test_no_restart_after_a_reader_saw_tokens(stage):
     first = await stage.add()
     second = await stage.add()
-    name, task = await held(stage, first, WHOLE)
+    name, task = await start_held(stage, first, NOT_STREAMED)
     seen = Seen(headers={"x-infctl-request-id": name})
     reader = asyncio.create_task(come_back(stage.cluster.url, seen))
     await until(lambda: len(seen.ids) == 3, 20, "the reader has the tokens")
@@ -156,8 +160,8 @@ async def test_a_request_is_not_restarted_once_a_reader_has_seen_its_tokens(stag
 
 
 async def test_an_older_gateway_cannot_take_over_a_grammar(stage):
-    first = await stage.add(**ABLE)
-    name, task = await held(stage, first, GRAMMAR, **{"x-infctl-resume": "on"})
+    first = await stage.add(**CAPABLE)
+    name, task = await start_held(stage, first, GRAMMAR, **{"x-infctl-resume": "on"})
     stored = await until(lambda: stage.cluster.store.get(stage.cluster.keys.prompt(name)), 20, "it is journalled")
     assert decode(PromptRecord, stored.value).surface not in ("chat", "completion", "generate")
     first.flowing.set()

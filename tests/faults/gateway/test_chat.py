@@ -19,7 +19,7 @@ from tests.support.clusters.cluster import BIN, Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
-QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
 MESSAGES: list[Any] = [
     {"role": "system", "content": "Say what happens."},
     {"role": "user", "content": [{"type": "text", "text": "A worker dies \N{GRINNING FACE}"}]},
@@ -35,7 +35,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
     config = folder / "gateway.yaml"
     config.write_text("apiVersion: infctl/v1\nkind: GatewayConfig\nkeepAliveSeconds: 0.3\n")
     command = [str(BIN / "infctl-gateway"), "--config", str(config)]
-    async with running(folder, sim=("--sim-decode-seconds", "0.02"), gateway=command, **QUICK) as cluster:
+    async with running(folder, sim=("--sim-decode-seconds", "0.02"), gateway=command, **FAST_RESTART) as cluster:
         yield cluster
 
 
@@ -52,7 +52,7 @@ def client(cluster: Cluster, group: str = "") -> openai.AsyncOpenAI:
     )
 
 
-class Heard:
+class ChatOutput:
     """What a user of the client keeps of a stream."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Heard:
         self.responses: set[str] = set()
         self.usage: Any = None
 
-    def take(self, chunk: Any) -> None:
+    def add_chunk(self, chunk: Any) -> None:
         self.responses.add(chunk.id)
         self.usage = chunk.usage or self.usage
         for choice in chunk.choices:
@@ -73,25 +73,25 @@ class Heard:
             self.finish += [choice.finish_reason] if choice.finish_reason else []
 
 
-async def talk(cluster: Cluster, heard: Heard, group: str = "", **more: Any) -> Heard:
-    given = {**GREEDY, "extra_body": IDS, "stream_options": {"include_usage": True}, **more}
+async def stream_chat(cluster: Cluster, output: ChatOutput, group: str = "", **more: Any) -> ChatOutput:
+    request = {**GREEDY, "extra_body": IDS, "stream_options": {"include_usage": True}, **more}
     async with client(cluster, group) as ai:
-        stream = await ai.chat.completions.create(stream=True, **given)
+        stream = await ai.chat.completions.create(stream=True, **request)
         async for chunk in stream:
-            heard.take(chunk)
-    return heard
+            output.add_chunk(chunk)
+    return output
 
 
-def assert_same(heard: Heard, expected: Heard) -> None:
-    assert heard.ids == expected.ids and heard.text == expected.text
-    assert heard.roles == ["assistant"] and heard.finish == expected.finish and len(heard.responses) == 1
-    assert heard.usage.prompt_tokens == expected.usage.prompt_tokens
-    assert heard.usage.completion_tokens == expected.usage.completion_tokens == len(expected.ids)
+def assert_same(output: ChatOutput, expected: ChatOutput) -> None:
+    assert output.ids == expected.ids and output.text == expected.text
+    assert output.roles == ["assistant"] and output.finish == expected.finish and len(output.responses) == 1
+    assert output.usage.prompt_tokens == expected.usage.prompt_tokens
+    assert output.usage.completion_tokens == expected.usage.completion_tokens == len(expected.ids)
 
 
-async def test_the_sync_client_reads_on_over_a_killed_rank(cluster: Cluster) -> None:
-    expected = await talk(cluster, Heard(), "b", max_completion_tokens=120)
-    heard = Heard()
+async def test_sync_client_survives_a_killed_rank(cluster: Cluster) -> None:
+    expected = await stream_chat(cluster, ChatOutput(), "b", max_completion_tokens=120)
+    output = ChatOutput()
 
     def read() -> None:
         with openai.OpenAI(
@@ -101,60 +101,63 @@ async def test_the_sync_client_reads_on_over_a_killed_rank(cluster: Cluster) -> 
             for chunk in ai.chat.completions.create(
                 stream=True, max_completion_tokens=120, extra_body=IDS, stream_options=options, **GREEDY
             ):
-                heard.take(chunk)
+                output.add_chunk(chunk)
 
     task = asyncio.create_task(asyncio.to_thread(read))
-    await until(lambda: len(heard.ids) >= 40, 20, "40 tokens")
+    await until(lambda: len(output.ids) >= 40, 20, "40 tokens")
     (await cluster.rank("a", 0)).kill()
     await task
-    assert_same(heard, expected)
+    assert_same(output, expected)
 
 
-async def test_the_client_lives_through_keep_alives_of_a_frozen_rank(cluster: Cluster) -> None:
+async def test_client_survives_keep_alives(cluster: Cluster) -> None:
     rank, tokens = await cluster.rank("a", 1), 300  # six seconds: the freeze may come late
-    expected = Heard()
-    heard = Heard()
-    whole = asyncio.create_task(talk(cluster, expected, "b", max_tokens=tokens))
-    task = asyncio.create_task(talk(cluster, heard, "a", max_tokens=tokens))
-    raw = asyncio.create_task(_raw(cluster, "a", tokens))
-    await until(lambda: len(heard.ids) >= 20, 20, "20 tokens")
+    expected = ChatOutput()
+    output = ChatOutput()
+    whole = asyncio.create_task(stream_chat(cluster, expected, "b", max_tokens=tokens))
+    task = asyncio.create_task(stream_chat(cluster, output, "a", max_tokens=tokens))
+    raw = asyncio.create_task(read_raw_lines(cluster, "a", tokens))
+    await until(lambda: len(output.ids) >= 20, 20, "20 tokens")
     rank.suspend()
     await asyncio.gather(whole, task)
     lines = await raw
     with contextlib.suppress(psutil.NoSuchProcess):
         rank.kill()  # or the next test would wait for the daemon to do it
-    assert_same(heard, expected)
+    assert_same(output, expected)
     pings = [i for i, line in enumerate(lines) if line == ": ping"]
     assert pings, "a silence of two seconds is filled"
     assert all(lines[i + 1] != "" for i in pings), "no comment is a block of its own"
     assert any(line.startswith(": infctl migrated") for line in lines)
 
 
-async def _raw(cluster: Cluster, group: str, tokens: int) -> list[str]:
-    asked = {**GREEDY, **IDS, "max_tokens": tokens, "stream": True}
+async def read_raw_lines(cluster: Cluster, group: str, tokens: int) -> list[str]:
+    request = {**GREEDY, **IDS, "max_tokens": tokens, "stream": True}
     async with (
         aiohttp.ClientSession(read_bufsize=2**20) as http,
-        http.post(f"{cluster.url}/v1/chat/completions", json=asked, headers={"x-infctl-group": group}) as answer,
+        http.post(f"{cluster.url}/v1/chat/completions", json=request, headers={"x-infctl-group": group}) as answer,
     ):
         return [raw.decode().rstrip("\n") async for raw in answer.content]
 
 
-async def test_a_character_that_a_death_cuts_in_two_comes_out_whole(cluster: Cluster) -> None:
+async def test_failover_keeps_multibyte_characters_whole(cluster: Cluster) -> None:
     """Each of many streams is cut at another place; some cuts fall inside a character of several tokens."""
     prompts = [
         f"Say {word} \N{GRINNING FACE}" for word in ("one", "two", "three", "four", "five", "six", "seven", "eight")
     ]
-    asked = [{"messages": [{"role": "user", "content": p}], "max_tokens": 160} for p in prompts]
-    expected = await asyncio.gather(*(talk(cluster, Heard(), "b", **one) for one in asked))
-    heard = [Heard() for _ in asked]
-    tasks = [asyncio.create_task(talk(cluster, h, "a", **one)) for h, one in zip(heard, asked, strict=True)]
-    await until(lambda: min(len(h.ids) for h in heard) >= 50, 20, "50 tokens each")
+    requests = [{"messages": [{"role": "user", "content": p}], "max_tokens": 160} for p in prompts]
+    expected = await asyncio.gather(*(stream_chat(cluster, ChatOutput(), "b", **request) for request in requests))
+    outputs = [ChatOutput() for _ in requests]
+    tasks = [
+        asyncio.create_task(stream_chat(cluster, output, "a", **request))
+        for output, request in zip(outputs, requests, strict=True)
+    ]
+    await until(lambda: min(len(output.ids) for output in outputs) >= 50, 20, "50 tokens each")
     (await cluster.rank("a", 1)).kill()
     await asyncio.gather(*tasks)
-    for got, whole in zip(heard, expected, strict=True):
-        assert_same(got, whole)
-        assert "\ufffd" not in got.text
-    sizes = {len(char.encode()) for got in heard for char in got.text}
+    for output, whole in zip(outputs, expected, strict=True):
+        assert_same(output, whole)
+        assert "\ufffd" not in output.text
+    sizes = {len(char.encode()) for output in outputs for char in output.text}
     assert sizes >= {1, 3, 4}, "longer characters did occur, emoji among them"
 
 
@@ -167,7 +170,7 @@ async def test_a_whole_answer_has_choices_usage_and_log_probabilities(cluster: C
     for choice in whole.choices:
         assert choice.message.role == "assistant" and choice.finish_reason == "length"
         assert choice.logprobs and choice.logprobs.content and len(choice.logprobs.content) == 12
-        assert all(len(one.top_logprobs) == 3 and one.logprob <= 0 for one in choice.logprobs.content)
+        assert all(len(token.top_logprobs) == 3 and token.logprob <= 0 for token in choice.logprobs.content)
     assert whole.usage and whole.usage.completion_tokens == 24
     assert whole.id.startswith("chatcmpl-r")
 
@@ -197,8 +200,8 @@ async def test_a_worker_that_cannot_render_is_passed_over(cluster: Cluster) -> N
     main = (await cluster.tree("a"))[0]
     main.suspend()
     try:
-        heard = await asyncio.wait_for(talk(cluster, Heard(), max_tokens=5), 45)
-        assert len(heard.ids) == 5
+        output = await asyncio.wait_for(stream_chat(cluster, ChatOutput(), max_tokens=5), 45)
+        assert len(output.ids) == 5
     finally:
         with contextlib.suppress(psutil.NoSuchProcess):  # its daemon may have ended it by now
             main.resume()
@@ -248,7 +251,7 @@ async def test_a_bad_chat_names_its_field(cluster: Cluster, change, status, para
 @pytest.mark.parametrize(
     "data", [b"", b"{", b"\xff\xfe", b'{"model":"tiny","messages":[{"role":"user","content":"\xff"}]}']
 )
-async def test_what_is_no_utf8_json_is_refused(cluster: Cluster, data: bytes) -> None:
+async def test_malformed_json_is_refused(cluster: Cluster, data: bytes) -> None:
     async with aiohttp.ClientSession() as http, http.post(cluster.url + "/v1/chat/completions", data=data) as answer:
         error = json.loads(await answer.read())["error"]
     assert answer.status == 400 and error["code"] == "malformed_json"

@@ -47,12 +47,12 @@ async def key_of(cluster: Cluster, group: str) -> str:
     return decode(Secret, kv.value).api_key
 
 
-async def answers(endpoint: EndpointRecord, key: str) -> bool:
+async def answers_probe(endpoint: EndpointRecord, key: str) -> bool:
     """The engine says yes to the probe that a gateway would believe."""
     return (await ask(f"{endpoint.url}/v1/loads?include=core", key))[0] == 200
 
 
-async def end(cluster: Cluster, group: str) -> None:
+async def end_launch(cluster: Cluster, group: str) -> None:
     """Delete the group's specification and wait until its daemon is ending the launch."""
     await cluster.store.txn([], [Delete(cluster.keys.group_spec(group))])
 
@@ -63,36 +63,36 @@ async def end(cluster: Cluster, group: str) -> None:
 
 
 async def routable(cluster: Cluster) -> list[str]:
-    found = (await cluster.get(cluster.admin + "/v1/status"))["routable"]
-    assert isinstance(found, list)
-    return found
+    launches = (await cluster.get(cluster.admin + "/v1/status"))["routable"]
+    assert isinstance(launches, list)
+    return launches
 
 
-async def only(cluster: Cluster, *launches: str, seconds: float) -> None:
-    async def those() -> bool:
+async def wait_until_routable(cluster: Cluster, *launches: str, seconds: float) -> None:
+    async def are_routable() -> bool:
         return await routable(cluster) == sorted(launches)
 
-    await until(those, seconds, f"only {launches} are routable")
+    await until(are_routable, seconds, f"only {launches} are routable")
 
 
-async def test_a_gateway_started_while_etcd_is_frozen_does_not_feed_a_launch_that_is_ended(tmp_path: Path) -> None:
+async def test_start_without_etcd_skips_an_ended_launch(tmp_path: Path) -> None:
     async with with_a_stubborn_b(tmp_path) as (cluster, a, b):
         key = await key_of(cluster, "b")
         file = tmp_path / "gateway" / "gw1.snapshot.json"
 
-        def kept() -> bool:
-            found = json.loads(file.read_bytes()) if file.exists() else {"secrets": {}}
-            return {s["launch"] for s in found["secrets"].values()} == {a.launch, b.launch}
+        def is_in_snapshot() -> bool:
+            snapshot = json.loads(file.read_bytes()) if file.exists() else {"secrets": {}}
+            return {s["launch"] for s in snapshot["secrets"].values()} == {a.launch, b.launch}
 
-        await until(kept, 10, "both are in the snapshot")
+        await until(is_in_snapshot, 10, "both are in the snapshot")
         cluster.processes["gateway"].kill()
         cluster.processes["gateway"].wait(10)
-        await end(cluster, "b")
+        await end_launch(cluster, "b")
         cluster.etcd.freeze()
         try:
             await cluster.start_gateway()
-            await only(cluster, a.launch, seconds=10)
-            assert await answers(b, key), "its engine would have been believed"
+            await wait_until_routable(cluster, a.launch, seconds=10)
+            assert await answers_probe(b, key), "its engine would have been believed"
             refused = await watch(cluster.url, body(tokens=5), group="b")
             assert refused.error is not None and refused.error["type"] == "unavailable"
             served = await watch(cluster.url, body(tokens=5))
@@ -103,7 +103,7 @@ async def test_a_gateway_started_while_etcd_is_frozen_does_not_feed_a_launch_tha
 
 
 @asynccontextmanager
-async def behind(target: str) -> AsyncIterator[Proxy]:
+async def proxy_to(target: str) -> AsyncIterator[Proxy]:
     proxy = Proxy(target)
     await proxy.heal()
     try:
@@ -112,8 +112,8 @@ async def behind(target: str) -> AsyncIterator[Proxy]:
         await proxy.close()
 
 
-async def test_a_gateway_that_is_cut_off_from_etcd_hears_of_an_ended_launch_from_its_daemon(tmp_path: Path) -> None:
-    async with with_a_stubborn_b(tmp_path) as (cluster, a, b), behind(cluster.etcd.endpoint) as proxy:
+async def test_partitioned_gateway_learns_of_an_ended_launch(tmp_path: Path) -> None:
+    async with with_a_stubborn_b(tmp_path) as (cluster, a, b), proxy_to(cluster.etcd.endpoint) as proxy:
         cluster.processes["gateway"].terminate()
         cluster.processes["gateway"].wait(15)
         cluster.gateway_flags = ["--endpoints", proxy.endpoint]
@@ -121,21 +121,21 @@ async def test_a_gateway_that_is_cut_off_from_etcd_hears_of_an_ended_launch_from
         await cluster.ready("a", "b")
         key = await key_of(cluster, "b")
         proxy.swallow()
-        await end(cluster, "b")
-        await only(cluster, a.launch, seconds=20)
-        assert await answers(b, key), "its engine would have gone on being fed"
+        await end_launch(cluster, "b")
+        await wait_until_routable(cluster, a.launch, seconds=20)
+        assert await answers_probe(b, key), "its engine would have gone on being fed"
         served = [await watch(cluster.url, body(tokens=5)) for _ in range(4)]
         assert [s for s in served if s.error or len(s.ids) != 5] == []
         proxy.pass_on()
 
 
-async def test_a_worker_whose_daemon_is_cut_off_from_etcd_is_not_fed_once_its_registration_is_gone(
+async def test_partitioned_daemons_worker_leaves_routing(
     tmp_path: Path,
 ) -> None:
     etcd = await LiveEtcd(BINARIES[0], tmp_path / "etcd").start()
     cluster = Cluster(tmp_path, etcd, record=False)
     try:
-        async with behind(etcd.endpoint) as proxy:
+        async with proxy_to(etcd.endpoint) as proxy:
             config = tmp_path / "node.yaml"
             limits = {"loadsPollSeconds": 0.4, "stallSeconds": 1.2, "probeSeconds": 0.3, "leaseTtlSeconds": 4}
             config.write_text(json.dumps({"apiVersion": "infctl/v1", "kind": "NodeConfig", "limits": limits}))
@@ -151,13 +151,13 @@ async def test_a_worker_whose_daemon_is_cut_off_from_etcd_is_not_fed_once_its_re
                 return await cluster.endpoint("a") is None
 
             await until(gone, 20, "its registration is gone")
-            await only(cluster, seconds=15)
+            await wait_until_routable(cluster, seconds=15)
             status = await cluster.get(cluster.admin + "/v1/status")
             assert status["in_doubt"] == [a.launch], "it was not forgotten: nobody vouches for it"
-            assert await answers(a, key), "its engine would have been believed"
+            assert await answers_probe(a, key), "its engine would have been believed"
             proxy.pass_on()
-            (again,) = await cluster.ready("a", above=a.generation)
-            assert again.launch == a.launch, "the same launch under its next generation"
+            (registered,) = await cluster.ready("a", above=a.generation)
+            assert registered.launch == a.launch, "the same launch under its next generation"
             served = await watch(cluster.url, body(tokens=5))
             assert served.error is None and len(served.ids) == 5
     finally:

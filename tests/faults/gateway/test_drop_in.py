@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 CONFIG = {"streamIds": "on-request", "acceptAnyModel": True, "keepAliveSeconds": 0.2}
 CONFIG["limits"] = {"stallSeconds": 60, "leaseTtlSeconds": 90}  # no stream leaves a worker that a test has stopped
 ENGINE = ("--sim-decode-seconds", "0.01", "--enable-lora", "--lora-paths", "sql=/adapters/sql")
-QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
 COMPLETIONS = "/v1/completions"
 CHAT = "/v1/chat/completions"
 
@@ -41,7 +41,7 @@ async def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     (config := folder / "gateway.yaml").write_text(yaml.safe_dump(CONFIG))
     command = [str(BIN / "infctl-gateway"), "--config", str(config)]
-    async with running(folder, tp=1, sim=ENGINE, gateway=command, **QUICK) as cluster:
+    async with running(folder, tp=1, sim=ENGINE, gateway=command, **FAST_RESTART) as cluster:
         yield cluster
 
 
@@ -88,7 +88,7 @@ async def test_line_parsers_survive_a_migration(cluster, http):
 
 
 @pytest.mark.parametrize("behind_nginx", [False, True])
-async def test_keep_alives_arrive_at_once_and_line_parsers_survive_them(cluster, http, tmp_path, behind_nginx):
+async def test_keep_alives_are_unbuffered_and_parseable(cluster, http, tmp_path, behind_nginx):
     """The worker is stopped, so nothing follows the keep-alive that could push it out of a buffer."""
     rank = await cluster.rank("b", 0)
     pinned = {"x-infctl-group": "b"}
@@ -100,7 +100,7 @@ async def test_keep_alives_arrive_at_once_and_line_parsers_survive_them(cluster,
         rank.suspend()
         try:
             streams = await asyncio.gather(*(client.post(p, json=body) for p, body in bodies(9, stream=True).items()))
-            first = [await one.content.readany() for one in streams]
+            first = [await response.content.readany() for response in streams]
         finally:
             rank.resume()
         assert all(head and not head.strip() for head in first)
@@ -130,8 +130,8 @@ async def test_a_resumed_stream_has_ids_and_a_repeated_request_has_none(http):
 async def test_no_model_and_any_model_mean_the_default(http, path):
     names = [{"model": "tiny"}, {}, {"model": "gpt-4o"}]
     responses = await asyncio.gather(*(post(http, path, bodies(4, **name)[path]) for name in names))
-    assert [one["choices"] for one in responses] == [responses[0]["choices"]] * 3
-    assert [one["model"] for one in responses] == ["tiny", "tiny", "gpt-4o"]
+    assert [response["choices"] for response in responses] == [responses[0]["choices"]] * 3
+    assert [response["model"] for response in responses] == ["tiny", "tiny", "gpt-4o"]
 
 
 @pytest.mark.parametrize("path", [COMPLETIONS, CHAT])

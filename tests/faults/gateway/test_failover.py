@@ -32,14 +32,16 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 
 FAST = ("--sim-decode-seconds", "0.02")
 TOKENS = 300  # six seconds: a stream is still in its middle when a machine that stood still gets to hurting it
-QUICKLY = 10.0  # seconds of silence, with room for a busy machine; a client that nobody helps would wait for minutes
-QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+MAX_GAP_SECONDS = (
+    10.0  # seconds of silence, with room for a busy machine; a client that nobody helps would wait for minutes
+)
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     # its queue takes a hundred at once, however late an engine begins with them
-    async with running(tmp_path_factory.mktemp("cluster"), sim=FAST, maxQueued=200, **QUICK) as cluster:
+    async with running(tmp_path_factory.mktemp("cluster"), sim=FAST, maxQueued=200, **FAST_RESTART) as cluster:
         yield cluster
 
 
@@ -76,7 +78,7 @@ def assert_whole(seen: Seen, expected: Seen) -> None:
     assert seen.done and len(seen.response_ids) == 1
 
 
-async def test_a_killed_rank_is_told_in_numbers_and_in_logs_and_no_prompt_is(cluster: Cluster) -> None:
+async def test_failover_metrics_and_logs_hold_no_prompt(cluster: Cluster) -> None:
     prompt = "Sesame opens the mountain"
     node = await address(cluster.store, cluster.keys)
     before = await cluster.endpoint("a")
@@ -102,42 +104,42 @@ async def test_a_killed_rank_is_told_in_numbers_and_in_logs_and_no_prompt_is(clu
     await until(counted, 30, "the end of the stream and the restart are counted")
     gateway_now = await scrape(cluster.admin)
     node_now = await scrape(node)
-    assert {metric.name for one in (GATEWAY, PROCESS, OURS) for metric in one} <= gateway_now.families
-    assert {metric.name for one in (NODE, PROCESS, OURS) for metric in one} <= node_now.families
-    told = gateway_now.since(gateway_then)
-    moved = {key[1:]: grown for key, grown in told.items() if key[0] == "infctl_gateway_migrations_total"}
+    assert {metric.name for metrics in (GATEWAY, PROCESS, OURS) for metric in metrics} <= gateway_now.families
+    assert {metric.name for metrics in (NODE, PROCESS, OURS) for metric in metrics} <= node_now.families
+    growth = gateway_now.since(gateway_then)
+    moved = {key[1:]: grown for key, grown in growth.items() if key[0] == "infctl_gateway_migrations_total"}
     ((kind, outcome),) = moved
     # the second one where the notice comes later than the next worker's first word
     assert kind in ("process", "data-path") and outcome == "resumed"
-    gap = told["infctl_gateway_client_gap_seconds_sum", kind]
+    gap = growth["infctl_gateway_client_gap_seconds_sum", kind]
     assert 0.02 <= gap <= seen.times[-1] - seen.times[0], "a part of what the client waited"
-    assert told["infctl_gateway_client_gap_seconds_count", kind] == 1
-    assert told["infctl_gateway_recomputed_tokens_total",] == seen.recomputed
-    assert told["infctl_gateway_received_tokens_total",] >= TOKENS
-    assert told["infctl_gateway_ended_streams_total", "completed"] == 1
-    assert told["infctl_gateway_seen_faults_total", "process-exited"] == 1
+    assert growth["infctl_gateway_client_gap_seconds_count", kind] == 1
+    assert growth["infctl_gateway_recomputed_tokens_total",] == seen.recomputed
+    assert growth["infctl_gateway_received_tokens_total",] >= TOKENS
+    assert growth["infctl_gateway_ended_streams_total", "completed"] == 1
+    assert growth["infctl_gateway_seen_faults_total", "process-exited"] == 1
     assert gateway_now["infctl_gateway_sequence_gaps_total",] == 0
     assert ("infctl_gateway_group_streams", "tiny", "a") in gateway_now
-    told = node_now.since(node_then)
-    assert told["infctl_node_failed_processes_total", "process-exited"] == 1
+    growth = node_now.since(node_then)
+    assert growth["infctl_node_failed_processes_total", "process-exited"] == 1
     assert node_now["infctl_node_group_phase", "tiny", "a", "ready"] == 1
     for timed in ("fault_notice", "kill", "restart"):
-        assert told[f"infctl_node_{timed}_seconds_count",] == 1, timed
+        assert growth[f"infctl_node_{timed}_seconds_count",] == 1, timed
 
     logs = cluster.log("gateway")
     lines = [json.loads(line) for line in logs.splitlines() if seen.stream in line]
-    lost, found = (line for line in lines if line["event"] in ("stream.migrating", "stream.resumed"))
-    for line, group in ((lost, "a"), (found, "b")):
+    lost, resumed = (line for line in lines if line["event"] in ("stream.migrating", "stream.resumed"))
+    for line, group in ((lost, "a"), (resumed, "b")):
         assert line["request_id"] == line["stream"] == seen.stream
         assert (line["term"], line["attempt"], line["gateway_id"]) == (1, 2, "gw1")
         assert (line["pool"], line["group"]) == ("tiny", group) and line["launch"].startswith(f"{group}-")
         assert line["generation"] >= 1 and line["model_revision"] and 30 <= line["position"] <= TOKENS
         assert line["failure_reason"] and line["recovery_action"] == "replay"
-    assert lost["launch"] == before.launch and found["fault"] in ("process-exited", "connection-cut")
-    assert ("fault_id" in found) == (found["fault"] == "process-exited"), "the notice's, once it is there"
-    assert found["gap_ms"] == pytest.approx(gap * 1000.0, abs=1)
-    for said in (prompt, json.dumps(seen.text[:20])[1:-1]):
-        assert said not in logs and said not in cluster.log("noded")
+    assert lost["launch"] == before.launch and resumed["fault"] in ("process-exited", "connection-cut")
+    assert ("fault_id" in resumed) == (resumed["fault"] == "process-exited"), "the notice's, once it is there"
+    assert resumed["gap_ms"] == pytest.approx(gap * 1000.0, abs=1)
+    for content in (prompt, json.dumps(seen.text[:20])[1:-1]):
+        assert content not in logs and content not in cluster.log("noded")
 
 
 async def test_a_killed_main_process_does_not_end_its_stream(cluster: Cluster, expected: Seen) -> None:
@@ -150,7 +152,7 @@ async def test_a_killed_main_process_does_not_end_its_stream(cluster: Cluster, e
     assert seen.cached == seen.usage["prompt_tokens"] - 1, "what the first worker had cached, not the second"
 
 
-async def test_a_frozen_rank_does_not_hold_its_stream_for_five_seconds(cluster: Cluster, expected: Seen) -> None:
+async def test_stream_leaves_a_frozen_rank(cluster: Cluster, expected: Seen) -> None:
     rank = await cluster.rank("a", 1)
     seen, task = await start(cluster, TOKENS, at=40)
     stopped_at = time.monotonic()
@@ -161,30 +163,30 @@ async def test_a_frozen_rank_does_not_hold_its_stream_for_five_seconds(cluster: 
         with contextlib.suppress(Exception):
             rank.resume()
     assert_whole(seen, expected)
-    assert seen.gap_over(stopped_at) < QUICKLY
+    assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
-async def test_a_doubted_group_gets_no_new_request_before_it_is_ended(cluster: Cluster) -> None:
+async def test_suspect_group_gets_no_new_requests(cluster: Cluster) -> None:
     """Nothing runs on it, so no gateway can have noticed: its daemon says so in the endpoint."""
     (before,), rank = await cluster.ready("a"), await cluster.rank("a", 1)
     rank.suspend()
     try:
-        await until(lambda: _doubted(cluster, before), 10, "its daemon doubts it")
+        await until(lambda: is_suspect_or_gone(cluster, before), 10, "its daemon doubts it")
         await cluster.gateway_caught_up()
         served = await asyncio.gather(*(watch(cluster.url, body(tokens=5)) for _ in range(6)))
     finally:
         with contextlib.suppress(Exception):
             rank.resume()
     for seen in served:
-        record = await until(lambda name=seen.stream: _finished(cluster, name), 20, "the record of the end")
+        record = await until(lambda name=seen.stream: read_completed_record(cluster, name), 20, "the record of the end")
         assert record.launch != before.launch and record.migrations == 0
     await cluster.ready("a")
 
 
-async def _doubted(cluster: Cluster, before: EndpointRecord) -> bool:
+async def is_suspect_or_gone(cluster: Cluster, before: EndpointRecord) -> bool:
     """Or ended already: the doubt lasts for a few seconds, in which a busy machine may not look."""
-    found = await cluster.endpoint(before.group)
-    return found is None or found.launch != before.launch or found.state == "suspect"
+    endpoint = await cluster.endpoint(before.group)
+    return endpoint is None or endpoint.launch != before.launch or endpoint.state == "suspect"
 
 
 async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
@@ -201,7 +203,7 @@ async def test_a_frozen_group_does_not_hold_its_stream(cluster: Cluster, expecte
             with contextlib.suppress(Exception):
                 process.resume()
     assert_whole(seen, expected)
-    assert seen.gap_over(stopped_at) < QUICKLY
+    assert seen.gap_over(stopped_at) < MAX_GAP_SECONDS
 
 
 async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, expected: Seen) -> None:
@@ -217,7 +219,7 @@ async def test_a_frozen_detokenizer_does_not_hold_its_stream(cluster: Cluster, e
     assert max(b - a for a, b in pairwise(seen.times)) > 1.0, "nobody was called mute before his time"
 
 
-async def test_a_death_that_nobody_reports_moves_the_stream_on_eof(cluster: Cluster, expected: Seen) -> None:
+async def test_eof_moves_the_stream_without_a_notice(cluster: Cluster, expected: Seen) -> None:
     """The daemon is frozen too: only the broken connection tells."""
     tree = await cluster.tree("a")
     seen, task = await start(cluster, TOKENS, at=30)
@@ -227,7 +229,7 @@ async def test_a_death_that_nobody_reports_moves_the_stream_on_eof(cluster: Clus
         for process in tree:
             with contextlib.suppress(psutil.NoSuchProcess):  # the children die with the main process
                 process.kill()
-        moves = await until(lambda: _moves(cluster, seen.stream), 20, "why it moved is told")
+        moves = await until(lambda: list_migration_reasons(cluster, seen.stream), 20, "why it moved is told")
         assert moves[0].startswith(("eof", "reset", "refused")), "no look at a clock was needed"
         # and new requests are not sent into the dark
         fresh = await watch(cluster.url, body(tokens=5))
@@ -236,10 +238,10 @@ async def test_a_death_that_nobody_reports_moves_the_stream_on_eof(cluster: Clus
         os.kill(cluster.processes["noded"].pid, signal.SIGCONT)
     await task
     assert_whole(seen, expected)
-    assert seen.gap_over(killed_at) < QUICKLY
+    assert seen.gap_over(killed_at) < MAX_GAP_SECONDS
 
 
-async def _moves(cluster: Cluster, stream: str) -> list[str]:
+async def list_migration_reasons(cluster: Cluster, stream: str) -> list[str]:
     """Why the stream left its workers."""
     events = await cluster.events("stream.migrating")
     return [event.message for event in events if event.subject == f"stream/{stream}"]
@@ -252,14 +254,14 @@ async def test_a_rank_dies_while_etcd_is_frozen_and_streams_move(cluster: Cluste
     seen, task = await start(cluster, TOKENS, at=30)
     cluster.etcd.freeze()
     try:
-        killed_at, had = time.monotonic(), len(seen.ids)
+        killed_at, tokens_before = time.monotonic(), len(seen.ids)
         rank.kill()
-        await until(lambda: len(seen.ids) >= had + 50 or task.done(), 20, "it goes on")
+        await until(lambda: len(seen.ids) >= tokens_before + 50 or task.done(), 20, "it goes on")
     finally:
         cluster.etcd.thaw()
     await task
     assert_whole(seen, expected)
-    assert seen.gap_over(killed_at) < QUICKLY
+    assert seen.gap_over(killed_at) < MAX_GAP_SECONDS
     await cluster.ready("a", above=before.generation)
 
 
@@ -305,25 +307,25 @@ async def test_after_the_notice_no_request_goes_to_the_old_launch(cluster: Clust
     launches = await cluster.get(cluster.admin + "/v1/launches")
     last = launches[before.launch]["last_dispatch_at_ms"]  # type: ignore[index]
     assert last > 0, "the old launch had work before"
-    heard = ms_of(json.loads(lines[0])["logged_at"])
-    assert last <= heard < notice.at_ms + 20_000.0, "it got a request after the gateway had heard of its end"
+    notice_seen_ms = ms_of(json.loads(lines[0])["logged_at"])
+    assert last <= notice_seen_ms < notice.at_ms + 20_000.0, "it got a request after the gateway had heard of its end"
     assert [s for s in outcomes if s.error or len(s.ids) != 3] == []
 
 
 async def test_a_hundred_streams_outlive_their_group(cluster: Cluster, expected: Seen) -> None:
     rank = await cluster.rank("a", 1)
-    seen = [Seen() for _ in range(100)]
-    tasks = [asyncio.create_task(watch(cluster.url, body(tokens=TOKENS), s, group="a")) for s in seen]
-    await until(lambda: all(len(s.ids) >= 15 or s.error for s in seen), 60, "every stream runs")
-    assert [s.error for s in seen if s.error] == []
+    streams = [Seen() for _ in range(100)]
+    tasks = [asyncio.create_task(watch(cluster.url, body(tokens=TOKENS), s, group="a")) for s in streams]
+    await until(lambda: all(len(s.ids) >= 15 or s.error for s in streams), 60, "every stream runs")
+    assert [s.error for s in streams if s.error] == []
     rank.kill()
     await asyncio.gather(*tasks)
-    for one in seen:
-        assert_whole(one, expected)
-    assert len({s.stream for s in seen}) == 100
+    for stream in streams:
+        assert_whole(stream, expected)
+    assert len({s.stream for s in streams}) == 100
 
 
-async def test_a_request_that_cannot_be_replayed_is_served_and_ends_honestly(cluster: Cluster) -> None:
+async def test_unreplayable_stream_ends_not_recoverable(cluster: Cluster) -> None:
     seen, task = await start(cluster, 2000, at=20, watermark={"enabled": True})
     assert seen.headers["x-infctl-recovery"] == "none; reason=watermark"
     (await cluster.rank("a", 1)).kill()
@@ -340,18 +342,18 @@ async def test_a_client_that_leaves_ends_the_work_on_the_engine(cluster: Cluster
             seen = Seen()
             task = asyncio.create_task(watch(cluster.url, request, seen, group="a"))
             await until(lambda s=seen, w=wanted: s.status == 200 and len(s.ids) >= w, 10, "the stream runs")
-            spoke = bool(seen.ids)
+            has_tokens = bool(seen.ids)
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
-            if spoke == bool(wanted):
+            if has_tokens == bool(wanted):
                 break
-        assert spoke == bool(wanted), "the client leaves before the first token"
-        await until(lambda: _idle(cluster, "a"), 20, "the engine is idle again, long before its end")
-        await until(lambda s=seen: _state(cluster, s.stream, "CANCELLED"), 20, "the record says CANCELLED")
+        assert has_tokens == bool(wanted), "the client leaves before the first token"
+        await until(lambda: is_idle(cluster, "a"), 20, "the engine is idle again, long before its end")
+        await until(lambda s=seen: has_state(cluster, s.stream, "CANCELLED"), 20, "the record says CANCELLED")
 
 
-async def _idle(cluster: Cluster, group: str) -> bool:
+async def is_idle(cluster: Cluster, group: str) -> bool:
     endpoint = await cluster.endpoint(group)
     assert endpoint
     key = await cluster.store.get(cluster.keys.secret(group))
@@ -359,15 +361,15 @@ async def _idle(cluster: Cluster, group: str) -> bool:
     headers = {"authorization": "Bearer " + json.loads(key.value)["api_key"]}
     async with aiohttp.ClientSession() as http, http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
         loads = (await answer.json())["loads"]
-    return sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in loads) == 0
+    return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads) == 0
 
 
-async def _state(cluster: Cluster, stream: str, state: str) -> bool:
+async def has_state(cluster: Cluster, stream: str, state: str) -> bool:
     record = await cluster.stream(stream)
     return record is not None and record.state == state
 
 
-async def test_a_slow_reader_on_a_one_stream_worker_is_no_quarantine(cluster: Cluster) -> None:
+async def test_slow_reader_causes_no_quarantine(cluster: Cluster) -> None:
     """The client reads nothing for longer than the stall time while megabytes wait for it."""
     host, port = cluster.url.removeprefix("http://").split(":")
     loop = asyncio.get_running_loop()
@@ -393,13 +395,13 @@ async def test_a_slow_reader_on_a_one_stream_worker_is_no_quarantine(cluster: Cl
     assert positions == sorted(set(positions)) and positions[-1] == 400
 
 
-async def _finished(cluster: Cluster, stream: str) -> object:
+async def read_completed_record(cluster: Cluster, stream: str) -> object:
     record = await cluster.stream(stream)
     return record if record is not None and record.state == "COMPLETED" else None
 
 
 @pytest.mark.parametrize("kind", ["noded", "gateway"])
-async def test_a_process_without_a_store_keeps_trying_and_says_so(tmp_path, kind: str) -> None:
+async def test_start_without_etcd_logs_and_retries(tmp_path, kind: str) -> None:
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         port = sock.getsockname()[1]
@@ -411,14 +413,14 @@ async def test_a_process_without_a_store_keeps_trying_and_says_so(tmp_path, kind
         str(BIN / f"infctl-{kind}"), "--endpoints", f"127.0.0.1:{port}", *arguments[kind],
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
-    said = ""
+    output = ""
     try:
         assert process.stdout
         async with asyncio.timeout(PATIENCE):
-            while "unavailable" not in said.lower():
+            while "unavailable" not in output.lower():
                 line = await process.stdout.readline()
-                assert line, f"it ended: {said}"
-                said += line.decode()
+                assert line, f"it ended: {output}"
+                output += line.decode()
         await asyncio.sleep(1.0)
         assert process.returncode is None
     finally:
@@ -428,7 +430,7 @@ async def test_a_process_without_a_store_keeps_trying_and_says_so(tmp_path, kind
             await process.communicate()
 
 
-async def test_a_taken_port_is_told_at_once(cluster: Cluster) -> None:
+async def test_port_in_use_exits_with_a_hint(cluster: Cluster) -> None:
     process = await asyncio.create_subprocess_exec(
         str(BIN / "infctl-gateway"), "--endpoints", cluster.etcd.endpoint,
         "--listen", cluster.url.removeprefix("http://"), "--admin", "127.0.0.1:0",

@@ -63,9 +63,9 @@ async def cluster(tmp_path_factory, site):
     gateway = [str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml")]
     ports = dict(zip("ab", free_ports(2), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
-    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.001"), own=own, gateway=gateway) as made:
-        made.inject = {group: f"http://127.0.0.1:{port}/fault" for group, port in ports.items()}
-        yield made
+    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.001"), own=own, gateway=gateway) as cluster:
+        cluster.inject = {group: f"http://127.0.0.1:{port}/fault" for group, port in ports.items()}
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -101,13 +101,13 @@ async def answer(http, path, body, **headers):
     """Return the text and the prompt's length."""
     response = await http.post(path, json=body, headers=headers)
     assert response.status_code == 200, response.text
-    got = response.json()
+    reply = response.json()
     usage = response.json()["usage"]
     if path == CHAT:
-        return got["choices"][0]["message"]["content"], usage["prompt_tokens"]
+        return reply["choices"][0]["message"]["content"], usage["prompt_tokens"]
     if path == RESPONSES:
-        return got["output"][0]["content"][0]["text"], usage["input_tokens"]
-    return got["content"][0]["text"], usage["input_tokens"] + usage["cache_read_input_tokens"]
+        return reply["output"][0]["content"][0]["text"], usage["input_tokens"]
+    return reply["content"][0]["text"], usage["input_tokens"] + usage["cache_read_input_tokens"]
 
 
 async def refusal(http, body, path=CHAT):
@@ -199,8 +199,8 @@ async def test_urls_are_fetched_only_from_listed_hosts(http, site):
         f"{allowed}/page": "invalid_image",
         f"{allowed}/huge": "field_too_large",
     }.items():
-        found, message = await refusal(http, chat(image(url)))
-        assert found == code and "s3cret" not in message
+        actual_code, message = await refusal(http, chat(image(url)))
+        assert actual_code == code and "s3cret" not in message
     assert not [url for url in site.hits if url.startswith(site.other)]
 
 
@@ -220,11 +220,11 @@ async def test_a_conversation_follows_its_image(cluster, http):
         record = await until(lambda: cluster.stream(response.headers["x-infctl-request-id"]), 30, "its record")
         return record.group, record.routing.cached // 256
 
-    one, two, three = (picture(seed, (560, 560), "JPEG") for seed in (11, 12, 13))
-    await routed(one, "What?", **{"x-infctl-group": "a"})
-    await routed(two, "What?", **{"x-infctl-group": "b"})
-    assert [await routed(two, "Why?"), await routed(one, "Why?")] == [("b", 1), ("a", 1)]
-    assert (await routed(three, "What?"))[1] == 0
+    first, second, third = (picture(seed, (560, 560), "JPEG") for seed in (11, 12, 13))
+    await routed(first, "What?", **{"x-infctl-group": "a"})
+    await routed(second, "What?", **{"x-infctl-group": "b"})
+    assert [await routed(second, "Why?"), await routed(first, "Why?")] == [("b", 1), ("a", 1)]
+    assert (await routed(third, "What?"))[1] == 0
 
 
 async def interrupted(cluster, http, bodies):
@@ -236,7 +236,7 @@ async def interrupted(cluster, http, bodies):
         async with http.stream("POST", path, json=body, headers={"x-infctl-group": "a"}) as response:
             start = await first_tokens(chunks := response.aiter_text())
             await begun.wait()
-            return start + "".join([more async for more in chunks])
+            return start + "".join([chunk async for chunk in chunks])
 
     await http.post(cluster.inject["a"], json={"kind": "hold", "at": 5})
     async with asyncio.TaskGroup() as group:
@@ -244,7 +244,7 @@ async def interrupted(cluster, http, bodies):
         await begun.wait()
         for fault in ({"kind": "wire", "do": "cut"}, {"kind": "clear"}):
             await http.post(cluster.inject["a"], json=fault)
-    return [one.result() for one in streams]
+    return [task.result() for task in streams]
 
 
 async def first_tokens(chunks):

@@ -31,9 +31,9 @@ async def cluster(tmp_path_factory):
     (folder / "gateway.yaml").write_text(yaml.safe_dump({"keysFile": str(folder / "keys.yaml")}))
     gateway = [str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml")]
     restart = {"firstDelaySeconds": 0.3}
-    async with running(folder, tuple(SPEEDS), sim=SIM, own=SPEEDS, gateway=gateway, restart=restart) as made:
-        made.gateway_command = gateway
-        yield made
+    async with running(folder, tuple(SPEEDS), sim=SIM, own=SPEEDS, gateway=gateway, restart=restart) as cluster:
+        cluster.gateway_command = gateway
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")

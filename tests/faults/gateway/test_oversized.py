@@ -103,8 +103,8 @@ async def test_inline_media_and_allowed_urls_are_forwarded(stage: Stage) -> None
     media = [*urls, inline, {"url": inline, "detail": "high"}]
     body = {"text": "x", "image_data": [*media, JPEG], "encoder_urls": [engine.record.url]}
     assert (await stage.post(GENERATE, body))[0] == 200
-    (got,) = engine.generated
-    assert got["image_data"] == [*media, inline] and "encoder_urls" not in got
+    (request,) = engine.generated
+    assert request["image_data"] == [*media, inline] and "encoder_urls" not in request
 
 
 async def test_a_chat_takes_no_media_to_its_renderer(stage: Stage) -> None:

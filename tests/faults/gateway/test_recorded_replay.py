@@ -32,16 +32,16 @@ def replay(lines: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """The effects in order. Fails where a step decides otherwise than the record says it was carried out."""
     kind, events, step = MACHINES[lines[0]["machine"]]
     state = from_wire((kind,), lines[0]["initial"])
-    done: list[dict[str, Any]] = []
+    all_effects: list[dict[str, Any]] = []
     for line in lines[1:]:
         if "initial" in line:
             state = from_wire((kind,), line["initial"])
             continue
         state, effects = step(state, from_wire(get_args(events), line["event"]), line["now"])
-        again = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
-        assert again == line["effects"], line["event"]
-        done += again
-    return done
+        replayed = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
+        assert replayed == line["effects"], line["event"]
+        all_effects += replayed
+    return all_effects
 
 
 TOKENS = 300  # six seconds: it is still in its middle when a machine that stood still gets to the kill

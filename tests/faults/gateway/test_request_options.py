@@ -15,27 +15,29 @@ pytestmark = [pytest.mark.faults]
 
 @pytest.fixture
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("wishes"), ("a",), tp=1, sim=("--sim-decode-seconds", "0.005")) as made:
-        await made.ready("a")
-        yield made
+    async with running(
+        tmp_path_factory.mktemp("wishes"), ("a",), tp=1, sim=("--sim-decode-seconds", "0.005")
+    ) as cluster:
+        await cluster.ready("a")
+        yield cluster
 
 
-async def test_a_client_is_told_no_rather_than_served_without_protection_or_past_its_deadline(cluster: Cluster) -> None:
+async def test_recovery_priority_and_deadline_options(cluster: Cluster) -> None:
     async with aiohttp.ClientSession() as http:
 
-        async def ask(headers: dict[str, str], **more: object) -> tuple[int, dict[str, object]]:
+        async def post(headers: dict[str, str], **more: object) -> tuple[int, dict[str, object]]:
             request = body(tokens=400, **more) | {"stream": False}
             async with http.post(f"{cluster.url}/v1/completions", json=request, headers=headers) as answer:
                 return answer.status, (await answer.json()).get("error", {})
 
         for headers, field in ({"x-infctl-recovery": "require"}, {}), ({}, {"recovery": "require"}):
-            status, error = await ask(headers, watermark={"enabled": True}, **field)
+            status, error = await post(headers, watermark={"enabled": True}, **field)
             assert status == 400 and error["code"] == "recovery_impossible" and "watermark" in str(error)
-        status, error = await ask({"x-infctl-priority": "highest"})
+        status, error = await post({"x-infctl-priority": "highest"})
         assert status == 400 and error["param"] == "x-infctl-priority"
 
-        status, error = await ask({"x-infctl-deadline": "0.2"})
+        status, error = await post({"x-infctl-deadline": "0.2"})
         assert status == 504 and error["type"] == "deadline"
 
-        status, _ = await ask({"x-infctl-recovery": "require"})
+        status, _ = await post({"x-infctl-recovery": "require"})
         assert status == 200

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from openai.types.responses import Response, ResponseStreamEvent
 
-from tests.faults.gateway.test_tool_calls import CALLS, LOOK, QUICK, SIM, THOUGHT, WAIT, answer, written
+from tests.faults.gateway.test_tool_calls import CALLS, FAST_RESTART, LOOK, SIM, THOUGHT, WAIT, answer, format_call
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
@@ -25,8 +25,8 @@ SHORT = answer("So.", CALLS[1:])
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    async with running(tmp_path_factory.mktemp("cluster"), tp=1, sim=SIM, **QUICK) as made:
-        yield made
+    async with running(tmp_path_factory.mktemp("cluster"), tp=1, sim=SIM, **FAST_RESTART) as cluster:
+        yield cluster
 
 
 def connect(url):
@@ -52,7 +52,7 @@ async def other(cluster):
         yield client.responses
 
 
-def say(text, **more):
+def request_for(text, **more):
     return {"model": "tiny", "input": f"Say exactly: {text}", "temperature": 0, **more}
 
 
@@ -73,19 +73,19 @@ def check_events(events):
     assert [event.type for event in events[:2]] == ["response.created", "response.in_progress"]
     final = events[-1].response
     done = []
-    open_ = None
+    open_item_id = None
     for event in events[2:-1]:
         EVENT.validate_python(event.to_dict())
         assert event.output_index == len(done)
         if event.type == "response.output_item.added":
-            assert open_ is None
-            open_ = event.item.id
+            assert open_item_id is None
+            open_item_id = event.item.id
         elif event.type == "response.output_item.done":
-            assert event.item.id == open_
+            assert event.item.id == open_item_id
             done = [*done, event.item.to_dict()]
-            open_ = None
+            open_item_id = None
         else:
-            assert event.item_id == open_
+            assert event.item_id == open_item_id
     assert done == [item.to_dict() for item in final.output] and final.id == events[0].response.id
     thought, text, calls = content(final)
     assert (deltas(events, "reasoning_text"), deltas(events, "output_text")) == (thought, text)
@@ -99,38 +99,38 @@ async def collect(stream, events):
     return events
 
 
-async def shared(responses, response_id):
+async def wait_until_ended(responses, response_id):
     """Return a response as another gateway has it once it has ended."""
 
     async def ended():
         try:
-            found = await responses.retrieve(response_id)
+            response = await responses.retrieve(response_id)
         except openai.NotFoundError:
             return None
-        return found if found.status != "in_progress" else None
+        return response if response.status != "in_progress" else None
 
     return await until(ended, 60, "the response has ended", every=0.1)
 
 
 async def test_a_response_is_the_same_whole_streamed_and_retrieved(ai, other):
-    given = say(SHORT, tools=TOOLS, instructions="Be brief.", metadata={"job": "7"})
-    whole = await ai.create(**given)
-    streamed = check_events(await collect(ai.create(stream=True, **given), []))
+    request = request_for(SHORT, tools=TOOLS, instructions="Be brief.", metadata={"job": "7"})
+    whole = await ai.create(**request)
+    streamed = check_events(await collect(ai.create(stream=True, **request), []))
     assert content(whole) == content(streamed) == ("So.", "Let me look.", CALLS[1:])
     assert (whole.status, whole.instructions, whole.metadata) == ("completed", "Be brief.", {"job": "7"})
     assert 0 < whole.usage.output_tokens_details.reasoning_tokens < whole.usage.output_tokens
     assert whole.usage.output_tokens_details == streamed.usage.output_tokens_details
     for response in (whole, streamed):
-        assert await ai.retrieve(response.id) == response == await shared(other, response.id)
+        assert await ai.retrieve(response.id) == response == await wait_until_ended(other, response.id)
 
 
 async def test_the_clients_helpers_parse_structured_output(ai):
     class City(pydantic.BaseModel):
         name: str
 
-    given = say('{"name": "Oslo"}', text_format=City)
-    assert (await ai.parse(**given)).output_parsed == City(name="Oslo")
-    async with ai.stream(**given) as stream:
+    request = request_for('{"name": "Oslo"}', text_format=City)
+    assert (await ai.parse(**request)).output_parsed == City(name="Oslo")
+    async with ai.stream(**request) as stream:
         snapshots = [event.snapshot async for event in stream if event.type == "response.output_text.delta"]
         assert (await stream.get_final_response()).output_parsed == City(name="Oslo")
     assert snapshots[-1] == '{"name": "Oslo"}'
@@ -141,9 +141,11 @@ async def test_custom_and_namespaced_tools_and_reasoning_summaries(ai):
         {"type": "custom", "name": "patch"},
         {"type": "namespace", "name": "files", "description": "", "tools": [TOOLS[1]]},
     ]
-    text = "<think>So.</think>" + written("patch", json.dumps({"input": "+ a\n- b"})) + written("files.wait", "{}")
-    given = say(text, tools=tools, reasoning={"summary": "auto"}, include=["reasoning.encrypted_content"])
-    async with ai.stream(**given) as stream:
+    text = (
+        "<think>So.</think>" + format_call("patch", json.dumps({"input": "+ a\n- b"})) + format_call("files.wait", "{}")
+    )
+    request = request_for(text, tools=tools, reasoning={"summary": "auto"}, include=["reasoning.encrypted_content"])
+    async with ai.stream(**request) as stream:
         events = [event async for event in stream]
         thought, patch, wait = (await stream.get_final_response()).output
     assert deltas(events, "reasoning_summary_text") == thought.summary[0].text == "So." and thought.encrypted_content
@@ -153,17 +155,17 @@ async def test_custom_and_namespaced_tools_and_reasoning_summaries(ai):
 
 
 async def test_the_token_limit_leaves_a_response_incomplete(ai):
-    events = await collect(ai.create(stream=True, **say(LONG, max_output_tokens=3)), [])
+    events = await collect(ai.create(stream=True, **request_for(LONG, max_output_tokens=3)), [])
     cut = check_events(events)
     assert (events[-1].type, cut.status, cut.output[0].status) == ("response.incomplete", "incomplete", "incomplete")
     assert (cut.incomplete_details.reason, cut.usage.output_tokens) == ("max_output_tokens", 3)
-    roomy = await ai.create(**say("Yes.", max_output_tokens=10**9, include=["message.output_text.logprobs"]))
+    roomy = await ai.create(**request_for("Yes.", max_output_tokens=10**9, include=["message.output_text.logprobs"]))
     assert content(roomy)[1] == "Yes." and len(roomy.output[0].content[0].logprobs) == roomy.usage.output_tokens
 
 
 async def test_a_conversation_continues_by_id_by_reference_or_by_value(ai, other):
-    first = await ai.create(**say(SHORT, tools=TOOLS, instructions="Only for the first turn."))
-    await shared(other, first.id)
+    first = await ai.create(**request_for(SHORT, tools=TOOLS, instructions="Only for the first turn."))
+    await wait_until_ended(other, first.id)
     question = {"role": "user", "content": f"Say exactly: {SHORT}"}
     result = {"type": "function_call_output", "call_id": first.output[-1].call_id, "output": "Say exactly: Done."}
     references = [{"type": "item_reference", "id": item.id} for item in first.output]
@@ -172,8 +174,10 @@ async def test_a_conversation_continues_by_id_by_reference_or_by_value(ai, other
         {"input": [question, *references, result]},
         {"input": [question, *first.output, result]},
     ]
-    seconds = [await other.create(model="tiny", tools=TOOLS, **form) for form in forms]
-    assert {(one.output_text, one.usage.input_tokens) for one in seconds} == {("Done.", seconds[0].usage.input_tokens)}
+    second_turns = [await other.create(model="tiny", tools=TOOLS, **form) for form in forms]
+    assert {(turn.output_text, turn.usage.input_tokens) for turn in second_turns} == {
+        ("Done.", second_turns[0].usage.input_tokens)
+    }
     await other.delete(first.id)
     for responses in (ai, other):
         for call in (responses.retrieve, responses.cancel, responses.delete):
@@ -183,50 +187,52 @@ async def test_a_conversation_continues_by_id_by_reference_or_by_value(ai, other
         await ai.create(model="tiny", **forms[0])
     assert (refused.value.code, refused.value.param) == ("previous_response_not_found", "previous_response_id")
     for later in (
-        {"previous_response_id": seconds[0].id, "input": "x"},
-        {"input": [*references, {"id": seconds[1].output[0].id}]},
+        {"previous_response_id": second_turns[0].id, "input": "x"},
+        {"input": [*references, {"id": second_turns[1].output[0].id}]},
     ):
         assert (await other.create(model="tiny", max_output_tokens=1, **later)).usage.output_tokens == 1
 
 
 async def test_without_store_nothing_is_kept(ai):
-    response = await ai.create(extra_headers={"x-infctl-resume": "on"}, **say("Yes.", store=False))
+    response = await ai.create(extra_headers={"x-infctl-resume": "on"}, **request_for("Yes.", store=False))
     with pytest.raises(openai.NotFoundError):
         await ai.retrieve(response.id)
 
 
 async def test_a_background_response_is_polled_and_cancelled_at_any_gateway(ai, other):
     events = []
-    reader = asyncio.create_task(collect(ai.create(stream=True, background=True, **say(LONG * 2)), events))
+    reader = asyncio.create_task(collect(ai.create(stream=True, background=True, **request_for(LONG * 2)), events))
     await until(lambda: deltas(events, "output_text"), 60, "text")
     running_id = events[0].response.id
     assert (await other.retrieve(running_id)).status == "in_progress"
     with pytest.raises(openai.BadRequestError, match="still in progress"):
-        await other.create(previous_response_id=running_id, **say("No."))
+        await other.create(previous_response_id=running_id, **request_for("No."))
     cancelled = await other.cancel(running_id)
     assert cancelled.status == "cancelled" and cancelled.output_text and LONG.startswith(cancelled.output_text[:5])
     with pytest.raises(openai.APIError, match="cancelled"):
         await reader
     assert await ai.cancel(running_id) == await ai.retrieve(running_id) == cancelled
 
-    queued = await ai.create(background=True, **say("Later."))
+    queued = await ai.create(background=True, **request_for("Later."))
     assert (queued.status, queued.output) == ("in_progress", [])
-    assert (await shared(other, queued.id)).output_text == "Later."
+    assert (await wait_until_ended(other, queued.id)).output_text == "Later."
     with pytest.raises(openai.BadRequestError, match="background: true and stream: true"):
         await ai.retrieve(queued.id, stream=True)
 
 
-async def test_a_workers_death_inside_text_reasoning_or_a_call_changes_nothing(cluster, ai):
+async def test_failover_inside_text_reasoning_or_a_call(cluster, ai):
     arguments = json.dumps({"where": LONG}, ensure_ascii=False)
     cases = {
         "output_text": (LONG, ("", LONG, [])),
         "reasoning_text": (f"<think>{LONG}</think>Yes.", (LONG, "Yes.", [])),
-        "function_call_arguments": (written("look", arguments), ("", "", [("look", arguments)])),
+        "function_call_arguments": (format_call("look", arguments), ("", "", [("look", arguments)])),
     }
     seen = {kind: [] for kind in cases}
     main, *_ = await cluster.tree("a")
-    given = {"stream": True, "tools": TOOLS, "extra_headers": {"x-infctl-group": "a"}}
-    readers = asyncio.gather(*(collect(ai.create(**say(cases[kind][0], **given)), seen[kind]) for kind in cases))
+    request = {"stream": True, "tools": TOOLS, "extra_headers": {"x-infctl-group": "a"}}
+    readers = asyncio.gather(
+        *(collect(ai.create(**request_for(cases[kind][0], **request)), seen[kind]) for kind in cases)
+    )
     await until(lambda: all(deltas(seen[kind], kind) for kind in cases), 60, "every stream is inside its item")
     main.kill()
     for events, (_, expected) in zip(await readers, cases.values(), strict=True):
@@ -236,11 +242,13 @@ async def test_a_workers_death_inside_text_reasoning_or_a_call_changes_nothing(c
 
 async def test_the_client_resumes_at_another_gateway(cluster, ai, other):
     """The last test here: it kills the first gateway."""
-    kept = await ai.create(**say("Kept."))
+    stored = await ai.create(**request_for("Kept."))
     calls = [("look", json.dumps({"where": LONG}, ensure_ascii=False))]
-    polled = await ai.create(background=True, **say(LONG))
+    polled = await ai.create(background=True, **request_for(LONG))
     events = []
-    async with await ai.create(stream=True, background=True, **say(answer(THOUGHT[:40], calls), tools=TOOLS)) as stream:
+    async with await ai.create(
+        stream=True, background=True, **request_for(answer(THOUGHT[:40], calls), tools=TOOLS)
+    ) as stream:
         async for event in stream:
             events.append(event)
             if deltas(events, "reasoning_text"):
@@ -252,7 +260,7 @@ async def test_the_client_resumes_at_another_gateway(cluster, ai, other):
             events.append(event)
             if len(deltas(events, "function_call_arguments")) > 30:
                 break
-    await until(lambda: cluster.store.get(cluster.keys.response(kept.id[5:])), 60, "the response is in etcd")
+    await until(lambda: cluster.store.get(cluster.keys.response(stored.id[5:])), 60, "the response is in etcd")
     await until(lambda: cluster.store.get(cluster.keys.prompt(polled.id[5:])), 60, "the request is journalled")
     cluster.processes["gateway"].kill()
     cluster.processes["gateway"].wait(30)
@@ -264,7 +272,7 @@ async def test_the_client_resumes_at_another_gateway(cluster, ai, other):
         assert [(e.sequence_number, e.type) async for e in again] == [
             (e.sequence_number, e.type) for e in events[after + 1 :]
         ]
-    assert (await shared(other, polled.id)).output_text == LONG
-    assert await other.retrieve(kept.id) == kept
-    following = await other.create(previous_response_id=response_id, **say("Done."))
+    assert (await wait_until_ended(other, polled.id)).output_text == LONG
+    assert await other.retrieve(stored.id) == stored
+    following = await other.create(previous_response_id=response_id, **request_for("Done."))
     assert following.output_text == "Done." and following.usage.input_tokens > len(LONG) // 2

@@ -65,7 +65,7 @@ class Site:
 
     async def phases(self) -> list[str]:
         items = json.loads((await self.cluster.cli("get", "gateways", "-o", "json"))[1])["items"]
-        return [one["status"]["phase"] for one in items if one["metadata"]["name"].startswith("edge")]
+        return [gateway["status"]["phase"] for gateway in items if gateway["metadata"]["name"].startswith("edge")]
 
     async def ready(self) -> int:
         async with aiohttp.ClientSession() as http, http.get(f"{self.url}/ready") as response:
@@ -79,8 +79,8 @@ async def exit_code(process: subprocess.Popen[bytes]) -> int:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def workers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Engines]:
-    async with engines(tmp_path_factory.mktemp("restart")) as made:
-        yield made
+    async with engines(tmp_path_factory.mktemp("restart")) as workers:
+        yield workers
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -91,9 +91,9 @@ async def expected(workers: Engines) -> str:
 @pytest_asyncio.fixture(loop_scope="module")
 async def site(workers: Engines, expected: str) -> AsyncIterator[Site]:
     await workers.hold()
-    yield (made := Site(workers))
+    yield (site := Site(workers))
     await workers.hold(0)
-    for process in made.processes:
+    for process in site.processes:
         process.terminate()
         await exit_code(process)
     # a process waits only a second for its lease's revocation, and the next test would see its record
@@ -116,7 +116,7 @@ async def test_two_restarts_and_a_failed_start_under_load_fail_no_request(site: 
         assert await site.phases() == ["Ready", "Replaced", "Replaced"]
         assert (await site.cluster.get(f"http://127.0.0.1:{site.admin}/v1/status"))["gateway"] == "edge"
         await site.workers.hold(0)
-        assert [await one.task for one in streams] == [expected] * 2
+        assert [await stream.task for stream in streams] == [expected] * 2
         assert [await exit_code(first), await exit_code(second)] == [0, 0]
         await load.serves_more()
 
@@ -126,7 +126,7 @@ async def test_two_restarts_and_a_failed_start_under_load_fail_no_request(site: 
     await until(alone, 60, "the old processes' records are gone", every=0.1)
 
 
-async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancelled(site: Site, expected: str) -> None:
+async def test_replaced_process_fails_over_resumes_and_cancels(site: Site, expected: str) -> None:
     cluster = site.cluster
     old = await site.start()
     moved = await LongStream(site.url).started()
@@ -160,7 +160,7 @@ async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancell
     assert relayed is not None and (relayed.owner, relayed.term) == (name, record.term), "it was not taken over"
 
 
-async def test_an_idle_connection_is_served_once_more_and_then_told_to_close(site: Site) -> None:
+async def test_idle_connection_is_served_once_more(site: Site) -> None:
     old = await site.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
     writer.write(request := b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n")
@@ -256,7 +256,7 @@ async def test_a_new_process_without_etcd_leaves_the_ports_to_the_old_one(site: 
 
 
 @pytest.mark.long
-async def test_daemons_do_not_take_the_streams_of_a_replaced_process_for_orphans(site: Site, expected: str) -> None:
+async def test_replaced_process_streams_are_no_orphans(site: Site, expected: str) -> None:
     await site.start()
     stream = await LongStream(site.url).started()
     await site.start()

@@ -29,8 +29,8 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     folder = tmp_path_factory.mktemp("cluster")
     (folder / "gateway.yaml").write_text(CONFIG)
     command = [str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml")]
-    async with running(folder, tp=1, sim=FAST, gateway=command) as made:
-        yield made
+    async with running(folder, tp=1, sim=FAST, gateway=command) as cluster:
+        yield cluster
 
 
 async def cut_at(url: str, tokens: int, at: int, headers: dict[str, str] = RESUME, **more: object) -> Seen:
@@ -55,13 +55,13 @@ def assert_whole(seen: Seen, expected: Seen) -> None:
     assert seen.done and len(seen.response_ids) == 1
 
 
-async def test_a_client_that_drops_comes_back_within_the_grace_and_misses_nothing(cluster: Cluster) -> None:
-    forgotten = await cut_at(cluster.url, 5000, 5)
-    careless = await cut_at(cluster.url, 5000, 5, headers={})
+async def test_resume_within_the_grace_misses_nothing(cluster: Cluster) -> None:
+    abandoned = await cut_at(cluster.url, 5000, 5)
+    not_resumable = await cut_at(cluster.url, 5000, 5, headers={})
     expected = await watch(cluster.url, body(tokens=250))
 
     seen = await cut_at(cluster.url, 250, 30)
-    record = await until(lambda: _is(cluster, seen.stream, detached=True), 10, "it goes on without a reader")
+    record = await until(lambda: find_record(cluster, seen.stream, detached=True), 10, "it goes on without a reader")
     assert record.state == "DECODING"
     other = Seen(headers=seen.headers)
     await asyncio.gather(come_back(cluster.url, seen), come_back(cluster.url, other))
@@ -70,16 +70,18 @@ async def test_a_client_that_drops_comes_back_within_the_grace_and_misses_nothin
     again = await come_back(cluster.url, Seen(headers=seen.headers))
     assert_whole(again, expected)
 
-    record = await until(lambda: _is(cluster, careless.stream, state="CANCELLED"), 20, "no resume, no grace")
+    record = await until(
+        lambda: find_record(cluster, not_resumable.stream, state="CANCELLED"), 20, "no resume, no grace"
+    )
     assert record.committed < 2500
-    await until(lambda: _is(cluster, forgotten.stream, state="CANCELLED"), 20, "the grace is over")
-    assert (await come_back(cluster.url, Seen(headers=careless.headers))).status == 404
+    await until(lambda: find_record(cluster, abandoned.stream, state="CANCELLED"), 20, "the grace is over")
+    assert (await come_back(cluster.url, Seen(headers=not_resumable.headers))).status == 404
 
 
-async def test_a_position_that_is_not_in_the_answer_is_a_conflict_or_a_rewind(cluster: Cluster) -> None:
+async def test_wrong_position_conflicts_or_rewinds(cluster: Cluster) -> None:
     expected = await watch(cluster.url, body(tokens=40))
     seen = await cut_at(cluster.url, 40, 10)
-    known = seen.mark
+    valid_mark = seen.mark
     seen.mark = f"{seen.position}-00000000"
     refused = await come_back(cluster.url, seen)
     assert refused.status == 409 and refused.error and refused.error["type"] == "conflict"
@@ -87,7 +89,7 @@ async def test_a_position_that_is_not_in_the_answer_is_a_conflict_or_a_rewind(cl
     await come_back(cluster.url, rewound, "?rewind=true")
     assert_whole(rewound, expected)
     assert rewound.headers["x-infctl-position"] == "0"
-    seen.mark = known
+    seen.mark = valid_mark
     seen.error = None
     assert_whole(await come_back(cluster.url, seen), expected)
     async with aiohttp.ClientSession() as http:
@@ -98,31 +100,31 @@ async def test_a_position_that_is_not_in_the_answer_is_a_conflict_or_a_rewind(cl
             assert answer.status == 400
 
 
-async def test_several_answers_go_on_from_where_each_of_them_was(cluster: Cluster) -> None:
+async def test_each_choice_resumes_at_its_position(cluster: Cluster) -> None:
     request = body(tokens=100, n=2, temperature=0.8, seed=7)
-    heard = Choices()
+    choices = Choices()
     marks = [""]
     async with aiohttp.ClientSession() as http:
         async with http.post(f"{cluster.url}/v1/completions", json=request, headers=RESUME) as answer:
-            heard.headers = dict(answer.headers)
+            choices.headers = dict(answer.headers)
             line = "-"
-            while line or min(len(heard.ids[0]), len(heard.ids[1])) < 20:  # a block ends with an empty line
+            while line or min(len(choices.ids[0]), len(choices.ids[1])) < 20:  # a block ends with an empty line
                 line = (await answer.content.readline()).decode().rstrip("\n")
-                heard.line(line, 2)
+                choices.line(line, 2)
                 marks.append(line[4:] if line.startswith("id: ") else marks[-1])
             answer.close()
-        assert "no-takeover" not in heard.headers["x-infctl-recovery"]
-        url = f"{cluster.url}/v1/streams/{heard.headers['x-infctl-request-id']}"
+        assert "no-takeover" not in choices.headers["x-infctl-recovery"]
+        url = f"{cluster.url}/v1/streams/{choices.headers['x-infctl-request-id']}"
         async with http.get(url, headers={"last-event-id": marks[-1]}) as answer:
             async for raw in answer.content:
-                heard.line(raw.decode().rstrip("\n"), 2)
+                choices.line(raw.decode().rstrip("\n"), 2)
         async with http.get(url + "?stream=false") as answer:
             whole = (await answer.json())["choices"]
-    assert heard.broken == [] and heard.done and len(heard.response_ids) == 1
-    assert [heard.ids[n] for n in (0, 1)] == [choice["token_ids"] for choice in whole]
-    assert [heard.text[n] for n in (0, 1)] == [choice["text"] for choice in whole]
+    assert choices.broken == [] and choices.done and len(choices.response_ids) == 1
+    assert [choices.ids[n] for n in (0, 1)] == [choice["token_ids"] for choice in whole]
+    assert [choices.text[n] for n in (0, 1)] == [choice["text"] for choice in whole]
 
 
-async def _is(cluster: Cluster, stream: str, **wanted: object) -> object:
+async def find_record(cluster: Cluster, stream: str, **fields: object) -> object:
     record = await cluster.stream(stream)
-    return record if record and all(getattr(record, k) == v for k, v in wanted.items()) else None
+    return record if record and all(getattr(record, k) == v for k, v in fields.items()) else None

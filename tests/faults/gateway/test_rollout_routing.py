@@ -36,7 +36,7 @@ async def stage(shared: Stage) -> AsyncIterator[Stage]:
 async def replicas(stage: Stage, desired: int, spares: int) -> list[Engine]:
     """Return the replicas, followed by their spares. The spares' names come first, which would win them every tie."""
     engines = [await stage.add(template_hash="t") for _ in range(spares + desired)]
-    role = RoleStatus(desired=desired, spares=[one.record.group for one in engines[:spares]])
+    role = RoleStatus(desired=desired, spares=[engine.record.group for engine in engines[:spares]])
     status = PoolStatus(pool="p", state="complete", roles={"unified": role})
     await stage.cluster.store.put(stage.cluster.keys.pool_status("p"), encode(status))
     await until(lambda: role.spares[0] in str(json.loads(snapshot(stage)).get("spares")), 60, "the gateway knows them")
@@ -48,19 +48,19 @@ def snapshot(stage: Stage) -> str:
     return file.read_text() if file.exists() else "{}"
 
 
-async def report(stage: Stage) -> GatewayRecord:
+async def read_report(stage: Stage) -> GatewayRecord:
     return decode(GatewayRecord, (await stage.cluster.store.get(stage.cluster.keys.gateway("gw1"))).value)
 
 
-async def change(stage: Stage, engine: Engine, state: str) -> None:
+async def set_state(stage: Stage, engine: Engine, state: str) -> None:
     """Publish the state, and wait until the gateway has seen it."""
     await stage.publish(engine, state=state)
     revision = (await stage.cluster.store.get(stage.cluster.keys.endpoint(engine.record.group))).mod_revision
 
-    async def seen() -> bool:
-        return (await report(stage)).endpoints_revision >= revision
+    async def is_applied() -> bool:
+        return (await read_report(stage)).endpoints_revision >= revision
 
-    await until(seen, 60, "the gateway has seen it")
+    await until(is_applied, 60, "the gateway has seen it")
 
 
 async def begin(stage: Stage, engine: Engine, after: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:
@@ -74,26 +74,26 @@ async def begin(stage: Stage, engine: Engine, after: int = 3) -> tuple[Seen, asy
 
 async def spread(stage: Stage, engines: list[Engine], url: str = "") -> list[int]:
     """Send six requests that overlap, and return how many each engine got."""
-    before = [len(one.generated) for one in engines]
-    for one in engines:
-        one.hold()
+    before = [len(engine.generated) for engine in engines]
+    for engine in engines:
+        engine.hold()
     tasks = [asyncio.create_task(watch(url or stage.cluster.url, body(tokens=2))) for _ in range(6)]
-    await until(lambda: sum(len(one.generated) for one in engines) == sum(before) + 6, 60, "all are dispatched")
-    for one in engines:
-        one.flowing.set()
+    await until(lambda: sum(len(engine.generated) for engine in engines) == sum(before) + 6, 60, "all are dispatched")
+    for engine in engines:
+        engine.flowing.set()
     assert [seen.text for seen in await asyncio.gather(*tasks)] == [WORD * 2] * 6
-    return [len(one.generated) - had for one, had in zip(engines, before, strict=True)]
+    return [len(engine.generated) - earlier for engine, earlier in zip(engines, before, strict=True)]
 
 
 async def test_one_spare_serves_for_each_replica_that_cannot(stage: Stage) -> None:
     engines = first, second, _, _ = await replicas(stage, 2, spares=2)
     assert await spread(stage, engines) == [3, 3, 0, 0]
-    await change(stage, first, "suspect")
+    await set_state(stage, first, "suspect")
     assert await spread(stage, engines) == [0, 3, 3, 0]
-    await change(stage, second, "draining")
+    await set_state(stage, second, "draining")
     assert await spread(stage, engines) == [0, 0, 3, 3]
-    await change(stage, first, "ready")
-    await change(stage, second, "ready")
+    await set_state(stage, first, "ready")
+    await set_state(stage, second, "ready")
     assert await spread(stage, engines) == [3, 3, 0, 0]
 
 
@@ -138,17 +138,17 @@ async def test_a_canary_gets_its_share_whatever_the_caches_hold(stage: Stage, ne
     assert 15 <= sum(sent["input_ids"] == request["prompt"] for sent in canary.generated) <= 25
 
 
-async def test_the_last_old_group_finishes_its_streams_and_its_queue_goes_to_the_new_revision(stage: Stage) -> None:
+async def test_last_old_group_hands_its_queue_to_the_new_revision(stage: Stage) -> None:
     old = await stage.add(max_running=1, max_queued=0)
     seen, running = await begin(stage, old)
     queued = asyncio.create_task(stage.post("/v1/completions", {"prompt": "a", "max_tokens": 2}))
 
     async def waits() -> bool:
-        return (await report(stage)).queued_by_model == {"tiny": 1}
+        return (await read_report(stage)).queued_by_model == {"tiny": 1}
 
     await until(waits, 60, "it is queued")
     await stage.publish(old, hand_over_at="2020-01-01T00:00:00Z")
-    await change(stage, old, "draining")
+    await set_state(stage, old, "draining")
     new = await stage.add(stage.reversed, revision="new")
     assert (await queued)[1]["choices"][0]["text"] == WORD * 2
     old.flowing.set()
@@ -156,26 +156,26 @@ async def test_the_last_old_group_finishes_its_streams_and_its_queue_goes_to_the
     assert (seen.text, seen.error, len(new.generated)) == (WORD * 10, None, 1)
 
 
-async def test_a_chat_that_is_being_rendered_when_its_revision_drains_is_served(stage: Stage) -> None:
+async def test_drain_during_a_render_serves_the_chat(stage: Stage) -> None:
     old = await stage.add()
     old.rendering.clear()
     messages = [{"role": "user", "content": "a"}]
     chat = asyncio.create_task(stage.post("/v1/chat/completions", {"messages": messages, "max_tokens": 2}))
     await until(lambda: old.rendered, 60, "it is being rendered")
     await stage.add(stage.reversed, revision="new")
-    await change(stage, old, "draining")
+    await set_state(stage, old, "draining")
     old.rendering.set()
     assert (await chat)[1]["choices"][0]["message"]["content"] == WORD * 2 and not old.generated
 
 
-async def test_the_last_group_of_a_revision_still_parses_its_output_while_it_drains(stage: Stage) -> None:
+async def test_draining_group_still_parses_its_output(stage: Stage) -> None:
     old = await stage.add(reasoning_parser="known-only-to-sglang")
     old.hold(1)
     messages = [{"role": "user", "content": "a"}]
     chat = asyncio.create_task(stage.post("/v1/chat/completions", {"messages": messages, "max_tokens": 2}))
     await until(lambda: old.generated, 60, "it runs")
     await stage.add(stage.reversed, revision="new")
-    await change(stage, old, "draining")
+    await set_state(stage, old, "draining")
     old.flowing.set()
     assert (await chat)[1]["choices"][0]["message"]["reasoning_content"].strip() == (WORD * 2).strip()
 
@@ -190,10 +190,10 @@ async def test_the_load_report_counts_only_a_workers_own_failures(stage: Stage) 
     _, task = await begin(stage, good, 0)
 
     async def reported() -> bool:
-        launches = (await report(stage)).launches
-        loads = [launches.get(one.record.launch) for one in (broken, refusing, good)]
-        found = [one and (one.attempts, one.failures, one.waiting, one.kv_usage) for one in loads]
-        return found == [(1, 1, 0, None), (2, 0, 0, None), (1, 0, 1, 0.25)]
+        launches = (await read_report(stage)).launches
+        loads = [launches.get(engine.record.launch) for engine in (broken, refusing, good)]
+        counts = [load and (load.attempts, load.failures, load.waiting, load.kv_usage) for load in loads]
+        return counts == [(1, 1, 0, None), (2, 0, 0, None), (1, 0, 1, 0.25)]
 
     await until(reported, 60, "the report has the attempts")
     good.flowing.set()
@@ -209,6 +209,6 @@ async def test_a_load_that_arrives_after_the_last_stream_is_not_reported(stage: 
     await task
     engine.reporting.set()
     for _ in range(2):  # the second report is certain to be newer than the load
-        await change(stage, engine, "ready")
-    load = (await report(stage)).launches[engine.record.launch]
+        await set_state(stage, engine, "ready")
+    load = (await read_report(stage)).launches[engine.record.launch]
     assert (load.attempts, load.kv_usage) == (1, None)

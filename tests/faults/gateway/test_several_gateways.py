@@ -20,39 +20,39 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 GROUPS = ("a", "b", "c", "d")
 TOKENS = 600  # six seconds, in which something can happen to it on a machine that stands still now and then
 ADAPTER = ("--enable-lora", "--lora-paths", "polite=/adapters/polite")
-QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
 
 
-class Pair:
+class TwoGateways:
     """The cluster with a second gateway, and the admin port of each engine."""
 
     def __init__(self, cluster: Cluster, engines: dict[str, int], other: str, other_admin: str) -> None:
         self.cluster = cluster
-        self.engines = engines
+        self.fault_ports = engines
         self.urls = (cluster.url, other)
         self.admins = (cluster.admin, other_admin)
 
-    async def hurt(self, group: str, **fault: object) -> None:
+    async def inject_fault(self, group: str, **fault: object) -> None:
         async with aiohttp.ClientSession() as http:
-            answer = await http.post(f"http://127.0.0.1:{self.engines[group]}/fault", json=fault)
+            answer = await http.post(f"http://127.0.0.1:{self.fault_ports[group]}/fault", json=fault)
             assert answer.status == 200, await answer.text()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def pair(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
+async def gateways(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[TwoGateways]:
     engines = dict(zip(GROUPS, free_ports(len(GROUPS)), strict=True))
     own = {g: ("--sim-admin-port", str(port), *(ADAPTER if g in "ab" else ())) for g, port in engines.items()}
     folder = tmp_path_factory.mktemp("cluster")
     sim = ("--sim-decode-seconds", "0.01")
     async with running(
-        folder, GROUPS, tp=1, sim=sim, own=own, maxRunning=8, maxQueued=4, patience=90, **QUICK
+        folder, GROUPS, tp=1, sim=sim, own=own, maxRunning=8, maxQueued=4, patience=90, **FAST_RESTART
     ) as cluster:
         other, admin = await cluster.spawn_gateway("gw2", "gw2")
-        await until(lambda: _routes(cluster, admin), 30, "the second gateway is ready")
-        yield Pair(cluster, engines, other, admin)
+        await until(lambda: routes_to_all(cluster, admin), 30, "the second gateway is ready")
+        yield TwoGateways(cluster, engines, other, admin)
 
 
-async def _routes(cluster: Cluster, admin: str) -> bool:
+async def routes_to_all(cluster: Cluster, admin: str) -> bool:
     status = await cluster.get(admin + "/v1/status")
     return len(status["routable"]) == len(GROUPS)  # type: ignore[arg-type]
 
@@ -72,71 +72,71 @@ def assert_same(seen: Seen, expected: Seen) -> None:
     assert (seen.ids, seen.text, seen.finish) == (expected.ids, expected.text, expected.finish)
 
 
-async def test_connections_that_break_at_every_group_at_once_make_nobody_a_suspect(pair: Pair) -> None:
-    cluster = pair.cluster
-    url = pair.urls[0]
+async def test_simultaneous_breaks_blame_no_worker(gateways: TwoGateways) -> None:
+    cluster = gateways.cluster
+    url = gateways.urls[0]
     expected = await watch(url, body(tokens=TOKENS))
     begun = await asyncio.gather(*(begin(url, group) for group in GROUPS))
     gateway = cluster.processes["gateway"]
     gateway.send_signal(signal.SIGSTOP)  # it is to hear of all of them at once, however long a busy machine takes
     try:
-        await asyncio.gather(*(pair.hurt(group, kind="wire", do="cut") for group in GROUPS))
+        await asyncio.gather(*(gateways.inject_fault(group, kind="wire", do="cut") for group in GROUPS))
     finally:
         gateway.send_signal(signal.SIGCONT)
     for seen, task in begun:
         await task
         assert_same(seen, expected)
-    status = await cluster.get(pair.admins[0] + "/v1/status")
+    status = await cluster.get(gateways.admins[0] + "/v1/status")
     assert status["counters"]["network_held"] == 1  # type: ignore[index]
     assert not status["quarantined"] and not status["resting"]
     assert not (await cluster.store.range(cluster.keys.suspicions)).kvs
 
 
-async def test_a_stream_goes_on_where_its_adapter_is(pair: Pair) -> None:
-    url = pair.urls[0]
+async def test_failover_follows_the_adapter(gateways: TwoGateways) -> None:
+    url = gateways.urls[0]
     polite = {"lora_path": "polite"}
     expected = await watch(url, body(tokens=TOKENS, **polite))
     assert expected.ids[:50] != (await watch(url, body(tokens=50))).ids
     seen, task = await begin(url, "a", **polite)
     assert seen.headers["x-infctl-recovery"].startswith("continuable")
-    (await pair.cluster.tree("a"))[0].kill()
+    (await gateways.cluster.tree("a"))[0].kill()
     await task
     assert_same(seen, expected)
 
     async def ended() -> StreamRecord | None:
-        record = await pair.cluster.stream(seen.stream)
+        record = await gateways.cluster.stream(seen.stream)
         return record if record is not None and record.state == "COMPLETED" else None
 
     assert (await until(ended, 20, "the record of its end")).group == "b"
 
 
-async def test_two_gateways_together_never_overrun_the_queue_of_an_engine(pair: Pair) -> None:
-    async def tried() -> int:
-        each = [(await pair.cluster.get(admin + "/v1/status"))["counters"] for admin in pair.admins]
-        return sum(counters.get("retries", 0) + counters.get("retries_refused", 0) for counters in each)  # type: ignore[attr-defined]
+async def test_two_gateways_share_an_engine_queue(gateways: TwoGateways) -> None:
+    async def count_retries() -> int:
+        by_gateway = [(await gateways.cluster.get(admin + "/v1/status"))["counters"] for admin in gateways.admins]
+        return sum(counters.get("retries", 0) + counters.get("retries_refused", 0) for counters in by_gateway)  # type: ignore[attr-defined]
 
-    await until(lambda: _share(pair, 2), 30, "both know of each other")
-    asked = body(prompt=list(range(10, 40)) * 20, tokens=8)
+    await until(lambda: know_gateways(gateways, 2), 30, "both know of each other")
+    request = body(prompt=list(range(10, 40)) * 20, tokens=8)
     refused = []
     while len(refused) < 3 and min(refused, default=99) > 2:  # the daemon's own question may take one place in it
-        before = await tried()
-        burst = await asyncio.gather(*(watch(url, asked, group="c") for _ in range(20) for url in pair.urls))
+        before = await count_retries()
+        burst = await asyncio.gather(*(watch(url, request, group="c") for _ in range(20) for url in gateways.urls))
         assert all(seen.done or (seen.status == 503 and not seen.ids) for seen in burst)
         assert sum(seen.done for seen in burst) >= 20
         # on a busy machine they may have lost sight of each other, and each has the whole queue then
-        refused.append(await tried() - before)
+        refused.append(await count_retries() - before)
     assert min(refused) <= 2, f"an engine refused what two gateways sent at once: {refused}"
 
 
-async def _share(pair: Pair, count: int) -> bool:
-    status = [await pair.cluster.get(admin + "/v1/status") for admin in pair.admins]
-    return all(one["gateways"] == count for one in status)
+async def know_gateways(gateways: TwoGateways, count: int) -> bool:
+    statuses = [await gateways.cluster.get(admin + "/v1/status") for admin in gateways.admins]
+    return all(status["gateways"] == count for status in statuses)
 
 
-async def test_a_stream_that_goes_on_at_another_gateway_takes_along_what_is_held_against_it(pair: Pair) -> None:
-    cluster = pair.cluster
+async def test_crash_marks_survive_a_takeover(gateways: TwoGateways) -> None:
+    cluster = gateways.cluster
     await cluster.ready(*GROUPS)
-    seen, task = await begin(pair.urls[1], "d", 800, {"x-infctl-resume": "on"})
+    seen, task = await begin(gateways.urls[1], "d", 800, {"x-infctl-resume": "on"})
     (await cluster.tree("d"))[0].kill()
 
     async def suspected(owner: str) -> bool:
@@ -146,7 +146,7 @@ async def test_a_stream_that_goes_on_at_another_gateway_takes_along_what_is_held
     await until(lambda: suspected("gw2"), 20, "an engine ended under it, and it is on record")
     cluster.processes["gw2"].kill()
     await asyncio.gather(task, return_exceptions=True)
-    again = asyncio.create_task(come_back(pair.urls[0], seen))
+    resumed = asyncio.create_task(come_back(gateways.urls[0], seen))
     await until(lambda: suspected("gw1"), 20, "another gateway goes on with it, and knows")
-    await again
+    await resumed
     assert seen.done and seen.broken == [] and len(seen.ids) == 800

@@ -18,20 +18,27 @@ from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
-HANG = 14
-RATE = 200  # prompt tokens a second
-PAUSE = 7  # seconds; longer than the stall time and a canary's timeout together
-ADMIN = {}  # fault ports, chosen only when the cluster starts
+HANG_SECONDS = 14
+PREFILL_RATE = 200  # prompt tokens a second
+PAUSE_SECONDS = 7  # seconds; longer than the stall time and a canary's timeout together
+FAULT_PORTS = {}  # fault ports, chosen only when the cluster starts
 _first_ids = itertools.count(10)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory):
-    ADMIN.update(zip("ab", free_ports(2), strict=True))
-    sim = ("--sim-decode-seconds", "0.02", "--sim-prefill-rate", str(RATE), "--sim-first-use-seconds", str(PAUSE))
+    FAULT_PORTS.update(zip("ab", free_ports(2), strict=True))
+    sim = (
+        "--sim-decode-seconds",
+        "0.02",
+        "--sim-prefill-rate",
+        str(PREFILL_RATE),
+        "--sim-first-use-seconds",
+        str(PAUSE_SECONDS),
+    )
     chunks = {"a": "-1", "b": "128"}  # a prefills in one step, b in many
-    own = {g: ("--sim-admin-port", str(ADMIN[g]), "--chunked-prefill-size", chunks[g]) for g in "ab"}
-    health = {"hangSeconds": HANG, "warmup": False}
+    own = {g: ("--sim-admin-port", str(FAULT_PORTS[g]), "--chunked-prefill-size", chunks[g]) for g in "ab"}
+    health = {"hangSeconds": HANG_SECONDS, "warmup": False}
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2}
     async with running(tmp_path_factory.mktemp("stalls"), ()) as cluster:
         await cluster.apply_groups("ab", tp=2, sim=sim, own=own, health=health, restart=restart, enginePlugin=False)
@@ -54,7 +61,7 @@ async def no_launch_ends(cluster):
 
 def prompt_of(seconds):
     """Return a prompt that is in no cache and takes that long to prefill."""
-    return [next(_first_ids), *[7] * (seconds * RATE)]
+    return [next(_first_ids), *[7] * (seconds * PREFILL_RATE)]
 
 
 async def running_stream(cluster, group, **more):
@@ -100,7 +107,7 @@ async def test_with_every_group_stalled_nothing_moves_and_nothing_is_refused(clu
         chunked = asyncio.create_task(watch(cluster.url, body(tokens=5, repetition_penalty=1.05), group="b"))
         await until(lambda: stalled(cluster, "b"), 20, "b is stalled")
         stream = await running_stream(cluster, "a", repetition_penalty=1.05)  # it cannot be replayed
-        long = asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE), tokens=5), group="a"))
+        long = asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE_SECONDS), tokens=5), group="a"))
         await until(lambda: stalled(cluster, "a"), 20, "a is stalled")
         await served_by(cluster, await watch(cluster.url, body(tokens=5), group="a"))
         assert await served_by(cluster, await stream) == ("a", 0)
@@ -111,7 +118,9 @@ async def test_with_every_group_stalled_nothing_moves_and_nothing_is_refused(clu
 @pytest.mark.parametrize("client", ["stays", "leaves"])
 async def test_long_prefills_in_one_step_and_in_chunks_end_no_launch(cluster, client):
     async with no_launch_ends(cluster):
-        tasks = {g: asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE), tokens=5), group=g)) for g in "ab"}
+        tasks = {
+            g: asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE_SECONDS), tokens=5), group=g)) for g in "ab"
+        }
         await until(lambda: stalled(cluster, "a"), 20, "a is stalled")
         for group, task in tasks.items():
             if client == "stays":
@@ -121,9 +130,9 @@ async def test_long_prefills_in_one_step_and_in_chunks_end_no_launch(cluster, cl
         await asyncio.gather(*tasks.values(), return_exceptions=True)
 
 
-async def test_a_request_that_outlasts_the_hang_deadline_fails_and_costs_one_group(cluster):
+async def test_request_past_the_hang_deadline_costs_one_group(cluster):
     a, b = await cluster.healthy("a", "b")
-    request = body(prompt_of(2 * HANG), tokens=5, stream=False)
+    request = body(prompt_of(2 * HANG_SECONDS), tokens=5, stream=False)
     headers = {"x-infctl-group": "a"}
     async with (
         aiohttp.ClientSession() as http,
@@ -132,12 +141,12 @@ async def test_a_request_that_outlasts_the_hang_deadline_fails_and_costs_one_gro
         error = (await response.json())["error"]
     assert (error["type"], error["retryable"], response.headers["x-should-retry"]) == ("poison", False, "false")
     (notice,) = await until(cluster.faults, 20, "the fault notice")
-    assert (notice.launch, notice.reason) == (a, "hang") and f"hang deadline of {HANG} s" in notice.evidence
+    assert (notice.launch, notice.reason) == (a, "hang") and f"hang deadline of {HANG_SECONDS} s" in notice.evidence
     assert (await cluster.healthy("a", "b"))[1] == b
     assert (await cluster.get(cluster.admin + "/v1/status"))["streams"] == 0
 
 
-async def test_a_long_prompt_leaves_a_stopped_rank_which_keeps_its_launch_if_it_wakes_up(cluster):
+async def test_long_prompt_leaves_a_stopped_rank(cluster):
     async with no_launch_ends(cluster):
         rank = await cluster.rank("a", 1)
         seen = Seen()
@@ -153,9 +162,9 @@ async def test_a_long_prompt_leaves_a_stopped_rank_which_keeps_its_launch_if_it_
         assert await served_by(cluster, await task) == ("b", 1)
 
 
-async def test_a_short_prompt_on_a_deadlocked_scheduler_is_served_before_the_hang_deadline(cluster):
+async def test_short_prompt_leaves_a_deadlocked_scheduler(cluster):
     async with aiohttp.ClientSession() as http:
-        await http.post(f"http://127.0.0.1:{ADMIN['a']}/fault", json={"kind": "slow", "factor": 1e5})
+        await http.post(f"http://127.0.0.1:{FAULT_PORTS['a']}/fault", json={"kind": "slow", "factor": 1e5})
     before = await scrape(cluster.admin)
     seen = await watch(cluster.url, body(tokens=5), group="a")
     assert (await scrape(cluster.admin)).since(before)["infctl_gateway_broken_attempts_total", "frozen"] == 1

@@ -70,27 +70,29 @@ class Fleet:
         self.cluster = cluster
         self.ports = ports
 
-    async def order(self, group, **fault):
+    async def inject_fault(self, group, **fault):
         async with aiohttp.ClientSession(raise_for_status=True) as http:
             await http.post(f"http://127.0.0.1:{self.ports[group]}/fault", json=fault)
 
     def start(self, kinds, group, url="", **headers):
         headers["x-infctl-group"] = group
-        seen = {name: History(surface=surface) for name, (surface, _) in kinds.items()}
-        sent = (send(url or self.cluster.url, kinds[name][1], seen[name], headers, 180) for name in kinds)
-        return seen, asyncio.gather(*sent, return_exceptions=bool(url))
+        histories = {name: History(surface=surface) for name, (surface, _) in kinds.items()}
+        sent = (send(url or self.cluster.url, kinds[name][1], histories[name], headers, 180) for name in kinds)
+        return histories, asyncio.gather(*sent, return_exceptions=bool(url))
 
     async def run(self, kinds, group):
-        seen, ended = self.start(kinds, group)
+        histories, ended = self.start(kinds, group)
         await ended
-        return seen
+        return histories
 
-    async def held(self, kinds, group, url="", **headers):
+    async def start_held(self, kinds, group, url="", **headers):
         """Start the requests, and return when each has stopped at the cut."""
-        await self.order(group, kind="hold", at=CUT)
-        seen, ended = self.start(kinds, group, url, **headers)
-        await until(lambda: all(one.position >= CUT for one in seen.values()), 30, "every stream is at the cut")
-        return seen, ended
+        await self.inject_fault(group, kind="hold", at=CUT)
+        histories, ended = self.start(kinds, group, url, **headers)
+        await until(
+            lambda: all(history.position >= CUT for history in histories.values()), 30, "every stream is at the cut"
+        )
+        return histories, ended
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -114,22 +116,27 @@ def expected(shared):
     return shared[1]
 
 
-def outcomes(seen):
-    return {name: (one.error, one.mark, one.text, one.finish, one.usage) for name, one in seen.items()}
+def outcomes(histories):
+    return {
+        name: (history.error, history.mark, history.text, history.finish, history.usage)
+        for name, history in histories.items()
+    }
 
 
-def assert_continued(seen, expected):
-    assert outcomes(seen) == outcomes({name: expected[name] for name in seen})
-    assert all(one.error is None and any("infctl" in note for note in one.comments) for one in seen.values())
+def assert_continued(histories, expected):
+    assert outcomes(histories) == outcomes({name: expected[name] for name in histories})
+    assert all(
+        history.error is None and any("infctl" in note for note in history.comments) for history in histories.values()
+    )
 
 
 @pytest.mark.parametrize("how", ["kill", "migration", "drain"])
 async def test_every_kind_continues(fleet, expected, how):
     cluster = fleet.cluster
     (before,) = await cluster.ready("a")
-    seen, ended = await fleet.held(KINDS, "a")
+    histories, ended = await fleet.start_held(KINDS, "a")
     if how == "kill":
-        await fleet.order("a", kind="die", rank=0)
+        await fleet.inject_fault("a", kind="die", rank=0)
     elif how == "migration":
         await migrate_group(cluster.store, cluster.keys, "a")
     else:
@@ -138,10 +145,10 @@ async def test_every_kind_continues(fleet, expected, how):
             assert code == 0, error
     await ended
     await cluster.ready("a", above=0 if how == "migration" else before.generation)
-    assert_continued(seen, expected)
+    assert_continued(histories, expected)
 
 
-async def test_every_kind_and_a_seed_given_by_the_pool_continue_at_another_gateway(fleet, expected):
+async def test_every_kind_survives_a_takeover(fleet, expected):
     cluster = fleet.cluster
     url, admin = await cluster.spawn_gateway("gw2", "gw2", lenient_timers(cluster.folder)["gateway"])
 
@@ -150,29 +157,29 @@ async def test_every_kind_and_a_seed_given_by_the_pool_continue_at_another_gatew
 
     await until(routes, 30, "the second gateway is ready")
     headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
-    seen, ended = await fleet.held({**KINDS, "unseeded": completion(temperature=1)}, "a", url, **headers)
+    histories, ended = await fleet.start_held({**KINDS, "unseeded": completion(temperature=1)}, "a", url, **headers)
     cluster.processes["gw2"].kill()
     await ended
-    stored = await cluster.store.get(cluster.keys.prompt(seen["unseeded"].stream))
+    stored = await cluster.store.get(cluster.keys.prompt(histories["unseeded"].stream))
     seed = decode(PromptRecord, stored.value).asked["sampling"]["sampling_seed"]
-    await fleet.order("a", kind="clear")
-    await asyncio.gather(*(come_back(cluster.url, one) for one in seen.values()))
-    assert_continued(seen, expected | await fleet.run({"unseeded": completion(temperature=1, seed=seed)}, "b"))
+    await fleet.inject_fault("a", kind="clear")
+    await asyncio.gather(*(come_back(cluster.url, history) for history in histories.values()))
+    assert_continued(histories, expected | await fleet.run({"unseeded": completion(temperature=1, seed=seed)}, "b"))
 
 
 @pytest.mark.parametrize(("mode", "source", "target"), [("missing", "a", "b"), ("wrong-receipt", "b", "a")])
 async def test_a_sabotaged_plugin_is_caught_by_its_receipt(fleet, expected, mode, source, target):
     cluster = fleet.cluster
     (sabotaged,) = await cluster.ready(target)
-    await fleet.order(target, kind="plugin", mode=mode)
-    seen, ended = await fleet.held({"regex": KINDS["regex"]}, source)
+    await fleet.inject_fault(target, kind="plugin", mode=mode)
+    histories, ended = await fleet.start_held({"regex": KINDS["regex"]}, source)
     await migrate_group(cluster.store, cluster.keys, source)
     why = f"receipt for {CUT} tokens is {mode.removesuffix('-receipt')}"
     await until(lambda: why in cluster.log("gateway"), 30, "the gateway reports the plugin")
-    await fleet.order(source, kind="clear")
+    await fleet.inject_fault(source, kind="clear")
     await ended
-    assert_continued(seen, expected)
-    await fleet.order(target, kind="die", rank=0)
+    assert_continued(histories, expected)
+    await fleet.inject_fault(target, kind="die", rank=0)
     await cluster.ready(target, above=sabotaged.generation)
 
 
@@ -192,7 +199,7 @@ async def test_every_kind_continues_on_a_pair_with_another_draft_setup(tmp_path,
         await cluster.apply_groups(drafts, tp=1, sim=SIM, own=own, role="decode")
         await cluster.ready("p", *drafts)
         fleet = Fleet(cluster, ports)
-        seen, ended = await fleet.held(GREEDY, "d1")
-        await fleet.order("d1", kind="die", rank=0)
+        histories, ended = await fleet.start_held(GREEDY, "d1")
+        await fleet.inject_fault("d1", kind="die", rank=0)
         await ended
-    assert_continued(seen, expected)
+    assert_continued(histories, expected)

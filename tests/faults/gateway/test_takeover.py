@@ -48,8 +48,8 @@ limits: {leaseTtlSeconds: 3}
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
     (folder / "gateway.yaml").write_text(CONFIG)
-    async with running(folder, tp=1, sim=FAST, gateway=command(folder)) as made:
-        yield made
+    async with running(folder, tp=1, sim=FAST, gateway=command(folder)) as cluster:
+        yield cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -61,17 +61,17 @@ async def expected(cluster: Cluster) -> Seen:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def neighbour(cluster: Cluster) -> str:
     """A second gateway, which lives as long as the first."""
-    return await another(cluster, "gw2")
+    return await start_gateway(cluster, "gw2")
 
 
 def command(folder: object) -> list[str]:
     return [str(BIN / "infctl-gateway"), "--config", f"{folder}/gateway.yaml"]
 
 
-async def another(cluster: Cluster, name: str, *flags: str, port: str = "0") -> str:
+async def start_gateway(cluster: Cluster, name: str, *flags: str, port: str = "0") -> str:
     """One more gateway that serves; its address for clients."""
     url, admin = await cluster.spawn_gateway(name, name, [*command(cluster.folder), *flags], port)
-    await until(lambda: _routes(cluster, admin), 15, f"{name} is ready")
+    await until(lambda: is_routing(cluster, admin), 15, f"{name} is ready")
     return url
 
 
@@ -80,7 +80,7 @@ def kill(cluster: Cluster, process: str) -> None:
     cluster.processes[process].wait(5)
 
 
-async def _routes(cluster: Cluster, admin: str) -> bool:
+async def is_routing(cluster: Cluster, admin: str) -> bool:
     """By its own listener: that of clients may be shared."""
     return bool((await cluster.get(admin + "/v1/status"))["routable"])
 
@@ -92,16 +92,17 @@ async def begin(url: str, at: int, journal: str = "interval", tokens: int = TOKE
     return seen, task
 
 
-async def journalled(cluster: Cluster, gateway: str, streams: int = 1) -> None:
+async def wait_until_journalled(cluster: Cluster, gateway: str, streams: int = 1) -> None:
     """Wait until so many running streams of a gateway could be taken over. Tokens do not wait for etcd."""
 
     async def stored() -> bool:
         records = [decode(StreamRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.streams)).kvs]
-        its = [one for one in records if (one.owner, one.state) == (gateway, "DECODING")]
+        owned = [record for record in records if (record.owner, record.state) == (gateway, "DECODING")]
         prompts = [
-            await cluster.store.get(cluster.keys.prompt(f"{one.parent}00" if one.parent else one.stream)) for one in its
+            await cluster.store.get(cluster.keys.prompt(f"{record.parent}00" if record.parent else record.stream))
+            for record in owned
         ]
-        return len(its) >= streams and all(prompts)
+        return len(owned) >= streams and all(prompts)
 
     await until(stored, 20, f"the streams of {gateway} are in etcd")
 
@@ -119,20 +120,18 @@ def first_frame(seen: Seen) -> float:
     return min(t for t in seen.times if t > seen.came_back[-1]) - seen.came_back[-1]
 
 
-async def test_a_gateway_frozen_taken_over_and_thawed_overwrites_nothing_and_sends_nothing(
-    cluster: Cluster, expected: Seen, neighbour: str
-) -> None:
+async def test_thawed_gateway_is_fenced(cluster: Cluster, expected: Seen, neighbour: str) -> None:
     old, task = await begin(neighbour, 50)
-    await journalled(cluster, "gw2")
+    await wait_until_journalled(cluster, "gw2")
     seen = copy.deepcopy(old)
     cluster.processes["gw2"].send_signal(signal.SIGSTOP)
     resumed = asyncio.create_task(come_back(cluster.url, seen))
     await until(lambda: len(seen.ids) > len(old.ids) + 20, 30, "its lease is over, and another gateway goes on")
-    had = len(old.ids)
+    tokens_before = len(old.ids)
     cluster.processes["gw2"].send_signal(signal.SIGCONT)
     await asyncio.gather(task, return_exceptions=True)
     assert old.ids == seen.ids[: len(old.ids)] and not old.done and old.error is None
-    assert len(old.ids) <= had + 2, "the frame that it stood still in, and nothing after"
+    assert len(old.ids) <= tokens_before + 2, "the frame that it stood still in, and nothing after"
     await resumed
     assert_whole(seen, expected)
 
@@ -146,18 +145,16 @@ async def test_a_gateway_frozen_taken_over_and_thawed_overwrites_nothing_and_sen
     assert_whole(await come_back(neighbour, Seen(headers=seen.headers)), expected)
 
 
-async def test_resume_at_another_gateway_while_the_owner_lives_but_is_cut_from_etcd(
-    cluster: Cluster, expected: Seen
-) -> None:
+async def test_owner_without_etcd_is_relayed(cluster: Cluster, expected: Seen) -> None:
     async with proxy_to(cluster.etcd.endpoint) as link:
-        url = await another(cluster, "gw6", "--endpoints", link.endpoint)
+        url = await start_gateway(cluster, "gw6", "--endpoints", link.endpoint)
         seen, task = await begin(url, 20)
-        await journalled(cluster, "gw6")
+        await wait_until_journalled(cluster, "gw6")
         link.cut()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         assert not seen.done
-        await until(lambda: _gone(cluster, "gw6"), 15, "its lease is over")
+        await until(lambda: is_unregistered(cluster, "gw6"), 15, "its lease is over")
         began = time.monotonic()
         await come_back(cluster.url, seen)
         assert_whole(seen, expected)
@@ -166,41 +163,43 @@ async def test_resume_at_another_gateway_while_the_owner_lives_but_is_cut_from_e
         assert record and (record.owner, record.term) == ("gw6", 1), "an owner that answers keeps its stream"
 
 
-async def test_cancel_at_b_then_a_sees_an_abort_that_it_did_not_send_no_replay_without_a_confirmed_term(
+async def test_remote_cancel_is_not_replayed_by_a_cut_off_owner(
     cluster: Cluster,
 ) -> None:
     async with proxy_to(cluster.etcd.endpoint) as link:
-        url = await another(cluster, "gw11", "--endpoints", link.endpoint)
+        url = await start_gateway(cluster, "gw11", "--endpoints", link.endpoint)
         seen, task = await begin(url, 20, tokens=ENDLESS)
-        await journalled(cluster, "gw11")
+        await wait_until_journalled(cluster, "gw11")
         link.cut()
-        await until(lambda: _gone(cluster, "gw11"), 15, "its lease is over")
+        await until(lambda: is_unregistered(cluster, "gw11"), 15, "its lease is over")
         async with aiohttp.ClientSession() as http:
-            told = await (await http.delete(f"{cluster.url}/v1/streams/{seen.stream}")).json()
-        assert told["state"] == "CANCELLED"
-        await until(lambda: _busy(cluster, 0), 10, "its engine has forgotten it")
+            reply = await (await http.delete(f"{cluster.url}/v1/streams/{seen.stream}")).json()
+        assert reply["state"] == "CANCELLED"
+        await until(lambda: are_running(cluster, 0), 10, "its engine has forgotten it")
         idle = 0
         for _ in range(15):  # a replay would begin at once and run for seconds; a canary is short
-            idle += await _busy(cluster, 0)
+            idle += await are_running(cluster, 0)
             await asyncio.sleep(0.1)
-        had = len(seen.ids)  # only now: the last tokens before the abort may still have been on their way
-        assert idle >= 5 and had < ENDLESS and not task.done()
+        tokens_before = len(seen.ids)  # only now: the last tokens before the abort may still have been on their way
+        assert idle >= 5 and tokens_before < ENDLESS and not task.done()
         await link.heal()
         await asyncio.gather(task, return_exceptions=True)
-        assert (len(seen.ids), seen.done, seen.error) == (had, False, None), "another gateway had the last word"
+        assert (len(seen.ids), seen.done, seen.error) == (tokens_before, False, None), (
+            "another gateway had the last word"
+        )
         record = await cluster.stream(seen.stream)
         assert record and (record.owner, record.term, record.state) == ("gw1", 2, "CANCELLED")
     kill(cluster, "gw11")
 
 
-async def test_a_stream_is_cancelled_although_its_gateway_crashed_and_is_back_without_it(cluster: Cluster) -> None:
-    url = await another(cluster, "gw12")
+async def test_cancel_after_the_owner_restarted(cluster: Cluster) -> None:
+    url = await start_gateway(cluster, "gw12")
     (deleted, first), (cancelled, second) = [await begin(url, 20, tokens=ENDLESS) for _ in range(2)]
-    await journalled(cluster, "gw12", 2)
+    await wait_until_journalled(cluster, "gw12", 2)
     kill(cluster, "gw12")
     await asyncio.gather(first, second, return_exceptions=True)
-    await until(lambda: _gone(cluster, "gw12"), 15, "its lease is over")
-    await another(cluster, "gw12")
+    await until(lambda: is_unregistered(cluster, "gw12"), 15, "its lease is over")
+    await start_gateway(cluster, "gw12")
     await until(lambda: cluster.store.get(cluster.keys.gateway("gw12")), 15, "it is registered again")
 
     async with aiohttp.ClientSession() as http, http.delete(f"{cluster.url}/v1/streams/{deleted.stream}") as response:
@@ -213,7 +212,7 @@ async def test_a_stream_is_cancelled_although_its_gateway_crashed_and_is_back_wi
     kill(cluster, "gw12")
 
 
-async def _busy(cluster: Cluster, count: int) -> bool:
+async def are_running(cluster: Cluster, count: int) -> bool:
     """Whether the engines run so many requests, by their own word."""
     running = 0
     async with aiohttp.ClientSession() as http:
@@ -223,18 +222,16 @@ async def _busy(cluster: Cluster, count: int) -> bool:
             assert endpoint and isinstance(secret, Secret)
             headers = {"authorization": f"Bearer {secret.api_key}"}
             async with http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
-                running += sum(one["num_running_reqs"] for one in (await answer.json())["loads"])
+                running += sum(load["num_running_reqs"] for load in (await answer.json())["loads"])
     return running == count
 
 
-async def _gone(cluster: Cluster, name: str) -> bool:
+async def is_unregistered(cluster: Cluster, name: str) -> bool:
     return await cluster.store.get(cluster.keys.gateway(name)) is None
 
 
-async def test_the_recipe_of_the_documentation_survives_the_death_of_its_gateway(
-    cluster: Cluster, expected: Seen
-) -> None:
-    url = await another(cluster, "gw7")
+async def test_documented_resume_script(cluster: Cluster, expected: Seen) -> None:
+    url = await start_gateway(cluster, "gw7")
     recipe = re.search(r"```bash\n(.*?)```", (DOCS / "clients" / "resume.md").read_text(), re.DOTALL)
     assert recipe
     script = await asyncio.create_subprocess_exec(
@@ -244,7 +241,7 @@ async def test_the_recipe_of_the_documentation_survives_the_death_of_its_gateway
     assert script.stdout
     async with asyncio.timeout(60):
         lines = [await script.stdout.readline() for _ in range(30)]
-        await journalled(cluster, "gw7")
+        await wait_until_journalled(cluster, "gw7")
         kill(cluster, "gw7")
         lines += (await script.stdout.read()).splitlines()
         assert await script.wait() == 0
@@ -254,89 +251,98 @@ async def test_the_recipe_of_the_documentation_survives_the_death_of_its_gateway
     assert "".join(choice["text"] for choice in choices) == expected.text
 
 
-async def test_the_python_client_reads_on_when_its_gateway_is_killed_or_stopped(
-    cluster: Cluster, expected: Seen
-) -> None:
-    for chunks in await asyncio.gather(*(_read_over(cluster, end) for end in (signal.SIGKILL, signal.SIGTERM))):
+async def test_sdk_survives_a_killed_or_stopped_gateway(cluster: Cluster, expected: Seen) -> None:
+    for chunks in await asyncio.gather(
+        *(read_through_signal(cluster, end) for end in (signal.SIGKILL, signal.SIGTERM))
+    ):
         assert [token for chunk in chunks for token in chunk.token_ids] == expected.ids
         assert "".join(chunk.text for chunk in chunks) == expected.text
         assert chunks[-1].usage and chunks[-1].usage["completion_tokens"] == TOKENS
 
 
-async def _read_over(cluster: Cluster, end: signal.Signals) -> list[Chunk]:
+async def read_through_signal(cluster: Cluster, end: signal.Signals) -> list[Chunk]:
     name = f"sdk-{end.name.lower()}"
-    url = await another(cluster, name)
+    url = await start_gateway(cluster, name)
     chunks = []
     async with AsyncClient([url, cluster.url]) as client:
         async for chunk in client.completion(**body(tokens=TOKENS)):
             chunks.append(chunk)
             if len(chunks) == 60:
-                await journalled(cluster, name)
+                await wait_until_journalled(cluster, name)
                 cluster.processes[name].send_signal(end)
     return chunks
 
 
-async def test_several_answers_with_log_probabilities_go_on_at_another_gateway(cluster: Cluster) -> None:
-    asked = body(["The worker", "A gateway counts"], 400, n=2, logprobs=2)  # type: ignore[arg-type]
-    url = await another(cluster, "gw10")
+async def test_choices_with_logprobs_survive_a_takeover(cluster: Cluster) -> None:
+    request = body(["The worker", "A gateway counts"], 400, n=2, logprobs=2)  # type: ignore[arg-type]
+    url = await start_gateway(cluster, "gw10")
     chats = openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, default_headers=RESUME)
-    listed = {"n": 2, "logprobs": True, "top_logprobs": 2, "extra_body": {"ignore_eos": True}}
-    words = [{"role": "user", "content": "Hello"}]
-    talk: Any = {"model": "tiny", "messages": words, "max_tokens": 800, "temperature": 0, **listed}
+    options = {"n": 2, "logprobs": True, "top_logprobs": 2, "extra_body": {"ignore_eos": True}}
+    messages = [{"role": "user", "content": "Hello"}]
+    chat_request: Any = {"model": "tiny", "messages": messages, "max_tokens": 800, "temperature": 0, **options}
     other = chats.with_options(base_url=f"{cluster.url}/v1")
-    whole, said = await asyncio.gather(_sung([cluster.url], asked), other.chat.completions.create(**talk))
-    stream = await chats.chat.completions.create(stream=True, **talk)
+    whole, expected_chat = await asyncio.gather(
+        read_choices([cluster.url], request), other.chat.completions.create(**chat_request)
+    )
+    stream = await chats.chat.completions.create(stream=True, **chat_request)
     first = [await anext(stream) for _ in range(40)]
 
     async def fail() -> None:
-        await journalled(cluster, "gw10", streams=6)
+        await wait_until_journalled(cluster, "gw10", streams=6)
         kill(cluster, "gw10")
 
-    song = await _sung([url, cluster.url], asked, fail)
-    assert song == whole
+    output = await read_choices([url, cluster.url], request, fail)
+    assert output == whole
     with pytest.raises(openai.APIError):
         async for chunk in stream:
             first.append(chunk)
-    named = first[0].id.removeprefix("chatcmpl-")
-    again = await other.get(f"/streams/{named}?stream=false", cast_to=ChatCompletion)
+    request_id = first[0].id.removeprefix("chatcmpl-")
+    again = await other.get(f"/streams/{request_id}?stream=false", cast_to=ChatCompletion)
     assert again.id == first[0].id and again.usage and again.usage.completion_tokens == 1600
-    for now, unbroken in zip(again.choices, said.choices, strict=True):
-        assert (now.message, now.logprobs, now.finish_reason) == (
+    for resumed, unbroken in zip(again.choices, expected_chat.choices, strict=True):
+        assert (resumed.message, resumed.logprobs, resumed.finish_reason) == (
             unbroken.message, unbroken.logprobs, unbroken.finish_reason,
         )  # fmt: skip
-        shown = [one for chunk in first for one in chunk.choices if one.index == now.index and one.logprobs]
-        had = [token for one in shown for token in one.logprobs.content or ()]
-        assert had and now.logprobs and now.logprobs.content and had == now.logprobs.content[: len(had)]
+        streamed_choices = [
+            choice for chunk in first for choice in chunk.choices if choice.index == resumed.index and choice.logprobs
+        ]
+        tokens_before = [token for choice in streamed_choices for token in choice.logprobs.content or ()]
+        assert (
+            tokens_before
+            and resumed.logprobs
+            and resumed.logprobs.content
+            and tokens_before == resumed.logprobs.content[: len(tokens_before)]
+        )
     await chats.close()
-    records = [await cluster.stream(f"{named}{number:02x}") for number in (0, 1)]
+    records = [await cluster.stream(f"{request_id}{number:02x}") for number in (0, 1)]
     assert [record and record.term for record in records] == [2, 2]
 
 
-async def _sung(
-    urls: list[str], asked: dict[str, Any], fault: Callable[[], Awaitable[None]] | None = None
+async def read_choices(
+    urls: list[str], request: dict[str, Any], fault: Callable[[], Awaitable[None]] | None = None
 ) -> dict[Any, Any]:
     """Everything that the Python client is told of each answer, joined. `fault` runs after the 40th chunk."""
     chunks: list[Chunk] = []
-    song: dict[Any, Any] = defaultdict(list)
+    output: dict[Any, Any] = defaultdict(list)
     async with AsyncClient(urls) as client:
-        async for chunk in client.completion(**asked):
+        async for chunk in client.completion(**request):
             chunks.append(chunk)
             if fault and len(chunks) == 40:
                 await fault()
-            song["usage"] = chunk.usage and {k: v for k, v in chunk.usage.items() if k.endswith("_tokens")}
-            song[chunk.index, "text"] += chunk.text
-            song[chunk.index, "ids"] += chunk.token_ids
+            output["usage"] = chunk.usage and {k: v for k, v in chunk.usage.items() if k.endswith("_tokens")}
+            output[chunk.index, "text"] += chunk.text
+            output[chunk.index, "ids"] += chunk.token_ids
             for choice in chunk.body["choices"]:
-                for name, listed in (choice["logprobs"] or {}).items():
-                    song[chunk.index, name] += listed
-    return song
+                for name, values in (choice["logprobs"] or {}).items():
+                    output[chunk.index, name] += values
+    return output
 
 
 async def test_a_restart_loses_no_stream_whose_client_comes_back(cluster: Cluster, expected: Seen) -> None:
     """Two gateways share a port; the one that is told to stop leaves its streams to the other."""
     port = str(free_port())
-    await another(cluster, "gw8", "--share-port", port=port)
-    url = await another(cluster, "gw9", "--share-port", port=port)
+    await start_gateway(cluster, "gw8", "--share-port", port=port)
+    url = await start_gateway(cluster, "gw9", "--share-port", port=port)
     begun = []
     owners = set()
     while "gw8" not in owners:  # the kernel deals connections out
@@ -372,28 +378,28 @@ async def test_an_idempotency_key_joins_the_first_request_at_any_gateway(
     assert (await watch(neighbour, body(tokens=TOKENS), headers=key)).stream == (await first).stream, "and later, too"
 
 
-async def _ended(cluster: Cluster, stream: str) -> object:
+async def read_completed_record(cluster: Cluster, stream: str) -> object:
     record = await cluster.stream(stream)
     return record if record and record.state == "COMPLETED" else None
 
 
-async def test_two_gateways_resume_one_stream_the_loser_relays_and_a_second_takeover_finds_all_of_it(
-    cluster: Cluster, expected: Seen, neighbour: str
-) -> None:
+async def test_takeover_race_and_second_takeover(cluster: Cluster, expected: Seen, neighbour: str) -> None:
     patient = cluster.folder / "patient.yaml"  # its lease outlives this test: who waits for the end of it is found out
     patient.write_text(CONFIG.replace("leaseTtlSeconds: 3", "leaseTtlSeconds: 60"))
-    first = await another(cluster, "gw3", "--config", str(patient))
-    (seen, task), (sure, whole) = await asyncio.gather(begin(first, 60), begin(first, 60, "sync"))
-    await journalled(cluster, "gw3", streams=2)
+    first = await start_gateway(cluster, "gw3", "--config", str(patient))
+    (seen, task), (synced, whole) = await asyncio.gather(begin(first, 60), begin(first, 60, "sync"))
+    await wait_until_journalled(cluster, "gw3", streams=2)
     kill(cluster, "gw3")
     await asyncio.gather(task, whole, return_exceptions=True)
-    kept = await cluster.store.range(cluster.keys.stream_tokens(sure.stream))
-    segments = [(1, one.start, one.ids) for one in (decode(SegmentRecord, kv.value) for kv in kept.kvs)]
-    assert join_segments(segments, 1)[: len(sure.ids)] == sure.ids, "a client of `sync` has nothing that etcd has not"
+    listing = await cluster.store.range(cluster.keys.stream_tokens(synced.stream))
+    segments = [(1, segment.start, segment.ids) for segment in (decode(SegmentRecord, kv.value) for kv in listing.kvs)]
+    assert join_segments(segments, 1)[: len(synced.ids)] == synced.ids, (
+        "a client of `sync` has nothing that etcd has not"
+    )
     cached = (await cluster.stream(seen.stream)).cached_tokens
     other = copy.deepcopy(seen)
     further = len(seen.ids) + 70
-    both = [asyncio.create_task(come_back(url, one)) for url, one in ((cluster.url, seen), (neighbour, other))]
+    both = [asyncio.create_task(come_back(url, client)) for url, client in ((cluster.url, seen), (neighbour, other))]
     await until(lambda: min(len(seen.ids), len(other.ids)) >= further, 30, "both go on")
     assert first_frame(seen) < 30.0
     record = await cluster.stream(seen.stream)
@@ -407,8 +413,8 @@ async def test_two_gateways_resume_one_stream_the_loser_relays_and_a_second_take
     assert_whole(seen, expected)
     assert_whole(other, expected)
     assert seen.cached == cached, "what the first worker had cached"
-    record = await until(lambda: _ended(cluster, seen.stream), 20, "its end is recorded")
+    record = await until(lambda: read_completed_record(cluster, seen.stream), 20, "its end is recorded")
     assert record.term == 3 and [term for term, _ in record.chain] == [1, 2, 3]
-    assert any(said.startswith("infctl taken-over term=") for said in (*seen.comments, *other.comments))
+    assert any(comment.startswith("infctl taken-over term=") for comment in (*seen.comments, *other.comments))
     prompt = await cluster.store.get(cluster.keys.prompt(seen.stream))
     assert prompt and len(decode(PromptRecord, prompt.value).ids) == record.prompt_tokens

@@ -28,21 +28,21 @@ pytestmark = [
 ]
 
 SIM = ("--sim-decode-seconds", "0.01", "--sim-load-seconds", "0.1")
-QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}}
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}}
 ROLE = "DNS:gateway.infctl"
-LOOKED_AT = 1.5  # seconds after which every process has seen that a file changed
+RELOAD_SECONDS = 1.5  # seconds after which every process has seen that a file changed
 
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    made = Authority(tmp_path_factory.mktemp("ca"))
-    made.issue("gateway", host=ROLE)
+    authority = Authority(tmp_path_factory.mktemp("ca"))
+    authority.issue("gateway", host=ROLE)
     for name in ("engine", "operator"):
-        made.issue(name)
-    return made
+        authority.issue(name)
+    return authority
 
 
-def pair(authority: Authority, name: str) -> dict[str, str]:
+def cert_and_key(authority: Authority, name: str) -> dict[str, str]:
     return {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}
 
 
@@ -57,27 +57,27 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Authority
     """Gateways gw1 and gw2; operators of gw2 need a certificate."""
     folder = tmp_path_factory.mktemp("cluster")
     ca = str(authority.folder / "ca.pem")
-    both: dict[str, Any] = {"peerTls": {**pair(authority, "gateway"), "ca": ca}, "engineCa": ca}
-    daemon = command("noded", folder, "node", engineTls={**pair(authority, "engine"), "ca": ca})[1:]
+    both: dict[str, Any] = {"peerTls": {**cert_and_key(authority, "gateway"), "ca": ca}, "engineCa": ca}
+    daemon = command("noded", folder, "node", engineTls={**cert_and_key(authority, "engine"), "ca": ca})[1:]
     gateway = command("gateway", folder, "gw1", **both)
-    async with running(folder, tp=1, sim=SIM, gateway=gateway, daemon=daemon, **QUICK) as made:
-        operators = {**pair(authority, "operator"), "clientCa": ca}
-        await made.spawn_gateway("gw2", "gw2", command("gateway", folder, "gw2", **both, adminTls=operators))
-        yield made
+    async with running(folder, tp=1, sim=SIM, gateway=gateway, daemon=daemon, **FAST_RESTART) as cluster:
+        operators = {**cert_and_key(authority, "operator"), "clientCa": ca}
+        await cluster.spawn_gateway("gw2", "gw2", command("gateway", folder, "gw2", **both, adminTls=operators))
+        yield cluster
 
 
 def listening(cluster: Cluster, process: str) -> dict[str, str]:
-    (line,) = [one for one in cluster.log(process).splitlines() if "gateway.listening" in one]
+    (line,) = [line for line in cluster.log(process).splitlines() if "gateway.listening" in line]
     return dict(json.loads(line))
 
 
-async def told(cluster: Cluster, authority: Authority, stream: str, name: str) -> tuple[int, str]:
+async def show_stream(cluster: Cluster, authority: Authority, stream: str, name: str) -> tuple[int, str]:
     """What `infctl` says when it asks a stream's gateway, with or without a certificate: its exit code, and why."""
-    shown = pair(authority, name) if name else {}
+    client_files = cert_and_key(authority, name) if name else {}
     plain = {"INFCTL_ENDPOINTS": ",".join(f"http://{endpoint}" for endpoint in cluster.etcd.endpoints)}
     files = {
         "INFCTL_ETCD_CA": f"{authority.folder}/ca.pem",
-        **{f"INFCTL_ETCD_{k.upper()}": v for k, v in shown.items()},
+        **{f"INFCTL_ETCD_{k.upper()}": v for k, v in client_files.items()},
     }
     process = await asyncio.create_subprocess_exec(
         str(BIN / "infctl"), "streams", "show", stream, "--tokens", env={**cluster.env, **plain, **files},
@@ -95,18 +95,16 @@ async def begin(url: str, tokens: int, **headers: str) -> tuple[Seen, asyncio.Ta
     return seen, task
 
 
-async def test_gateways_show_one_another_their_streams_and_operators_show_certificates(
-    cluster: Cluster, authority: Authority
-) -> None:
-    at = listening(cluster, "gw2")
+async def test_relay_and_admin_port_use_mutual_tls(cluster: Cluster, authority: Authority) -> None:
+    addresses = listening(cluster, "gw2")
     operator = ssl.create_default_context(cafile=f"{authority.folder}/ca.pem")
     async with aiohttp.ClientSession() as http:
         with pytest.raises(aiohttp.ClientError):
-            await http.get(f"{at['admin']}/v1/status", ssl=operator)
-        operator.load_cert_chain(**{f"{k}file": v for k, v in pair(authority, "operator").items()})
+            await http.get(f"{addresses['admin']}/v1/status", ssl=operator)
+        operator.load_cert_chain(**{f"{k}file": v for k, v in cert_and_key(authority, "operator").items()})
 
         async def routes() -> bool:
-            async with http.get(f"{at['admin']}/v1/status", ssl=operator) as answer:
+            async with http.get(f"{addresses['admin']}/v1/status", ssl=operator) as answer:
                 return len((await answer.json())["routable"]) == 2
 
         await until(routes, 15, "gw2 has its groups, and says so to who shows a certificate")
@@ -114,25 +112,23 @@ async def test_gateways_show_one_another_their_streams_and_operators_show_certif
     for renewed in (False, True):
         if renewed:
             authority.issue("gateway", host=ROLE)
-            await asyncio.sleep(LOOKED_AT)
-        seen, task = await begin(at["url"], 150 if renewed else 700, **{"x-infctl-resume": "on"})
+            await asyncio.sleep(RELOAD_SECONDS)
+        seen, task = await begin(addresses["url"], 150 if renewed else 700, **{"x-infctl-resume": "on"})
         record = await until(lambda seen=seen: cluster.stream(seen.stream), 15, "its record")
         assert record.owner == "gw2" and record.owner_peer.startswith("https://")
         if not renewed:
-            assert await told(cluster, authority, seen.stream, "operator") == (0, "")
-            code, why = await told(cluster, authority, seen.stream, "")
+            assert await show_stream(cluster, authority, seen.stream, "operator") == (0, "")
+            code, why = await show_stream(cluster, authority, seen.stream, "")
             assert code == 1 and "our certificate is missing or was rejected" in why
-        shown = await come_back(cluster.url, Seen(headers=dict(seen.headers)))
+        relayed = await come_back(cluster.url, Seen(headers=dict(seen.headers)))
         whole = await task
-        assert shown.done and shown.error is None and (shown.ids, shown.text) == (whole.ids, whole.text)
+        assert relayed.done and relayed.error is None and (relayed.ids, relayed.text) == (whole.ids, whole.text)
         record = await cluster.stream(seen.stream)
         assert record and (record.owner, record.term) == ("gw2", 1), "shown, not taken over"
         assert "peer." not in cluster.log("gateway") + cluster.log("gw2")
 
 
-async def test_a_stream_moves_between_engines_that_speak_tls_and_a_renewed_certificate_is_shown(
-    cluster: Cluster, authority: Authority
-) -> None:
+async def test_engine_tls_failover_and_renewal(cluster: Cluster, authority: Authority) -> None:
     whole = await watch(cluster.url, body(tokens=400))
     before = await cluster.endpoint("a")
     assert before and before.url.startswith("https://")
@@ -157,13 +153,14 @@ async def test_a_stream_moves_between_engines_that_speak_tls_and_a_renewed_certi
     assert (await watch(cluster.url, body(tokens=5))).done
 
 
-async def test_a_gateway_that_does_not_know_the_engines_says_why_and_holds_it_against_none(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_wrong_engine_ca_is_logged_and_ends_no_launch(cluster: Cluster, tmp_path: Path) -> None:
     foreign = str(Authority(tmp_path / "foreign").folder / "ca.pem")
 
     async def engines() -> list[tuple[str, str, int]]:
-        return [(one.phase, one.launch, one.pid) for one in [await cluster.status(group) for group in ("a", "b")]]
+        return [
+            (status.phase, status.launch, status.pid)
+            for status in [await cluster.status(group) for group in ("a", "b")]
+        ]
 
     faults = len(await cluster.faults())
     before = await engines()
@@ -173,20 +170,18 @@ async def test_a_gateway_that_does_not_know_the_engines_says_why_and_holds_it_ag
         return bool((await cluster.get(f"{admin}/v1/status"))["routable"])
 
     await until(routes, 20, "it has groups")
-    asked = asyncio.create_task(begin(url, 5))
+    request = asyncio.create_task(begin(url, 5))
     try:
         await until(lambda: "signed by an untrusted CA" in cluster.log("gw3"), 20, "why it asks no engine")
         await asyncio.sleep(1.0)
         assert await engines() == before
         assert len(await cluster.faults()) == faults
     finally:
-        asked.cancel()
+        request.cancel()
         cluster.processes["gw3"].kill()
 
 
-async def test_a_certificate_that_gateways_would_refuse_replaces_no_good_one(
-    cluster: Cluster, authority: Authority
-) -> None:
+async def test_expired_certificate_replaces_no_good_one(cluster: Cluster, authority: Authority) -> None:
     before = await cluster.status("a")
     authority.issue("engine", expired=True)
     try:
@@ -201,7 +196,7 @@ async def test_a_certificate_that_gateways_would_refuse_replaces_no_good_one(
         authority.issue("engine")
 
 
-async def test_a_daemon_that_has_no_certificate_any_more_goes_on_with_the_engines_that_have_one(
+async def test_daemon_without_tls_adopts_tls_engines(
     cluster: Cluster,
 ) -> None:
     """The last one here: what is started from now on speaks plain HTTP."""
@@ -214,6 +209,6 @@ async def test_a_daemon_that_has_no_certificate_any_more_goes_on_with_the_engine
     await until(lambda: cluster.log("noded").count("launch.adopted") == 2, 30, "both are taken over")
     await asyncio.sleep(4.0)  # time for every layer of health to fail, if it would
     after = await cluster.ready("a", "b")
-    assert [one.launch for one in after] == [one.launch for one in before]
+    assert [endpoint.launch for endpoint in after] == [endpoint.launch for endpoint in before]
     assert len(await cluster.faults()) == faults
     assert all([(await cluster.status(group)).phase == "ready" for group in ("a", "b")])

@@ -18,7 +18,7 @@ from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
-QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+FAST_RESTART = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
 SIM = ("--sim-decode-seconds", "0.01", "--sim-recite", "--reasoning-parser", "auto", "--tool-call-parser", "auto")
 LOOK: dict[str, Any] = {
     "type": "function",
@@ -31,12 +31,12 @@ THOUGHT = "\nThe worker died, so the next one goes on. " * 10
 CALLS = [("look", json.dumps({"where": PLACE}, ensure_ascii=False)), ("wait", '{"seconds": [1, 2.5]}')]
 
 
-def written(name: str, arguments: str) -> str:
+def format_call(name: str, arguments: str) -> str:
     return f'<tool_call>\n{{"name": "{name}", "arguments": {arguments}}}\n</tool_call>'
 
 
 def answer(thought: str, calls: list[tuple[str, str]]) -> str:
-    return f"<think>{thought}</think>Let me look.\n" + "\n".join(written(*call) for call in calls)
+    return f"<think>{thought}</think>Let me look.\n" + "\n".join(format_call(*call) for call in calls)
 
 
 ANSWER = answer(THOUGHT, CALLS)
@@ -44,7 +44,7 @@ ANSWER = answer(THOUGHT, CALLS)
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("cluster"), sim=SIM, **QUICK) as cluster:
+    async with running(tmp_path_factory.mktemp("cluster"), sim=SIM, **FAST_RESTART) as cluster:
         yield cluster
 
 
@@ -65,13 +65,13 @@ def client(cluster: Cluster, group: str = "") -> dict[str, Any]:
     }
 
 
-def asked(text: str, **more: Any) -> dict[str, Any]:
+def request_for(text: str, **more: Any) -> dict[str, Any]:
     """A chat that is answered with `text`."""
     messages = [{"role": "user", "content": f"Say exactly: {text}"}]
     return {"model": "tiny", "messages": messages, "temperature": 0, "max_tokens": 3000, "tools": TOOLS, **more}
 
 
-class Heard:
+class ChatOutput:
     """What a client keeps of one choice of a stream."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Heard:
         self.usage: Any = None
         self.logprobs = 0
 
-    def take(self, chunk: Any, index: int = 0) -> None:
+    def add_chunk(self, chunk: Any, index: int = 0) -> None:
         self.usage = chunk.usage or self.usage
         for choice in chunk.choices:
             if choice.index != index:
@@ -107,20 +107,20 @@ class Heard:
         assert self.finish == "tool_calls"
 
 
-async def listen(cluster: Cluster, heard: Heard, group: str, **given: Any) -> None:
+async def stream_chat(cluster: Cluster, output: ChatOutput, group: str, **request: Any) -> None:
     async with openai.AsyncOpenAI(**client(cluster, group)) as ai:
-        stream = await ai.chat.completions.create(stream=True, stream_options={"include_usage": True}, **given)
+        stream = await ai.chat.completions.create(stream=True, stream_options={"include_usage": True}, **request)
         async for chunk in stream:
-            heard.take(chunk)
+            output.add_chunk(chunk)
 
 
-async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> None:
+async def test_failover_inside_reasoning_and_a_call(cluster: Cluster) -> None:
     """The sync client is in the middle of the thinking when the async one is in the middle of its first call.
 
     Both are there for five seconds, so that neither is over where the other one, or this test, is late.
     """
-    calling = Heard()
-    thinking = Heard()
+    calling = ChatOutput()
+    thinking = ChatOutput()
     long_calls = [("look", json.dumps({"where": PLACE * 3}, ensure_ascii=False)), CALLS[1]]
     long_thought = THOUGHT * 3
 
@@ -128,13 +128,13 @@ async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> 
 
     def read() -> None:
         options: Any = {"include_usage": True}
-        given = asked(answer(long_thought, CALLS), stream_options=options)
+        request = request_for(answer(long_thought, CALLS), stream_options=options)
         with ai:
-            for chunk in ai.chat.completions.create(stream=True, logprobs=True, **given):
-                thinking.take(chunk)
+            for chunk in ai.chat.completions.create(stream=True, logprobs=True, **request):
+                thinking.add_chunk(chunk)
 
     rank = await cluster.rank("a", 1)
-    first = asyncio.create_task(listen(cluster, calling, "a", **asked(answer(THOUGHT, long_calls))))
+    first = asyncio.create_task(stream_chat(cluster, calling, "a", **request_for(answer(THOUGHT, long_calls))))
     await until(lambda: calling.calls, 20, "a call")
     second = asyncio.create_task(asyncio.to_thread(read))
     await until(lambda: thinking.reasoning and len(calling.calls[0][1]) > 30, 20, "a thought and a call")
@@ -143,7 +143,7 @@ async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> 
     await asyncio.gather(first, second)
     calling.assert_all(calls=long_calls)
     thinking.assert_all(thought=long_thought)
-    assert len(set(calling.ids + thinking.ids)) == 4 and all(len(one) <= 40 for one in calling.ids)
+    assert len(set(calling.ids + thinking.ids)) == 4 and all(len(call_id) <= 40 for call_id in calling.ids)
     usage = calling.usage
     assert usage.infctl["recomputed_tokens"] > usage.prompt_tokens
     thought = usage.completion_tokens_details.reasoning_tokens
@@ -151,7 +151,7 @@ async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> 
     assert thinking.logprobs == thinking.usage.completion_tokens
 
 
-async def runs(cluster: Cluster, launch: str) -> bool:
+async def has_requests(cluster: Cluster, launch: str) -> bool:
     launches: Any = await cluster.get(cluster.admin + "/v1/launches")
     return bool(launches.get(launch, {}).get("running"))
 
@@ -161,8 +161,8 @@ async def test_whole_answers_hold_the_same_as_streams(cluster: Cluster) -> None:
         rank = await cluster.rank("a", 0)
         endpoint = await cluster.endpoint("a")
         assert endpoint
-        task = asyncio.create_task(ai.chat.completions.create(n=2, **asked(ANSWER)))
-        await until(lambda: runs(cluster, endpoint.launch), 20, "the request is on its worker")
+        task = asyncio.create_task(ai.chat.completions.create(n=2, **request_for(ANSWER)))
+        await until(lambda: has_requests(cluster, endpoint.launch), 20, "the request is on its worker")
         await asyncio.sleep(1.0)
         rank.kill()
         whole = await task
@@ -176,35 +176,38 @@ async def test_whole_answers_hold_the_same_as_streams(cluster: Cluster) -> None:
 
 
 async def test_a_forced_call_is_parsed_and_can_be_continued(cluster: Cluster) -> None:
-    said = f'[{{"name": "wait", "parameters": {CALLS[1][1]}}}]'
+    text = f'[{{"name": "wait", "parameters": {CALLS[1][1]}}}]'
     async with openai.AsyncOpenAI(**client(cluster)) as ai:
         for choice in ("required", {"type": "function", "function": {"name": "wait"}}):
-            raw = await ai.chat.completions.with_raw_response.create(tool_choice=choice, **asked(said))
+            raw = await ai.chat.completions.with_raw_response.create(tool_choice=choice, **request_for(text))
             assert raw.headers["x-infctl-recovery"].startswith("continuable")
             (call,) = raw.parse().choices[0].message.tool_calls or ()
             assert (call.function.name, call.function.arguments) == CALLS[1]  # type: ignore[union-attr]
-        heard = Heard()
-        await listen(cluster, heard, "", **asked(said, tool_choice="required", parallel_tool_calls=False))
-    assert [tuple(call) for call in heard.calls] == [CALLS[1]] and (heard.content, heard.finish) == ("", "tool_calls")
+        output = ChatOutput()
+        await stream_chat(cluster, output, "", **request_for(text, tool_choice="required", parallel_tool_calls=False))
+    assert [tuple(call) for call in output.calls] == [CALLS[1]] and (output.content, output.finish) == (
+        "",
+        "tool_calls",
+    )
 
 
 async def test_without_parallel_calls_only_the_first_is_delivered(cluster: Cluster) -> None:
-    heard = Heard()
-    await listen(cluster, heard, "", **asked(answer("So.", [CALLS[1]] * 2), parallel_tool_calls=False))
-    heard.assert_all("So.", CALLS[1:])
+    output = ChatOutput()
+    await stream_chat(cluster, output, "", **request_for(answer("So.", [CALLS[1]] * 2), parallel_tool_calls=False))
+    output.assert_all("So.", CALLS[1:])
 
 
 async def test_a_strict_tool_that_is_not_enforced_is_named(cluster: Cluster) -> None:
     strict = [{**WAIT, "function": {**WAIT["function"], "strict": True}}]
     async with openai.AsyncOpenAI(**client(cluster)) as ai:
         create = ai.chat.completions.with_raw_response.create
-        raw = await create(**asked("{}", tools=strict, response_format={"type": "json_object"}))
+        raw = await create(**request_for("{}", tools=strict, response_format={"type": "json_object"}))
         assert raw.headers["x-infctl-ignored"] == "strict"
-        assert "x-infctl-ignored" not in (await create(**asked("Yes.", tools=strict))).headers
+        assert "x-infctl-ignored" not in (await create(**request_for("Yes.", tools=strict))).headers
 
 
 SHORT = "<think>So.</think>Yes."
-CUT = written("look", '{"where": "here and there"}')
+CUT = format_call("look", '{"where": "here and there"}')
 
 
 @pytest.mark.parametrize(
@@ -214,21 +217,21 @@ CUT = written("look", '{"where": "here and there"}')
         (SHORT, {"tools": openai.NOT_GIVEN}, ("So.", "Yes.", [], "stop")),
         (SHORT, {"extra_body": {"separate_reasoning": False}}, ("", SHORT, [], "stop")),
         (CUT, {"tool_choice": "none"}, ("", CUT, [], "stop")),
-        (written("fly", "{}"), {}, ("", "", [], "stop")),
+        (format_call("fly", "{}"), {}, ("", "", [], "stop")),
         ("One two three", {"stop": [" three"]}, ("", "One two", [], "stop")),
         (CUT, {"stop": ["and"]}, ("", "", [["look", '{"where": "here ']], "stop")),
         (CUT, {"max_tokens": 44}, ("", "", [["look", '{"where": "here']], "length")),
     ],
 )
-async def test_what_the_client_asked_decides_what_is_read(cluster: Cluster, text, more, expected) -> None:
-    heard = Heard()
-    await listen(cluster, heard, "", **asked(text, **more))
-    assert (heard.reasoning, heard.content, heard.calls, heard.finish) == expected
+async def test_request_options_control_parsing(cluster: Cluster, text, more, expected) -> None:
+    output = ChatOutput()
+    await stream_chat(cluster, output, "", **request_for(text, **more))
+    assert (output.reasoning, output.content, output.calls, output.finish) == expected
 
 
-async def test_another_gateway_goes_on_in_mid_call(cluster: Cluster) -> None:
+async def test_takeover_inside_a_call(cluster: Cluster) -> None:
     """The last case here: the gateway that began is killed."""
-    heard = Heard()
+    output = ChatOutput()
     last = ""
     other, _ = await cluster.spawn_gateway("gw2", "gw2")
 
@@ -239,7 +242,7 @@ async def test_another_gateway_goes_on_in_mid_call(cluster: Cluster) -> None:
         async for raw in answer.content:
             line = raw.decode().strip()
             if line.startswith("data: {"):
-                heard.take(ChatCompletionChunk.model_validate_json(line[6:]))
+                output.add_chunk(ChatCompletionChunk.model_validate_json(line[6:]))
             last = line[4:] if line.startswith("id: ") else last
             if not line and enough():
                 break
@@ -247,11 +250,11 @@ async def test_another_gateway_goes_on_in_mid_call(cluster: Cluster) -> None:
 
     headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
     async with aiohttp.ClientSession(headers=headers, read_bufsize=2**20) as http:
-        async with http.post(f"{cluster.url}/v1/chat/completions", json=asked(ANSWER, stream=True)) as answer:
-            stream = await read(answer, lambda: bool(heard.calls) and len(heard.calls[0][1]) > 30)
+        async with http.post(f"{cluster.url}/v1/chat/completions", json=request_for(ANSWER, stream=True)) as answer:
+            stream = await read(answer, lambda: bool(output.calls) and len(output.calls[0][1]) > 30)
             cluster.processes["gateway"].kill()
         async with http.get(f"{other}/v1/streams/{stream}", headers={"last-event-id": last}) as answer:
-            assert not heard.finish
+            assert not output.finish
             await read(answer, lambda: False)
-    heard.assert_all()
-    assert heard.ids == [f"call_{stream}_0", f"call_{stream}_1"]
+    output.assert_all()
+    assert output.ids == [f"call_{stream}_0", f"call_{stream}_1"]

@@ -74,8 +74,8 @@ async def http():
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def client(cluster):
-    async with AsyncClient(cluster.spare, tls=False) as made:
-        yield made
+    async with AsyncClient(cluster.spare, tls=False) as client:
+        yield client
 
 
 @pytest.fixture
@@ -156,8 +156,8 @@ async def test_a_kill_neither_repeats_nor_loses_a_payment(cluster, http, databas
     keys = [f"call_{request}_0", f"call_{request}_1"]
     assert sql(database, "select key, invoice from payments") == [(key, 1), (keys[1], 2)]
     assert results == {keys[0]: {"receipt": 1}, keys[1]: {"receipt": 2}}
-    recorded = [(await http.get(f"{cluster.spare}/v1/tool-executions/{one}")).json() for one in keys]
-    assert {one["key"]: one["result"] for one in recorded} == results
+    recorded = [(await http.get(f"{cluster.spare}/v1/tool-executions/{call_key}")).json() for call_key in keys]
+    assert {execution["key"]: execution["result"] for execution in recorded} == results
     assert recorded[0]["attempts"] == (2 if victim == "executor" and step in ("claimed", "paid") else 1)
 
     async def recovered():
@@ -177,10 +177,10 @@ async def test_every_api_carries_the_key(cluster, client, http, database):
         response = await ai.responses.create(model="tiny", input=body["messages"], tools=tools, temperature=0)
     body["tools"] = [{"name": "pay", "input_schema": SCHEMA}]
     message = (await http.post(f"{cluster.url}/v1/messages", json=body)).json()
-    calls = [*(one.message.tool_calls[0] for one in completion.choices), *response.output, *message["content"]]
+    calls = [*(choice.message.tool_calls[0] for choice in completion.choices), *response.output, *message["content"]]
 
     assert [await pay(call) for call in calls * 2] == [1, 2, 3, 4] * 2
-    chat_id, response_id, message_id = (one[-27:] for one in (completion.id, response.id, message["id"]))
+    chat_id, response_id, message_id = (full_id[-27:] for full_id in (completion.id, response.id, message["id"]))
     streams = (f"{chat_id}00", f"{chat_id}01", response_id, message_id)
     assert sql(database, "select key from payments") == [(f"call_{stream}_0",) for stream in streams]
     streamed = await http.post(f"{cluster.url}/v1/messages", json={**body, "stream": True})
@@ -237,7 +237,7 @@ def assert_refused(response):
 async def test_a_claim_and_a_restart_exclude_each_other(cluster, client, http, database):
     pay = payer(client, database)
     resume = {"x-infctl-resume": "on"}
-    (request, call), (unclaimed, its_call) = [await generate(http, cluster.url, **resume) for _ in range(2)]
+    (request, call), (unclaimed, unclaimed_call) = [await generate(http, cluster.url, **resume) for _ in range(2)]
     await pay(call)
 
     diverged = {"last-event-id": "3-00000000"}
@@ -251,17 +251,19 @@ async def test_a_claim_and_a_restart_exclude_each_other(cluster, client, http, d
     assert_refused(await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=replaces))
     await generate(http, cluster.spare, **{"x-infctl-replaces": unclaimed})
     with pytest.raises(ToolConflict, match="restarted"):
-        await pay(its_call)
+        await pay(unclaimed_call)
     assert len(sql(database, "select * from payments")) == 1
 
 
 async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, http, database):
     journalled = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
     request, call = await generate(http, cluster.url, **journalled, **{"idempotency-key": "rent"})
-    unclaimed, its_call = await generate(http, cluster.url, **journalled)
+    unclaimed, unclaimed_call = await generate(http, cluster.url, **journalled)
     kill_gateway(cluster)
     # as if it had died before it wrote their tokens
-    await cluster.store.txn([], [Delete(cluster.keys.request_tokens(one), prefix=True) for one in (request, unclaimed)])
+    await cluster.store.txn(
+        [], [Delete(cluster.keys.request_tokens(request_id), prefix=True) for request_id in (request, unclaimed)]
+    )
     await payer(client, database)(call)
 
     assert_refused(await http.get(f"{cluster.spare}/v1/streams/{request}"))
@@ -270,17 +272,17 @@ async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, ht
     assert_refused(again)
     assert again.headers["x-should-retry"] == "false"
     taken = (await http.get(f"{cluster.spare}/v1/streams/{unclaimed}?stream=false")).json()
-    assert taken["choices"][0]["message"]["tool_calls"] == [its_call]
+    assert taken["choices"][0]["message"]["tool_calls"] == [unclaimed_call]
 
 
 async def test_a_takeover_continues_from_the_end_of_claimed_arguments(cluster, client, http, database):
     request, call = await generate(http, cluster.url, **{"x-infctl-resume": "on", "x-infctl-journal": "sync"})
     kill_gateway(cluster)
     # a client can run the call one brace before its text ends
-    seen = token_count(cluster, FIRST.removesuffix("}"))
+    delivered = token_count(cluster, FIRST.removesuffix("}"))
     for kv in (await cluster.store.range(cluster.keys.request_tokens(request))).kvs:
         segment = decode(SegmentRecord, kv.value)
-        ids = segment.ids[: max(0, seen - segment.start)]
+        ids = segment.ids[: max(0, delivered - segment.start)]
         await cluster.store.put(kv.key, encode(SegmentRecord(start=segment.start, ids=ids)))
     await payer(client, database)(call)
 
@@ -301,8 +303,8 @@ async def test_an_operator_resolves_unknown_outcomes(cluster, client, http, data
     _, page, _ = await cluster.cli("tools", "show", paid)
     assert '{"invoice":0}' in page and "the bank did not respond" in page and f"resolve {paid} --release" in page
 
-    async def resolve(*words):
-        return (await cluster.cli("tools", "resolve", *words))[:2]
+    async def resolve(*args):
+        return (await cluster.cli("tools", "resolve", *args))[:2]
 
     for outcome in ("succeeded", "unchanged"):
         assert await resolve(paid, "--succeeded", "--result", "17", "--yes") == (0, f"{paid} {outcome}\n")

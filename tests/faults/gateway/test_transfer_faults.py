@@ -15,10 +15,10 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def collector():
-    async with Collector() as one:
+    async with Collector() as collector:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", one.url)
-            yield one
+            patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
+            yield collector
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -37,7 +37,7 @@ async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector):
         return [span for span in collector.trace(trace_of(seen.stream)) if span.name == name]
 
     await until(lambda: len(spans("transfer")) == 2, 60, "the trace")
-    sources, rooms = zip(*((one.transfer.group, str(one.transfer.room)) for one in (first, last)), strict=True)
+    sources, rooms = zip(*((record.transfer.group, str(record.transfer.room)) for record in (first, last)), strict=True)
     assert {span.said["infctl.group"] for span in spans("prefill")} == set(sources)
     assert {span.said["infctl.room"] for span in spans("transfer")} == set(rooms)
     page = await pairs.explained(seen)

@@ -15,15 +15,17 @@ async def mismatches(stage):
 
 @pytest.mark.parametrize("changed", [{"id": "another"}, {"weight_version": "other"}, {"prompt_tokens": 999}], ids=str)
 @pytest.mark.parametrize("role", ["prefill", "decode"])
-async def test_it_is_dropped_and_counted_and_another_pair_answers(stage, role, changed):
+async def test_mismatched_transfer_moves_to_another_pair(stage, role, changed):
     before = await mismatches(stage)
-    first = {one: await stage.add(role=one) for one in ("prefill", "decode")}
-    second = [await stage.add(role=one) for one in first]
+    first = {half: await stage.add(role=half) for half in ("prefill", "decode")}
+    second = [await stage.add(role=half) for half in first]
     await stage.paired(4)
     first[role].meta = changed
     first["decode" if role == "prefill" else "prefill"].hold()  # so that the wrong report comes first
     seen = await watch(stage.cluster.url, body(tokens=5))
     assert (seen.text, seen.error) == (WORD * 5, None)
-    (old,), (new,), (same,) = ([sent["bootstrap_room"] for sent in one.generated] for one in (first[role], *second))
+    (old,), (new,), (same,) = (
+        [sent["bootstrap_room"] for sent in engine.generated] for engine in (first[role], *second)
+    )
     assert old != new == same
     assert await mismatches(stage) == before + 1

@@ -35,9 +35,11 @@ def texts(answer: Any) -> list[str]:
     return [choice["message"]["content"] if "message" in choice else choice["text"] for choice in choices]
 
 
-def readable(*engines: Engine) -> bool:
+def got_own_vocabulary(*engines: Engine) -> bool:
     """Return whether each engine got only prompts in its own vocabulary."""
-    return all(PROMPT in one.tokenizer.decode(got["input_ids"]) for one in engines for got in one.generated)
+    return all(
+        PROMPT in engine.tokenizer.decode(request["input_ids"]) for engine in engines for request in engine.generated
+    )
 
 
 async def begin(
@@ -81,14 +83,14 @@ async def test_two_tokenizers_in_a_pool_both_serve_and_neither_garbles(stage: St
     for _ in range(40):
         status, answer = await stage.post(path, ROUTES[path])
         assert (status, texts(answer)) == (200, [WORD * 2])
-    assert old.generated and new.generated and readable(old, new)
+    assert old.generated and new.generated and got_own_vocabulary(old, new)
 
 
 async def test_all_answers_of_a_request_use_one_variant(stage: Stage) -> None:
     old = await stage.add()
     new = await stage.add(stage.reversed, revision="new")
     _, answer = await stage.post("/v1/completions", {"prompt": [PROMPT] * 2, "n": 3, "max_tokens": 2})
-    assert texts(answer) == [WORD * 2] * 6 and readable(old, new)
+    assert texts(answer) == [WORD * 2] * 6 and got_own_vocabulary(old, new)
     assert sorted((len(old.generated), len(new.generated))) == [0, 6]
 
 
@@ -101,8 +103,10 @@ async def test_a_pair_has_one_variant_and_each_half_its_salt(stage: Stage) -> No
     await stage.paired(2)
     for _ in range(40):
         assert texts((await stage.post("/generate", ROUTES["/generate"]))[1]) == [WORD * 2]
-    assert readable(*engines)
-    assert all({got["cache_salt"] for got in one.generated} == {one.record.cache_salt} for one in engines)
+    assert got_own_vocabulary(*engines)
+    assert all(
+        {request["cache_salt"] for request in engine.generated} == {engine.record.cache_salt} for engine in engines
+    )
 
 
 async def test_a_queued_request_takes_a_variant_that_appears(stage: Stage) -> None:
@@ -111,7 +115,7 @@ async def test_a_queued_request_takes_a_variant_that_appears(stage: Stage) -> No
     second = asyncio.create_task(stage.post("/v1/chat/completions", ROUTES["/v1/chat/completions"]))
     await until(lambda: waiting(stage), 10, "it is queued")
     new = await stage.add(stage.reversed, revision="new")
-    assert texts((await second)[1]) == [WORD * 2] and len(new.generated) == 1 and readable(new)
+    assert texts((await second)[1]) == [WORD * 2] and len(new.generated) == 1 and got_own_vocabulary(new)
     old.flowing.set()
     await first
 
@@ -121,17 +125,17 @@ async def test_a_request_that_one_variant_refuses_as_full_goes_to_the_other(stag
     new = await stage.add(stage.reversed, revision="new")
     old.full = True
     status, answer = await stage.post("/v1/completions", ROUTES["/v1/completions"])
-    assert (status, texts(answer)) == (200, [WORD * 2]) and readable(old, new)
+    assert (status, texts(answer)) == (200, [WORD * 2]) and got_own_vocabulary(old, new)
 
 
-async def test_a_stream_without_tokens_changes_its_variant_and_one_with_tokens_waits(stage: Stage) -> None:
+async def test_only_a_stream_without_tokens_changes_variant(stage: Stage) -> None:
     old = await stage.add()
     begun, later = await begin(stage, old, 3)
     fresh, task = await begin(stage, old, 0)
     new = await stage.add(stage.reversed, revision="new")
     await stage.kill(old)
     await task
-    assert (fresh.text, fresh.error, fresh.broken) == (WORD * 10, None, []) and readable(new)
+    assert (fresh.text, fresh.error, fresh.broken) == (WORD * 10, None, []) and got_own_vocabulary(new)
     await stage.add()
     await later
     assert (begun.text, begun.error) == (WORD * 10, None) and len(new.generated) == 1
@@ -148,7 +152,7 @@ async def test_a_takeover_keeps_variant_and_salt(stage: Stage) -> None:
     await kill_second_gateway(stage, task)
     own.flowing.set()
     await come_back(stage.cluster.url, seen)
-    assert (seen.text, seen.error, other.generated) == (WORD * 10, None, []) and readable(own)
+    assert (seen.text, seen.error, other.generated) == (WORD * 10, None, []) and got_own_vocabulary(own)
     first, second = own.generated
     assert first["cache_salt"] == second["cache_salt"] != "weights"
 
@@ -186,23 +190,23 @@ async def test_salts_separate_tenants_and_cannot_spell_an_endpoints(
     for salt in (None, "a", "b", "weights"):
         for _ in range(2):
             assert (await stage.post(path, {**ROUTES[path], "cache_salt": salt}))[0] == 200
-    sent = [got.get("cache_salt", "") for got in engine.generated]
+    sent = [request.get("cache_salt", "") for request in engine.generated]
     assert sent == [salt for salt in sent[::2] for _ in range(2)] and len(set(sent)) == 4
     assert sent[0] == endpoint_salt and "weights" not in sent[2:]
 
 
-async def test_a_replay_combines_the_clients_salt_with_that_of_its_new_worker(stage: Stage) -> None:
+async def test_replay_is_salted_for_its_new_worker(stage: Stage) -> None:
     first = await stage.add(cache_salt="bf16")
     second = await stage.add(cache_salt="fp8")
     _, task = await begin(stage, first, 3, cache_salt="tenant")
     await stage.kill(first)
     await task
     await stage.post("/v1/completions", {"prompt": [PROMPT] * 2, "cache_salt": ["tenant", "other"]})
-    replayed, *batch = [got["cache_salt"] for got in second.generated]
+    replayed, *batch = [request["cache_salt"] for request in second.generated]
     assert batch.count(replayed) == 1 and replayed not in ("fp8", first.generated[0]["cache_salt"])
 
 
-async def test_a_request_goes_where_it_fits_and_asks_for_no_more_than_that(stage: Stage) -> None:
+async def test_request_goes_where_its_context_fits(stage: Stage) -> None:
     small = await stage.add(context_length=8000)
     large = await stage.add(context_length=20_000)
     assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200
@@ -217,7 +221,7 @@ async def test_a_request_goes_where_it_fits_and_asks_for_no_more_than_that(stage
         assert len(last["input_ids"]) + last["sampling_params"]["max_new_tokens"] == engine.record.context_length - 2
 
 
-async def test_a_chat_without_a_limit_prefers_room_and_takes_a_small_group_over_waiting(stage: Stage) -> None:
+async def test_unlimited_chat_prefers_a_long_context(stage: Stage) -> None:
     small = await stage.add(context_length=200)
     large = await stage.add(max_running=1, max_queued=0)
     assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200 and not small.generated
@@ -227,14 +231,14 @@ async def test_a_chat_without_a_limit_prefers_room_and_takes_a_small_group_over_
     await task
 
 
-async def test_a_chat_that_loses_its_worker_is_rendered_again_for_the_other_variant(stage: Stage) -> None:
+async def test_chat_is_rendered_again_for_another_variant(stage: Stage) -> None:
     old = await stage.add()
     old.hold()
     chat = asyncio.create_task(stage.post("/v1/chat/completions", {**CHAT, "max_tokens": 2, "n": 2}))
     await until(lambda: len(old.generated) == 2, 10, "both answers are on it")
     new = await stage.add(stage.reversed, revision="new")
     await stage.kill(old)
-    assert texts((await chat)[1]) == [WORD * 2] * 2 and len(new.rendered) == 1 and readable(new)
+    assert texts((await chat)[1]) == [WORD * 2] * 2 and len(new.rendered) == 1 and got_own_vocabulary(new)
 
 
 async def test_a_request_without_a_limit_is_recovered_on_a_smaller_worker(stage: Stage) -> None:
@@ -252,13 +256,13 @@ async def test_unseeded_answers_share_no_seed_between_calls(stage: Stage, determ
     engine = await stage.add(deterministic=deterministic)
     for _ in range(2):
         await stage.post("/v1/chat/completions", {**CHAT, "n": 3})
-    assert len({got["sampling_params"].get("sampling_seed") for got in engine.generated} - {None}) == distinct
+    assert len({request["sampling_params"].get("sampling_seed") for request in engine.generated} - {None}) == distinct
 
 
 async def test_stop_ids_beyond_the_vocabulary_reach_no_engine(stage: Stage) -> None:
     engine = await stage.add()
     await stage.post("/v1/chat/completions", {**CHAT, "n": 2, "stop_token_ids": [7, 10**6, -1]})
-    assert [got["sampling_params"]["stop_token_ids"] for got in engine.generated] == [[7], [7]]
+    assert [request["sampling_params"]["stop_token_ids"] for request in engine.generated] == [[7], [7]]
 
 
 async def test_a_render_waits_for_a_slow_worker_and_leaves_a_stalled_one(stage: Stage) -> None:
@@ -273,7 +277,7 @@ async def test_a_render_waits_for_a_slow_worker_and_leaves_a_stalled_one(stage: 
     assert (await chat)[0] == 200 and len(second.rendered) == 1
 
 
-async def test_a_tokenizer_is_fetched_from_its_node_and_kept_for_a_start_without_it(stage: Stage) -> None:
+async def test_tokenizer_is_fetched_and_cached(stage: Stage) -> None:
     cluster = stage.cluster
     file = write_tokenizer(cluster.folder / "remote", reverse=True, version="1.0", padding=None, truncation=None)
     file.write_text(file.read_text() + "\n")  # a digest that the gateway has not seen

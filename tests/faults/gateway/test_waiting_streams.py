@@ -12,7 +12,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.store.codec import encode
 from infctl.store.controller_records import PoolStatus
 from infctl.view.dashboard.summary import summary_lines
-from tests.faults.gateway.test_rollout_routing import change, report
+from tests.faults.gateway.test_rollout_routing import read_report, set_state
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import WORD, staged
 
@@ -119,7 +119,7 @@ async def test_waiting_session_moves_to_one_group(pool, stage):
     engines = [await pool.add() for _ in range(3)]
     streams = await pool.send(5, session="chat")
     await wait_for_token(streams)
-    await change(stage, next(engine for engine in engines if engine.generated), "draining")
+    await set_state(stage, next(engine for engine in engines if engine.generated), "draining")
     await pool.finish(streams)
     assert sorted(len(engine.generated) for engine in engines)[0] == 0
 
@@ -129,7 +129,7 @@ async def test_operator_sees_waiting_streams(pool, stage):
     await pool.send(4)
 
     async def is_reported():
-        return (await report(stage)).queued_by_model == {pool.model: 3}
+        return (await read_report(stage)).queued_by_model == {pool.model: 3}
 
     await until(is_reported, 30, "they are reported")
     assert "3 waiting for a slot" in (await stage.cluster.cli("describe", "gateway/gw1"))[1]
@@ -145,7 +145,7 @@ async def test_refusing_worker_neither_fails_nor_reorders_the_queue(pool, stage,
     refusing.error_status = status
     await stage.publish(refusing)
     await until(lambda: len(refusing.generated) >= 2, 30, "it has refused waiting streams")
-    await change(stage, refusing, "draining")
+    await set_state(stage, refusing, "draining")
     interactive = await pool.send(priority="interactive")
     running.task.cancel()
     await wait_for_token(interactive + batch)
@@ -210,7 +210,7 @@ async def test_waiting_streams_move_to_new_weights(pool, stage, is_old_drained):
     new = await pool.add(stage.reversed, revision="new")
     await wait_for_token(waiting)
     if is_old_drained:
-        await change(stage, old, "draining")
+        await set_state(stage, old, "draining")
     new.flowing.set()
     await until(lambda: len(new.generated) >= 6, 30, "the new group has all but the old one's margin")
     await pool.finish([running, *waiting])

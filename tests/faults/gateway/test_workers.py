@@ -86,8 +86,8 @@ class Service:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def sims(tmp_path_factory):
-    async with engines(tmp_path_factory.mktemp("workers")) as made:
-        yield made
+    async with engines(tmp_path_factory.mktemp("workers")) as sims:
+        yield sims
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -239,8 +239,8 @@ async def test_workers_end_with_their_supervisor(sims):
     service.process.kill()
     await task
     assert seen.error["type"] == "unavailable"
-    _, left = await asyncio.to_thread(psutil.wait_procs, workers, 20)
-    assert all(worker.status() == psutil.STATUS_ZOMBIE for worker in left)
+    _, remaining = await asyncio.to_thread(psutil.wait_procs, workers, 20)
+    assert all(worker.status() == psutil.STATUS_ZOMBIE for worker in remaining)
 
 
 @pytest.mark.long
