@@ -228,7 +228,8 @@ async def test_client_certificate_authenticates_and_renews(cluster: Cluster) -> 
     cluster.spawn("gw2", [str(BIN / "infctl-gateway"), *flags, "--admin-token-file", str(token)])
     try:
         listening = await until(lambda: re.search(r'"url": "(https://[^"]+)"', cluster.log("gw2")), 15, "gw2 listens")
-        url, admin = listening[1], re.search(r'"admin": "([^"]+)"', cluster.log("gw2"))
+        url = listening[1]
+        admin = re.search(r'"admin": "([^"]+)"', cluster.log("gw2"))
         assert (
             admin
             and (await fetch(f"{admin[1]}/v1/status"))[0] == (await fetch(f"{admin[1]}/v1/status", "amy-1"))[0] == 401

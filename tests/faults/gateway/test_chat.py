@@ -111,7 +111,8 @@ async def test_sync_client_survives_a_killed_rank(cluster: Cluster) -> None:
 
 
 async def test_client_survives_keep_alives(cluster: Cluster) -> None:
-    rank, tokens = await cluster.rank("a", 1), 300  # six seconds: the freeze may come late
+    rank = await cluster.rank("a", 1)
+    tokens = 300  # six seconds: the freeze may come late
     expected = ChatOutput()
     output = ChatOutput()
     whole = asyncio.create_task(stream_chat(cluster, expected, "b", max_tokens=tokens))
@@ -178,7 +179,8 @@ async def test_a_whole_answer_has_choices_usage_and_log_probabilities(cluster: C
 async def test_stop_strings_and_stop_ids_end_a_chat(cluster: Cluster) -> None:
     async with client(cluster) as ai:
         free = await ai.chat.completions.create(**GREEDY, max_tokens=40, extra_body=IDS)
-        text, ids = free.choices[0].message.content or "", free.choices[0].token_ids  # type: ignore[attr-defined]
+        text = free.choices[0].message.content or ""
+        ids = free.choices[0].token_ids  # type: ignore[attr-defined]
         word = text.split(" ")[4]
         cut = await ai.chat.completions.create(**GREEDY, max_tokens=40, stop=[" " + word], extra_body=IDS)
         assert cut.choices[0].finish_reason == "stop"

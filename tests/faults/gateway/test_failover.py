@@ -168,7 +168,8 @@ async def test_stream_leaves_a_frozen_rank(cluster: Cluster, expected: Seen) -> 
 
 async def test_suspect_group_gets_no_new_requests(cluster: Cluster) -> None:
     """Nothing runs on it, so no gateway can have noticed: its daemon says so in the endpoint."""
-    (before,), rank = await cluster.ready("a"), await cluster.rank("a", 1)
+    (before,) = await cluster.ready("a")
+    rank = await cluster.rank("a", 1)
     rank.suspend()
     try:
         await until(lambda: is_suspect_or_gone(cluster, before), 10, "its daemon doubts it")
@@ -254,7 +255,8 @@ async def test_a_rank_dies_while_etcd_is_frozen_and_streams_move(cluster: Cluste
     seen, task = await start(cluster, TOKENS, at=30)
     cluster.etcd.freeze()
     try:
-        killed_at, tokens_before = time.monotonic(), len(seen.ids)
+        killed_at = time.monotonic()
+        tokens_before = len(seen.ids)
         rank.kill()
         await until(lambda: len(seen.ids) >= tokens_before + 50 or task.done(), 20, "it goes on")
     finally:

@@ -27,7 +27,8 @@ RESPONSES = "/v1/responses"
 MESSAGES = "/v1/messages"
 CONTEXT = 1000
 LIMITS = {"maxCount": 4, "maxBytes": 2_000_000, "maxPixels": 1_000_000, "maxTotalPixels": 2_000_000}
-CAT, DOG = picture(1), picture(2)  # 12 tokens each
+CAT = picture(1)  # 12 tokens, as is DOG
+DOG = picture(2)
 LARGE = picture(3, (560, 560), "JPEG")  # 400 tokens
 
 
@@ -255,7 +256,8 @@ async def first_tokens(chunks):
 
 
 async def test_a_replay_has_the_image_without_fetching_it_again(cluster, http, site):
-    url, (expected, prompt) = f"{site.allowed}/cat?replay", await answer(http, CHAT, request(CHAT, CAT))
+    url = f"{site.allowed}/cat?replay"
+    expected, prompt = await answer(http, CHAT, request(CHAT, CAT))
     for events in await interrupted(cluster, http, {path: request(path, url) for path in (CHAT, RESPONSES, MESSAGES)}):
         assert text_of(events) == expected
         assert prompt < int(re.findall(r'"recomputed_tokens":(\d+)', events)[-1]) <= prompt + 5

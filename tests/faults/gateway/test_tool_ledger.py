@@ -291,7 +291,8 @@ async def test_a_takeover_continues_from_the_end_of_claimed_arguments(cluster, c
 
 
 async def test_an_operator_resolves_unknown_outcomes(cluster, client, http, database):
-    pay, (request, _) = payer(client, database), await generate(http, cluster.url)
+    pay = payer(client, database)
+    request, _ = await generate(http, cluster.url)
     paid, refused, released = keys = [f"call_{request}_{number}" for number in range(3)]
     for key in keys:
         for expected in (TimeoutError, ToolOutcomeUnknown):

@@ -81,12 +81,14 @@ async def test_a_killed_rank_is_a_migration_in_the_clients_own_trace(cluster: Cl
     assert migration.links == [lost.id], "the migration names the attempt that failed"
     assert (migration.said["infctl.from"], migration.said["infctl.to"]) == ("a", "b")
     for attempt in (lost, last):
-        (prefill,), (decode,) = find_spans(spans, "prefill", attempt.id), find_spans(spans, "decode", attempt.id)
+        (prefill,) = find_spans(spans, "prefill", attempt.id)
+        (decode,) = find_spans(spans, "decode", attempt.id)
         assert attempt.start == prefill.start <= prefill.end == decode.start < decode.end <= attempt.end + 0.001
     assert lost.end == migration.start < last.start < migration.end == find_spans(spans, "decode", last.id)[0].start
     steps = [find_spans(spans, name, stream.id)[0] for name in ("queue", "route", "attempt")]
     assert all(earlier.end == pytest.approx(later.start, abs=0.002) for earlier, later in pairwise(steps))
-    (first,), (write,) = find_spans(spans, "first token"), find_spans(spans, "client write")
+    (first,) = find_spans(spans, "first token")
+    (write,) = find_spans(spans, "client write")
     assert first.start == stream.start and first.end == find_spans(spans, "prefill", lost.id)[0].end
     assert write.parent == stream.id and not write.failed and write.start < migration.start < write.end
     span_ids = {span.id for span in spans}

@@ -37,7 +37,8 @@ log = structlog.get_logger()
 TICK_SECONDS = 0.2
 ANSWER_TOKENS = 5  # of one answer; the first comes from the prefill worker, the others depend on the transferred KV
 MAX_CHECKS_PER_WORKER = 4  # checks at once
-FIRST_TIMEOUT, MAX_TIMEOUT = 10.0, 160.0  # it doubles with each failure, because a canary queues like any request
+FIRST_TIMEOUT = 10.0  # it doubles with each failure, because a canary queues like any request
+MAX_TIMEOUT = 160.0
 MAX_RETRY_SECONDS = 30.0
 
 Pair = tuple[str, str]  # the prefill launch and the decode launch
@@ -97,10 +98,10 @@ class PairCanary:
     def unpaired(self) -> set[str]:
         """Return the launches that have a possible partner, but have passed with none."""
         waiting = {launch for pair in self._checks for launch in pair}
-        decodes = [endpoint for endpoint in self._table.endpoints() if endpoint.passed] if waiting else []
-        return waiting.difference(
-            (endpoint.launch for endpoint in decodes), *(endpoint.passed or () for endpoint in decodes)
-        )
+        for decode in self._table.endpoints() if waiting else ():
+            if decode.passed:
+                waiting -= {decode.launch, *decode.passed}
+        return waiting
 
     async def run(self) -> None:
         table = self._table
@@ -144,7 +145,8 @@ class PairCanary:
         prefill, decode = map(self._table.record, pair)
         if prefill is not None and decode is not None:
             timeout = min(MAX_TIMEOUT, FIRST_TIMEOUT * 2 ** min(check.failures, 10))
-            self._record_outcome(prefill, decode, check, *await self._run_canary(prefill, decode, timeout))
+            outcome, why = await self._run_canary(prefill, decode, timeout)
+            self._record_outcome(prefill, decode, check, outcome, why)
         check.running = False
         self._running -= Counter(pair)
 
@@ -178,7 +180,8 @@ class PairCanary:
         check.failures += 1
         state = PairState.WRONG if outcome == "wrong" or previous_state is PairState.WRONG else PairState.UNCHECKED
         table.set_pair(*pair, state)
-        if (not check.reported or state is not previous_state) and not any(map(table.faulted, pair)):
+        is_unreported = not check.reported or state is not previous_state
+        if is_unreported and not any(map(table.faulted, pair)):
             check.reported = True
             log.warning("pair.failed", prefill=prefill.launch, decode=decode.launch, why=why)
             self._announce("pair.failed", prefill, decode, f"failed: {why}")

@@ -56,7 +56,12 @@ class StallHandler:
         hang_seconds = record.hang_seconds if record else 0.0
         unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
         stall = Stall(
-            seconds, self._context.limits.stall, hang_seconds, unreachable, self._prefills.step(launch), unfit
+            seconds=seconds,
+            limit=self._context.limits.stall,
+            hang=hang_seconds,
+            unreachable=unreachable,
+            step=self._prefills.step(launch),
+            unfit=unfit,
         )
         unsent = {attempt.stream: self._unsent_tokens(attempt) for attempt in self._registry.attempts_on(launch)}
         for stream in self._replays.in_order(unsent):
@@ -76,7 +81,10 @@ class StallHandler:
 
     def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
         """Return whether the pool has the ready groups that the action needs."""
-        if action is Action.STAY or (route := self._router.alternative(stream, (launch,), urgent=urgent)) is None:
+        if action is Action.STAY:
+            return False
+        route = self._router.alternative(stream, (launch,), urgent=urgent)
+        if route is None:
             return False
         if action is not Action.MOVE_UNUSUAL:
             return True

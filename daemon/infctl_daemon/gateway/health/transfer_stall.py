@@ -39,9 +39,8 @@ class TransferStallDetector:
         if pair_load.mode != "prefill" or (previous_load is not None and previous_load.timestamp == load.timestamp):
             return
         now = self._context.now()
-        has_transfers = (
-            pair_load.prefill_bootstrap_queue_reqs or pair_load.prefill_inflight_queue_reqs
-        ) and not _is_compiling(load)
+        queued_transfers = pair_load.prefill_bootstrap_queue_reqs or pair_load.prefill_inflight_queue_reqs
+        has_transfers = queued_transfers and not _is_compiling(load)
         waiting = {
             attempt: None
             for attempt in attempts
@@ -63,7 +62,8 @@ class TransferStallDetector:
         self._transfers[launch] = transfers
         tokens_ahead = 0
         for attempt, progress in list(transfers.items()):
-            tokens_ahead += _count_input_tokens(attempt) if progress.looks else 0
+            if progress.looks:
+                tokens_ahead += _count_input_tokens(attempt)
             stalled = progress.stalled(now, self._context.limits.stall, tokens_ahead, attempt.stream.state.migrations)
             if stalled and self._may_move(attempt, launch):
                 attempt.transfer_failed("stalled", f"no KV cache arrived for {now - progress.since:.1f} s")

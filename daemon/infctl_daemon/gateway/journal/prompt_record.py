@@ -98,14 +98,10 @@ def restore_jobs(prompt_record: PromptRecord, record: EndpointRecord) -> tuple[R
         raise UnreadablePromptRecord(f"unknown API {prompt_record.surface!r}")
     try:
         batch = msgspec.convert(prompt_record.bundle, RequestBatch)
-        jobs = [
-            job
-            for prompt in (
-                Prompt(ids=prompt_record.ids, text=prompt_record.text, asked=prompt_record.asked),
-                *prompt_record.further,
-            )
-            for job in _restore_prompt_jobs(prompt, batch.per_prompt, record)
-        ]
+        first = Prompt(ids=prompt_record.ids, text=prompt_record.text, asked=prompt_record.asked)
+        jobs = []
+        for prompt in (first, *prompt_record.further):
+            jobs += _restore_prompt_jobs(prompt, batch.per_prompt, record)
     except (msgspec.MsgspecError, ValueError) as error:
         raise UnreadablePromptRecord(str(error)) from None
     except ClientError as error:

@@ -12,6 +12,7 @@ after the resume window, or expire with their lease.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
@@ -229,7 +230,7 @@ class TokenLog(StreamObserver):
             started_at = self._now()
             if not waiting:
                 waiting = list(self._cursors.values())
-                batch_count = max(1, -(-len(waiting) // FLUSH_BATCH))
+                batch_count = max(1, math.ceil(len(waiting) / FLUSH_BATCH))
                 pause = max(self.settings.interval, len(waiting) / WRITES_PER_SECOND) / batch_count
             due_at = started_at + pause
             self.flush(waiting[:FLUSH_BATCH])
@@ -260,14 +261,8 @@ class TokenLog(StreamObserver):
             self._journal.put(cursor.key, value, lease, stream.fence, lambda: buffer.release(count))
         else:
             # the term already separates it from a successor's; the comparison only detects one
-            self._journal.put(
-                cursor.key,
-                value,
-                self._lease,
-                stream.fence,
-                fenced=not cursor.writes % WRITES_PER_FENCE_CHECK,
-                soon=soon,
-            )
+            checks_fence = cursor.writes % WRITES_PER_FENCE_CHECK == 0
+            self._journal.put(cursor.key, value, self._lease, stream.fence, fenced=checks_fence, soon=soon)
         if count - cursor.start >= SEGMENT_TOKENS or len(value) > SEGMENT_BYTES:
             cursor.start = count
             cursor.key = ""

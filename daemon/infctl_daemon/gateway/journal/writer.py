@@ -24,7 +24,8 @@ from infctl_daemon.gateway.streams.fence import Fence
 BATCH = 125  # values per transaction; etcd's limit is 128 (`--max-txn-ops`)
 MAX_CONCURRENT = 8  # transactions; concurrent calls share most of their overhead
 MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB including overhead
-GATHER_SECONDS, IDLE_GATHER_SECONDS = 0.005, 0.015  # seconds to collect a batch; the longer one if no caller is waiting
+GATHER_SECONDS = 0.005  # to collect a batch
+IDLE_GATHER_SECONDS = 0.015  # the same if no caller is waiting
 MAX_PENDING = 20_000
 log = structlog.get_logger()
 

@@ -263,10 +263,11 @@ class Peers:
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=PROBE_TIMEOUT, sock_read=read_timeout)
         url = f"{peer}/v1/streams/{request_id}"
         tls = self._tls.make_request_args(peer)
+        pending_reply: Awaitable[aiohttp.ClientResponse]
         pending_reply = self._http.get(url, params=params, headers=headers, timeout=timeout, **tls)
-        async with await (
-            pending_reply if options.stream else self._wait_while_alive(peer, request_id, pending_reply)
-        ) as reply:
+        if not options.stream:
+            pending_reply = self._wait_while_alive(peer, request_id, pending_reply)
+        async with await pending_reply as reply:
             if reply.status >= 400:
                 raise _parse_refusal(await reply.read(), reply.status)
             relayed_headers = {

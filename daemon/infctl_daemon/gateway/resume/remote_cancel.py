@@ -83,7 +83,8 @@ class RemoteCanceller:
         leftovers = [
             record for record in records if record.owner == context.name and record.incarnation != context.incarnation
         ]
-        return sum([await self._end_stream(record, actor) for record in leftovers]) > 0
+        ended = [await self._end_stream(record, actor) for record in leftovers]
+        return any(ended)
 
     async def _wait_for_executors(self, intent: Intent, revision: int) -> None:
         """Wait for every executor's status. Raises ClientError and StoreError; the caller sets the timeout."""
@@ -91,9 +92,9 @@ class RemoteCanceller:
         prefix = self._keys.intent_statuses(intent.intent)
         async with aclosing(self._store.watch(prefix, start_revision=revision + 1)) as updates:  # type: ignore[type-var]
             async for update in updates:
-                changes = (
-                    update.events if isinstance(update, Events) else update.kvs if isinstance(update, Relist) else ()
-                )
+                if not isinstance(update, Events | Relist):
+                    continue
+                changes = update.events if isinstance(update, Events) else update.kvs
                 for change in changes:
                     if change.key in pending_keys and change.value is not None:
                         _check_ended(decode(IntentStatus, change.value))

@@ -167,11 +167,11 @@ class ResponseStore:
             if batch and (len(batch) == BATCH_RESPONSES or size > BATCH_SHARE * self._budget.share):
                 break
             batch[request] = cached.content
-        errors = [error for error in await asyncio.gather(*map(self._write, batch, batch.values())) if error]
+        outcomes = await asyncio.gather(*map(self._write, batch, batch.values()))
+        errors = [error for error in outcomes if error]
+        needed = max((error.size for error in errors if isinstance(error, BudgetExceeded)), default=0)
         with contextlib.suppress(StoreError):
-            await self._evict(
-                principal, max((error.size for error in errors if isinstance(error, BudgetExceeded)), default=0)
-            )
+            await self._evict(principal, needed)
         if errors:
             if principal not in self._retry_at:
                 hint = "its stored responses are served only by this gateway"

@@ -116,7 +116,8 @@ class Restorer:
         try:
             contract = Contract(record.contract)
             priority = Priority(record.priority)
-            deadline_ms, started_ms = ms_of(record.deadline_at), ms_of(record.started_at)
+            deadline_ms = ms_of(record.deadline_at)
+            started_ms = ms_of(record.started_at)
         except ValueError as error:
             raise UnreadablePromptRecord(str(error)) from None
         has_ended = choice.complete

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any
 
 from infctl.domain.request.machine import TERMINAL, Phase
@@ -120,8 +121,7 @@ def _join_choice(stored: Stored[StreamRecord], segments: list[tuple[int, ListedS
         choice.logprobs[name] = join_segments(
             [(segment_term, segment.start, segment.logprobs.get(name, [])) for segment_term, segment in segments], term
         )
-    for _, segment in sorted(
-        (segment for segment in segments if segment[0] <= term and not segment[1].start), key=lambda segment: segment[0]
-    ):
-        choice.about_prompt = segment.about_prompt
+    for segment_term, segment in sorted(segments, key=itemgetter(0)):
+        if segment_term <= term and not segment.start:  # the newest first segment wins
+            choice.about_prompt = segment.about_prompt
     return choice

@@ -204,21 +204,15 @@ class Takeover:
         assert stored.prompt_record is not None
         record_puts = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring_lease)]
         for choice, record in zip(stored.choices, new_records, strict=True):
-            record_puts.append(
-                Put(
-                    keys.stream(record.stream),
-                    choice.stored.encode(record),
-                    expiring_lease if choice.complete else live_lease,
-                )
-            )
+            lease = expiring_lease if choice.complete else live_lease
+            record_puts.append(Put(keys.stream(record.stream), choice.stored.encode(record), lease))
         unchanged = [
             Compare.unchanged(keys.stream(choice.record.stream), choice.stored.mod_revision)
             for choice in stored.choices
         ]
         # segments of a term that no record names are ignored, so only the last transaction commits
-        *early_batches, last_batch = batches(
-            [put for choice in stored.choices for put in choice.segments(keys, expiring_lease)], record_puts
-        )
+        segment_puts = [put for choice in stored.choices for put in choice.segments(keys, expiring_lease)]
+        *early_batches, last_batch = batches(segment_puts, record_puts)
         token_log = self._restorer.token_log
         token_log.charge(
             stored.lead.principal, sum(len(put.value) for puts in (*early_batches, last_batch) for put in puts)
@@ -262,12 +256,12 @@ class Takeover:
             incarnation=context.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
             updated_at=now_text(),
         )  # fmt: skip
-        if context.valkey_url and not choice.complete:
+        if choice.complete:
+            return taken
+        if context.valkey_url:
             earlier = count if record.regenerated_from is None else record.regenerated_from
             taken = msgspec.structs.replace(taken, regenerated_from=min(earlier, count))
-        return (
-            taken if choice.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
-        )
+        return msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
 
     async def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
         """Rebuild the request. Raises ClientError if this gateway cannot continue it."""

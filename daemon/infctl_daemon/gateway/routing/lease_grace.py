@@ -150,11 +150,13 @@ class LeaseGrace:
             probe_seconds = loop.time() - started_at
             unverified.window = max(PROBE_TTL_SECONDS, 2.5 * (probe_seconds + interval))
             await asyncio.sleep(max(0.1, interval - probe_seconds))
-            counted_at, elapsed = loop.time(), loop.time() - counted_at
+            now = loop.time()
+            elapsed = now - counted_at
+            counted_at = now
             for launch, state in unverified.items():
                 if not self._table.away:
                     state.grace_seconds -= elapsed
-                if state.grace_seconds <= 0 or counted_at >= state.until:
+                if state.grace_seconds <= 0 or now >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}
                     log.warning("endpoint.forgotten", **fields, why="it was not registered in etcd again")
                     self._table.forget(launch)
@@ -181,8 +183,9 @@ class LeaseGrace:
             if address is None:
                 liveness = Liveness.REFUSED
             else:
+                url, api_key = address
                 liveness, daemon_result = await asyncio.gather(
-                    self._probe_engine(*address), self._probe_daemon(launch, address[1])
+                    self._probe_engine(url, api_key), self._probe_daemon(launch, api_key)
                 )
                 if daemon_result is ProbeResult.OVER:
                     liveness = Liveness.REFUSED

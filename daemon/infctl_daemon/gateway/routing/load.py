@@ -46,7 +46,9 @@ class ClusterLoad:
     def update_peers(self, peer_load: PeerLoad, capacity: Mapping[str, int]) -> None:
         """Apply the peers' load; `capacity` covers each known launch."""
         previous_peer_load = self.peer_load.load
-        self.peer_load, self._capacity, self._own_at_report = peer_load, capacity, dict(self._own)
+        self.peer_load = peer_load
+        self._capacity = capacity
+        self._own_at_report = dict(self._own)
         for launch in {*previous_peer_load, *peer_load.load, *self._own}:
             self._recompute(launch)
 

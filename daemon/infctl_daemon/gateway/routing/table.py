@@ -41,7 +41,6 @@ Args = TypeVarTuple("Args")
 MAX_FAULTS = 4096
 MAX_LAUNCHES = 1024
 UNREGISTERED_GRACE = 20.0
-_CONCLUSIVE = (PairState.PASSED, PairState.WRONG)
 
 
 def notify(callback: Callable[[*Args], None], *args: *Args) -> None:
@@ -128,9 +127,8 @@ class RoutingTable:
             view = replace(view, capabilities=view.capabilities & ROUTE_CAPABILITIES)
         if view.role is Role.DECODE:
             states = self._pairs.get(launch, {}).items()
-            passed, wrong = (
-                frozenset(prefill for prefill, state in states if state is wanted) for wanted in _CONCLUSIVE
-            )
+            passed = frozenset(prefill for prefill, state in states if state is PairState.PASSED)
+            wrong = frozenset(prefill for prefill, state in states if state is PairState.WRONG)
             view = replace(view, passed=passed, wrong=wrong)
         return view
 
@@ -141,19 +139,21 @@ class RoutingTable:
     def _is_routable(self, record: EndpointRecord) -> bool:
         launch = record.launch
         registered = self._generations.get(record.group)
+        # a registered, unfenced launch stays valid until its endpoint catches up with a raised generation
+        is_current = (
+            registered is None
+            or record.generation >= registered.generation
+            or (launch == registered.launch and not registered.fenced)
+        )
+        secret = self._secrets.get(record.group)
+        has_key = secret is not None and secret.launch == launch
         return (
-            # a registered, unfenced launch stays valid until its endpoint catches up with a raised generation
-            (
-                registered is None
-                or record.generation >= registered.generation
-                or (launch == registered.launch and not registered.fenced)
-            )
+            is_current
             and launch not in self._faults
             and launch not in self._ended_launches
             and self.unverified.allows(launch)
             and (launch not in self._quarantine or launch in self._stalled_launches)
-            and (secret := self._secrets.get(record.group)) is not None
-            and secret.launch == launch
+            and has_key
             and self._tokenizers.get(record.tokenizer_digest) is not None
         )
 
@@ -368,7 +368,10 @@ class RoutingTable:
 
     def put_pool(self, pool: str, spec: PoolSpec) -> None:
         self._pools[pool] = spec
-        (self.least_loaded_pools.add if spec.routing == LEAST_LOADED else self.least_loaded_pools.discard)(pool)
+        if spec.routing == LEAST_LOADED:
+            self.least_loaded_pools.add(pool)
+        else:
+            self.least_loaded_pools.discard(pool)
         self._on_pools_changed()
 
     def put_history(self, pool: str, history: PoolHistory | None) -> None:

@@ -101,11 +101,13 @@ class WorkerRpc:
                 raise WorkerTimeout(f"{record.group} did not answer within {_allowed(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
-                if isinstance(error, aiohttp.ClientConnectorError):
+                if isinstance(error, aiohttp.ClientConnectorError):  # it never received the request
                     self.on_failure(record.launch, Break.REFUSED, str(error))
-                elif once or (lost_requests := lost_requests + 1) > 1:
+                    continue
+                lost_requests += 1
+                if once or lost_requests > 1:
                     break
-                elif isinstance(error, aiohttp.ClientConnectionError):
+                if isinstance(error, aiohttp.ClientConnectionError):
                     disconnected = record
                 continue
             if status == 200 or status in refusals:

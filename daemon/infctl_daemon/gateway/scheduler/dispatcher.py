@@ -98,7 +98,8 @@ class Dispatcher(StreamObserver):
         prepared: PreparedRequest,
     ) -> Stream:
         """Register a stream for one job of a new request."""
-        limits, (timeout, setting) = self.context.limits, self.context.timeout(caller.options.deadline)
+        limits = self.context.limits
+        timeout, setting = self.context.timeout(caller.options.deadline)
         journalled = prepared.journal is not JournalMode.OFF and not prepared.blocker  # a journal cannot be rewound
         state = machine.Request(
             id=stream_id,
@@ -162,6 +163,7 @@ class Dispatcher(StreamObserver):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
         worker = route.speaker
+        prompt_worker = route.prefill or worker
         if worker.task != job.sampling.task:  # a generation would kill an embedding engine
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, f"group/{worker.group} does not serve this route")
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
@@ -174,13 +176,13 @@ class Dispatcher(StreamObserver):
             prompt_tokens=job.prompt_tokens,
             committed=tuple(stream.tokens),
             eos_ids=frozenset(record.eos_ids),
-            context_length=min(worker.context_length, (route.prefill or worker).context_length),
-            capabilities=worker.capabilities & (route.prefill or worker).capabilities,
+            context_length=min(worker.context_length, prompt_worker.context_length),
+            capabilities=worker.capabilities & prompt_worker.capabilities,
         )
         if isinstance(plan, FinishHere):
             return plan
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
-        choice = prompt.choice(route.prefill or worker)
+        choice = prompt.choice(prompt_worker)
         transfer = None
         if prefill is not None:
             if about_prompt:
@@ -189,10 +191,10 @@ class Dispatcher(StreamObserver):
             extra = {**extra, **bootstrap_fields(prefill, transfer.room)}
         elif choice.replica is not None:
             extra = {**extra, "routed_dp_rank": choice.replica}
-        if not stream.state.no_progress and (
-            too_late := self.replays.check_deadline(stream, epoch, *prompt.least_work(route.prefill or worker))
-        ):
-            return too_late
+        if not stream.state.no_progress:  # its deadline is fixed
+            uncached_tokens, prefill_rate = prompt.least_work(prompt_worker)
+            if too_late := self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate):
+                return too_late
         job.tokenizer_path = record.tokenizer
         ids = job.prompt_ids + stream.tokens if stream.tokens else job.prompt_ids  # a long prompt is slow to copy
         trace = self.trace_of(stream, epoch)
@@ -202,9 +204,8 @@ class Dispatcher(StreamObserver):
             if worker.task:
                 body = msgspec.json.encode({**job.request.extra, "model": target.model})
                 path = TASK_PATHS[worker.task]
-                return http_request(target.url, table.api_key(target.launch), body, trace, path), EmbeddingReader(
-                    target.vocab_size
-                )
+                reader = EmbeddingReader(target.vocab_size)
+                return http_request(target.url, table.api_key(target.launch), body, trace, path), reader
             frames: FrameReader
             if FRAMES in target.capabilities:
                 path = GENERATE_PATH
@@ -219,9 +220,17 @@ class Dispatcher(StreamObserver):
 
         options = _plugin_options(stream)
         payload, frames = build_request(record, options)
-        digest = stream.placement.tokenizer_digest
-        where = worker.group, worker.launch, worker.node
-        placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
+        placement = Placement(
+            revision=worker.revision,
+            tokenizer_digest=stream.placement.tokenizer_digest,
+            engine_version=worker.engine_version,
+            group=worker.group,
+            launch=worker.launch,
+            node=worker.node,
+            rid=rid,
+            routing=choice,
+            transfer=transfer,
+        )
         attempt_type = EmbeddingAttempt if worker.task else Attempt
         attempt = attempt_type(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
@@ -233,7 +242,7 @@ class Dispatcher(StreamObserver):
         self.admission.slot_queue.sent(stream, choice.cached)
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
-        if (booking := prompt.record_sent(route.prefill or worker)) is not None:
+        if (booking := prompt.record_sent(prompt_worker)) is not None:
             self._bookings[attempt] = booking
         if prefill is not None:
             unparsed = Options(steps=options.steps, rendered=options.rendered)

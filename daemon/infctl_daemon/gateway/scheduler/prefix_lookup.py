@@ -132,11 +132,9 @@ class PrefixLookup:
 
     def popularity(self, tokens: int) -> int:
         index = tokens // BLOCK - 1
-        return (
-            sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
-            if index >= 0
-            else 0
-        )
+        if index < 0:
+            return 0
+        return sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
 
     def state_on(self, replica: Replica) -> CacheState:
         if not self._uses_index(replica):
@@ -193,7 +191,12 @@ class PrefixLookup:
         cached = {
             launch: other.cached for launch, (_, other) in self._best_replicas.items() if other.cached >= WORTHWHILE
         }
-        by = "pin" if pinned else "session" if self._session else "cache" if cached else "load"
+        if pinned:
+            by = "pin"
+        elif self._session:
+            by = "session"
+        else:
+            by = "cache" if cached else "load"
         cached.pop(endpoint.launch, None)
         return RoutingChoice(
             by=by,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from msgspec.structs import replace
 
@@ -86,12 +86,10 @@ async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_request
     per_prompt = batch.per_prompt
     prompts = [request.prompt for request in batch.answers[::per_prompt]]
     texts = [prompt for prompt in prompts if isinstance(prompt, str)]
-    new_tokens = min((request.max_new or 0) * request.limit_given for request in batch.answers) if texts else 0
-    encoded = iter(
-        await encode(tokenizer, texts, record.context_length, new_tokens, affixes=record.prompt_affixes)
-        if texts
-        else ()
-    )
+    encoded: Iterator[list[int]] = iter(())
+    if texts:
+        new_tokens = min((request.max_new or 0) if request.limit_given else 0 for request in batch.answers)
+        encoded = iter(await encode(tokenizer, texts, record.context_length, new_tokens, affixes=record.prompt_affixes))
     jobs: list[GenerationJob] = []
     tokens = 0
     for prompt in prompts:
@@ -155,7 +153,8 @@ class PreparedVariants:
                 variants = sorted(variants, key=lambda served: served.variant != chosen)
         outcomes = []
         for served in variants:
-            outcomes.append(outcome := await self._prepare_once(served))
+            outcome = await self._prepare_once(served)
+            outcomes.append(outcome)
             if isinstance(outcome, PreparedRequest) and (len(variants) == 1 or self._has_room(outcome)):
                 return outcome
         if usable := [outcome for outcome in outcomes if isinstance(outcome, PreparedRequest)]:
@@ -189,11 +188,8 @@ class PreparedVariants:
             key = self._queue_key(prepared)
             variants = self._variants.of(self._model, self._pin)
             await self._admission.enter(key, waiter, self._timeout)
-            if (
-                len(variants) == 1
-                and variants[0] is prepared.served
-                and self._variants.of(self._model, self._pin) is variants
-            ):
+            was_only_variant = len(variants) == 1 and variants[0] is prepared.served
+            if was_only_variant and self._variants.of(self._model, self._pin) is variants:
                 break
             usable = (
                 outcome for outcome in (prepared, *self._outcomes.values()) if isinstance(outcome, PreparedRequest)

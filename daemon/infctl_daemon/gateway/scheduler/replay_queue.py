@@ -12,7 +12,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -40,6 +40,19 @@ NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connectio
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
 
 
+class _Prefill(NamedTuple):
+    """An attempt that has no first token yet."""
+
+    model: str
+    tokens: int
+    sent_at: float
+    is_replay: bool
+
+
+def _urgency_of(stream: Stream) -> tuple[int, int]:
+    return urgency(stream.caller.options.priority, stream.job.sampling.max_new - stream.state.committed)
+
+
 class ReplayQueue:
     """`marks` and `_tokens_at_crash` (output of the attempt whose engine exited) cover only live streams."""
 
@@ -57,9 +70,9 @@ class ReplayQueue:
         self._ended_trials: dict[str, tuple[float, list[int]]] = {}
         self._tokens_at_crash: dict[str, int] = {}
         self._trials: dict[str, set[str]] = {}
-        self._broken_at: dict[str, dict[str, float]] = {}
+        self._broken_at: dict[str, dict[str, float]] = {}  # by launch and stream, the oldest first
         self._awaiting_notice: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
-        self._prefills: dict[str, tuple[str, int, float, bool]] = {}  # model, tokens, start, is a replay
+        self._prefills: dict[str, _Prefill] = {}  # by stream
         self._tokens_in_flight: dict[str, int] = defaultdict(int)
         self._replays_in_flight: dict[str, int] = defaultdict(int)
         self._budgets: dict[str, tuple[float, int, int]] = {}
@@ -72,12 +85,7 @@ class ReplayQueue:
 
     # losing a worker
     def in_order(self, streams: Iterable[Stream]) -> list[Stream]:
-        return sorted(
-            streams,
-            key=lambda stream: urgency(
-                stream.caller.options.priority, stream.job.sampling.max_new - stream.state.committed
-            ),
-        )
+        return sorted(streams, key=_urgency_of)
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A marked stream first waits briefly for the fault notice."""
@@ -109,9 +117,8 @@ class ReplayQueue:
         on_launch = list(running)
         held = [stream for stream, _ in self._awaiting_notice.pop(launch, ())]
         if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
-            self._context.metrics.count(
-                BROKEN, Break.FAULT, by=len({stream.id for stream in on_launch} - {stream.id for stream in held})
-            )
+            uncounted = {stream.id for stream in on_launch} - {stream.id for stream in held}
+            self._context.metrics.count(BROKEN, Break.FAULT, by=len(uncounted))
         on_launch += held
         now = self._context.now()
         streams = self._registry.streams
@@ -131,14 +138,8 @@ class ReplayQueue:
             self._fail_over(notice, why, on_launch, suspects, on_trial & suspects)
             return
         # marked streams wait for the peers to report their trials on that launch; the others need not
-        self._fail_over(
-            notice,
-            why,
-            [stream for stream in on_launch if stream.id not in marked],
-            suspects - marked,
-            (),
-            len(on_trial),
-        )
+        unmarked_streams = [stream for stream in on_launch if stream.id not in marked]
+        self._fail_over(notice, why, unmarked_streams, suspects - marked, on_trial=(), other_suspects=len(on_trial))
         marked_streams = [stream for stream in on_launch if stream.id in marked]
         loop = asyncio.get_running_loop()
         loop.call_later(PEER_REPORT_WAIT, self._fail_over, notice, why, marked_streams, marked, on_trial & marked)
@@ -179,9 +180,8 @@ class ReplayQueue:
 
     def _widen_trial(self, blamed: Sequence[str]) -> None:
         """On a single engine, try all streams of a crash or none. One that ran free would get the others blamed."""
-        if any(self.marks[stream_id] >= TRIED for stream_id in blamed) and self.has_one_engine(
-            self._model_of(blamed[0])
-        ):
+        needs_trial = any(self.marks[stream_id] >= TRIED for stream_id in blamed)
+        if needs_trial and self.has_one_engine(self._model_of(blamed[0])):
             self.marks |= {stream_id: max(TRIED, self.marks[stream_id]) for stream_id in blamed}
 
     def _model_of(self, stream_id: str) -> str:
@@ -203,9 +203,9 @@ class ReplayQueue:
         """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
         model = stream.job.request.model
         state = stream.state
-        if self.marks.get(stream.id, 0) >= TRIED and (
-            pause := trial_delay(time.time(), self._peers.number, self._peers.gateways)
-        ):
+        is_suspect = self.marks.get(stream.id, 0) >= TRIED
+        pause = trial_delay(time.time(), self._peers.number, self._peers.gateways) if is_suspect else 0.0
+        if pause:
             self.add_waiting(stream, epoch)
             asyncio.get_running_loop().call_later(pause, self.wake)
             return ev.NoWorker(
@@ -276,7 +276,7 @@ class ReplayQueue:
     def record_sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
         model = stream.job.request.model
         self._waiting.pop(stream.id, None)
-        self._prefills[stream.id] = (model, cost, self._context.now(), recovering)
+        self._prefills[stream.id] = _Prefill(model, cost, self._context.now(), is_replay=recovering)
         if recovering:
             self._tokens_in_flight[model] += cost
             self._replays_in_flight[model] += 1
@@ -290,21 +290,19 @@ class ReplayQueue:
     # replays in flight
     def first_token(self, stream: Stream) -> None:
         """Update the prefill rate and release the stream's budget."""
-        if (flight := self._prefills.get(stream.id)) is not None:
-            model, cost, since, _ = flight
-            self._prefill_rates[model] = self._prefill_rates.get(model, BestRate()).measured(
-                cost, since, self._context.now()
-            )
+        if (prefill := self._prefills.get(stream.id)) is not None:
+            rate = self._prefill_rates.get(prefill.model, BestRate())
+            self._prefill_rates[prefill.model] = rate.measured(prefill.tokens, prefill.sent_at, self._context.now())
             self.release_budget(stream)
 
     def release_budget(self, stream: Stream) -> None:
         """Release the stream's budget, because it is no longer being prefilled."""
-        if (flight := self._prefills.pop(stream.id, None)) is not None and flight[3]:
-            self._tokens_in_flight[flight[0]] -= flight[1]
-            self._replays_in_flight[flight[0]] -= 1
-            self._waves[flight[0]].landed(stream.id)
-            if self._waiting:
-                self.wake()
+        prefill = self._prefills.pop(stream.id, None)
+        if prefill is not None and prefill.is_replay:
+            self._tokens_in_flight[prefill.model] -= prefill.tokens
+            self._replays_in_flight[prefill.model] -= 1
+            self._waves[prefill.model].landed(stream.id)
+            self.wake()
 
     def forget(self, stream: Stream) -> None:
         self._waiting.pop(stream.id, None)
@@ -397,9 +395,8 @@ class ReplayQueue:
         self._ended_trials = {
             launch: trial for launch, trial in self._ended_trials.items() if now - trial[0] < NOTICE_WINDOW
         }
-        return {launch: marks for launch, (_, marks) in self._ended_trials.items()} | {
-            launch: self._marks_on(launch) for launch in self._trials
-        }
+        ended = {launch: marks for launch, (_, marks) in self._ended_trials.items()}
+        return ended | {launch: self._marks_on(launch) for launch in self._trials}
 
     def held_against(self, stream: Stream) -> tuple[int, int]:
         """Return its marks and its output on the last engine that exited under it, for a takeover."""

@@ -177,8 +177,9 @@ class Router:
         workers = self._table.candidates()
         if self._table.trials and not recovering:
             policy = partial(self._share_with_new_groups, stream, policy)
+        eligible = workers.undivided(requirements.model) if about_prompt and not pin else workers
         find_route = partial(
-            (workers.undivided(requirements.model) if about_prompt and not pin else workers).route,
+            eligible.route,
             load=self._table.cluster_load.load,
             pin=pin,
             ignore_caps=not retry,
@@ -195,16 +196,17 @@ class Router:
                 break
         if stream.tokens and (helpful := preferred(stream.job.sampling)):
             best = replace(requirements, context_length=full_length, capabilities=requirements.capabilities | helpful)
-            if isinstance(route := find_route(best, last_resort=False), Route):
+            route = find_route(best, last_resort=False)
+            if isinstance(route, Route):
                 return route
         if full_length > max(requirements.context_length, workers.shortest):
             route = find_route(replace(requirements, context_length=full_length), last_resort=False)
             # a shorter context could cut the answer off, so it is only for what the longer ones cannot hold
             waiting = self._queue.queued_by_model().get(requirements.model, 0)
-            if isinstance(route, Route) and (
-                recovering or waiting < route.speaker.max_queued or not route.is_busy(is_busy)
-            ):
-                return route
+            if isinstance(route, Route):
+                may_wait = recovering or waiting < route.speaker.max_queued
+                if may_wait or not route.is_busy(is_busy):
+                    return route
         return find_route(requirements)
 
     def _share_with_new_groups(
@@ -254,11 +256,9 @@ class Router:
     def _find_switchable_request(self, stream: Stream) -> ClientRequest | None:
         """Return the stream's request if it has no token yet, so that it can be prepared again for another variant."""
         client_request = None if stream.tokens else self._requests.find(stream.id)
-        return (
-            client_request
-            if client_request and client_request.switch and not any(choice.tokens for choice in client_request.streams)
-            else None
-        )
+        if client_request is None or client_request.switch is None:
+            return None
+        return None if any(choice.tokens for choice in client_request.streams) else client_request
 
     def _requirements(self, stream: Stream) -> Requirements:
         """Return what every worker of the stream must offer."""

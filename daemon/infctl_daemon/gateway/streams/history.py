@@ -46,7 +46,8 @@ class AttemptHistory:
     forgotten: int = 0
 
     def add(self, attempt: AttemptRecord) -> None:
-        self.forgotten += len(self.tried) == MAX_ATTEMPTS
+        if len(self.tried) == MAX_ATTEMPTS:
+            self.forgotten += 1
         self.tried.append(attempt)
 
     def first_token(self, now: float, last_token_at: float) -> None:

@@ -52,7 +52,8 @@ class StreamRegistry:
             return [stream]
         if not is_stream_id(request_id) or request_of(request_id):
             return []
-        return [s for index in range(MAX_STREAMS) if (s := self.streams.get(f"{request_id}{index:02x}")) is not None]
+        choices = (self.streams.get(f"{request_id}{index:02x}") for index in range(MAX_STREAMS))
+        return [stream for stream in choices if stream is not None]
 
     def attempts_on(self, launch: str) -> Collection[Attempt]:
         """Return the attempts that depend on the launch, for their prefill or their tokens."""

@@ -338,7 +338,10 @@ class Stream:
         if self.job.logprobs is not None:
             self.job.logprobs.restore({}, {})
         self.job.deltas.clear()
-        self.tokens, self.crc, self.detok, self._meta = [], 0, self.detok.fresh(), {}
+        self.tokens = []
+        self.crc = 0
+        self.detok = self.detok.fresh()
+        self._meta = {}
         if self.buffer is not None:
             self.buffer.rewind()
         for subscriber in self.subscribers:
@@ -511,7 +514,8 @@ class Stream:
                     epoch, placement.group, placement.launch, placement.node, began_ms, base, placement.transfer
                 )
             )
-            self.replayed += base if recovering else 0
+            if recovering:
+                self.replayed += base
             if base:
                 self.job.recomputed += self.job.prompt_tokens + base
             self._dispatched_at = self.context.now()

@@ -292,6 +292,13 @@ class EngineConnection(asyncio.Protocol):
         self._listener = None
         if listener is not None:
             body = bytes(self._buffer) if self._status != 200 else b""
-            listener.on_end(
-                ConnectionEnd(connected and (self._status != 0), self._status, self._done, why, body, bug, reset)
+            end = ConnectionEnd(
+                connected=connected and self._status != 0,
+                status=self._status,
+                done=self._done,
+                why=why,
+                body=body,
+                bug=bug,
+                reset=reset,
             )
+            listener.on_end(end)

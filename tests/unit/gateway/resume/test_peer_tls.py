@@ -104,7 +104,8 @@ async def test_handed_over_port_drops_pooled_connections(http: aiohttp.ClientSes
     async with Gateway(http, None) as old, Gateway(http, None) as other:
         assert await other.probe_owner(old) == OwnerProbe.WITHOUT
         old.listener.stop_accepting()
-        old.context.replaced_by, old.context.peer = "new", await old.listener.open(("127.0.0.1", free_port()), "--peer")
+        old.context.peer = await old.listener.open(("127.0.0.1", free_port()), "--peer")
+        old.context.replaced_by = "new"
         assert await other.probe_owner(old) in (OwnerProbe.REFUSED, OwnerProbe.SILENCE)
         old.url = old.context.peer
         assert await other.probe_owner(old) == OwnerProbe.WITHOUT

@@ -101,7 +101,8 @@ async def test_budget_does_not_shrink_during_recovery() -> None:
     first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
     assert gateway.replays.find_blocker(first, E2, 600_000, recovering=True) is None
     gateway.replays.record_sent(first, "b-1", 600_000, recovering=True)
-    now[0], registry.largest_load = 12.0, lambda model: 400_000  # most of its streams have left it
+    now[0] = 12.0
+    registry.largest_load = lambda model: 400_000  # most of its streams have left it
     assert gateway.replays.find_blocker(second, E2, 400_000, recovering=True) is None
     gateway.replays.release_budget(first)
     now[0] = 14.0
