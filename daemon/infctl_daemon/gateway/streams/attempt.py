@@ -203,7 +203,7 @@ class Attempt:
         if frame.error is not None:
             self._on_error(frame.error)
         elif reason is not None and not self._closed:
-            self._finish(reason)
+            self._finished(reason)
 
     def _on_error(self, error: dict[str, Any]) -> None:
         kind, why = _classify_error(error)
@@ -237,7 +237,7 @@ class Attempt:
             self.prefill.close()
             self.prefill = None  # breaks a reference cycle
 
-    def _finish(self, reason: dict[str, Any]) -> None:
+    def _finished(self, reason: dict[str, Any]) -> None:
         total = self.base + self.upstream.frames.count
         matched = reason.get("matched")
         self._finished_cleanly = True
