@@ -418,6 +418,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     attention_ranks: int = 1  # likewise; not in `replicas`, or 0.2.0 would send a prefill rank to a decode worker
     kv_feed: bool = False  # `read_api` serves the launch's block hashes
     incremental_output: bool = False  # the group's spec has --incremental-streaming-output, which gateways apply
+    auto_truncate: bool = False  # the same for --allow-auto-truncate
     # what the launch's plugin was proved to serve (frames, chat) and to restore in a replay (grammar, penalties,
     # stop_regex, thinking_budget, seed)
     capabilities: list[str] = msgspec.field(default_factory=list)

@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from infctl.config.host_address import LOOPBACK, in_url
-from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, count_of, refused, rewritten, spells, value_of
+from infctl.domain.engine.flags import AUTO_TRUNCATE, INCREMENTAL_OUTPUT, count_of, refused, rewritten, spells, value_of
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
@@ -137,7 +137,7 @@ def _caps(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> list[str]:
     """Return the request limits. They apply per replica, so each gets its share (SGLang 0.5.23)."""
     words = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
-        if is_embedding or value_of(spec.engine_args, "--is-embedding") is not None:
+        if is_embedding:
             return words  # each input of a request takes a place in the queue, so a limit would refuse large ones
         # every request passes through the queue, so 0 would reject them all (SGLang 0.5.23)
         for_gateways = max(1, spec.max_queued // spec.dp)
@@ -217,12 +217,13 @@ def build(
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
     argv += _parallel(spec, rendezvous, host, leader)
+    is_embedding = is_embedding or value_of(spec.engine_args, "--is-embedding") is not None
     argv += _caps(spec, rendezvous, is_embedding=is_embedding)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")
     argv += _defaults(spec, version)
     argv += ["--config", str(config)]
-    argv += _engine_args(spec, warn)
+    argv += [argument for argument in _engine_args(spec, warn) if is_embedding or not spells(argument, AUTO_TRUNCATE)]
     env = {
         **_pair_timeouts(spec),
         **_tokenizer_timeout(spec),

@@ -35,6 +35,11 @@ def task_of(role: str) -> str:
     return role if role in TASK_PATHS else ""
 
 
+def can_serve(engine_task: str, request_task: str) -> bool:
+    """A text generator may be a reranker, as Qwen3-Reranker is. If it is none, SGLang refuses the request itself."""
+    return engine_task == request_task or (not engine_task and request_task == RERANK)
+
+
 def group_role(role: str) -> str:
     """Return the role in the spec of a group whose endpoint has this one."""
     return "unified" if role in TASK_PATHS else role

@@ -59,7 +59,6 @@ BREAKS = {
     # frames and requests
     "--skip-tokenizer-init": "frames would carry no text and stop strings would not work",
     "--enable-custom-logit-processor": "it runs code that a client sends",
-    "--allow-auto-truncate": "it silently shortens a replayed prompt",
     "--preferred-sampling-params": "the engine would add parameters that a gateway neither knows nor replays",
     "--enable-watermark": "the watermark depends on request history that a replay does not have",
     "--tokenizer-path": "gateways check the digest of spec.tokenizer, and the engine would read another one",
@@ -98,6 +97,7 @@ BREAKS = {
 }
 
 INCREMENTAL_OUTPUT = "--incremental-streaming-output"  # gateways apply it, and the engine never gets it
+AUTO_TRUNCATE = "--allow-auto-truncate"  # likewise, except that an embedding engine applies it itself
 
 _SHORT = {"-h": "--help"}
 # The engine's flags that begin another flag that infctl reads. An exact match is never an abbreviation.

@@ -131,5 +131,5 @@ async def test_same_weights_generate_and_embed(tmp_path):
         for _ in range(10):
             await embed(http)
             assert (await http.post("/v1/chat/completions", json=CHAT)).is_success
-        await assert_wrong_route(http, "/v1/rerank", QUERY)
+        assert (await http.post("/v1/rerank", json=QUERY)).status_code == 400
         assert not await cluster.faults()

@@ -300,7 +300,7 @@ async def test_a_taken_port_is_said_before_anything_is_loaded(cluster: Cluster) 
 
 
 async def test_an_argument_that_breaks_recovery_is_refused(cluster: Cluster) -> None:
-    await cluster.apply(cluster.spec(name="c", engine_args=["--allow-auto-truncate"]))
+    await cluster.apply(cluster.spec(name="c", engine_args=["--skip-tokenizer-init"]))
     refused = await cluster.status("c", reason="arguments-refused")
     assert "breaks recovery" in refused.message
 

@@ -193,7 +193,7 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
 @pytest.mark.parametrize(
     ("argument", "why"),
     [
-        ("--allow_auto_truncate", "breaks recovery"),
+        ("--skip_tokenizer_init", "breaks recovery"),
         ("--allow-auto", "breaks recovery"),
         ("--enable-custom-logit-processor", "client sends"),
         ("--skip-tokenizer-init", "stop strings"),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from infctl.domain.engine.embedding import RERANK, TASK_PATHS, task_of
+from infctl.domain.engine.embedding import RERANK, TASK_PATHS, can_serve, task_of
+from infctl.domain.model import Role
 from infctl.domain.request.replay import Sampling
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import invalid
@@ -17,15 +18,16 @@ BYTES_PER_TOKEN = 4
 def check_route(api: str, record: EndpointRecord) -> None:
     """Raise ClientError unless the endpoint serves this API."""
     task = task_of(record.role)
-    if task != task_of(api):
+    is_paired_rerank = api == RERANK and record.role in (Role.PREFILL, Role.DECODE)
+    if is_paired_rerank or not can_serve(task, task_of(api)):
         path = TASK_PATHS.get(task, "/v1/chat/completions")
         raise invalid(f"{record.model} does not serve this route; use POST {path}", "model", code="wrong_route")
 
 
-def make_embedding_job(request: GenerationRequest, record: EndpointRecord) -> GenerationJob:
+def make_embedding_job(task: str, request: GenerationRequest, record: EndpointRecord) -> GenerationJob:
     """The engine tokenises the inputs and checks their lengths, so the job has an estimate. Raises ClientError."""
     fields = request.extra
-    if record.role == RERANK:
+    if task == RERANK:
         name = "documents"
         query_tokens = _estimate_tokens(fields["query"]) + _estimate_tokens(fields.get("instruct"))
         tokens = query_tokens * len(fields[name]) + _estimate_tokens(fields[name])
@@ -34,7 +36,7 @@ def make_embedding_job(request: GenerationRequest, record: EndpointRecord) -> Ge
         _check_ids(fields[name], record.vocab_size)
         tokens = _estimate_tokens(fields[name])
     check_at_most(tokens, MAX_PROMPT_TOKENS, "input tokens", name)
-    sampling = Sampling(max_new=0, task=record.role)
+    sampling = Sampling(max_new=0, task=task)
     return GenerationJob(request, prompt_ids=[], sampling=sampling, stops=(), image_tokens=max(1, tokens))
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from infctl.domain.engine.embedding import TASK_PATHS
+from infctl.domain.engine.embedding import TASK_PATHS, can_serve
 from infctl.domain.ids import FIRST, Epoch, engine_rid
 from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
@@ -164,7 +164,8 @@ class Dispatcher(StreamObserver):
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
         worker = route.speaker
         prompt_worker = route.prefill or worker
-        if worker.task != job.sampling.task:  # a generation would kill an embedding engine
+        # A generation would kill an embedding engine, and a pair serves nothing else.
+        if not can_serve(worker.task, job.sampling.task) or (job.sampling.task and route.prefill):
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, f"group/{worker.group} does not serve this route")
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
@@ -201,9 +202,9 @@ class Dispatcher(StreamObserver):
 
         def build_request(target: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
             """Return the HTTP request for one worker, and the reader of its response."""
-            if worker.task:
+            if job.sampling.task:
                 body = msgspec.json.encode({**job.request.extra, "model": target.model})
-                path = TASK_PATHS[worker.task]
+                path = TASK_PATHS[job.sampling.task]
                 reader = EmbeddingReader(target.vocab_size)
                 return http_request(target.url, table.api_key(target.launch), body, trace, path), reader
             frames: FrameReader
@@ -231,7 +232,7 @@ class Dispatcher(StreamObserver):
             routing=choice,
             transfer=transfer,
         )
-        attempt_type = EmbeddingAttempt if worker.task else Attempt
+        attempt_type = EmbeddingAttempt if job.sampling.task else Attempt
         attempt = attempt_type(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
             attempt.expect_receipts(plan.carried, {record.launch, (prefill or record).launch})

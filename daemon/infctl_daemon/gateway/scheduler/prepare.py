@@ -19,6 +19,7 @@ from infctl.domain.routing.admission import QueueKey, expected_cost
 from infctl.domain.routing.fair_queue import Waiter
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
+from infctl_daemon.gateway.request.auto_truncate import tokenize_limit, truncate
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.embedding import make_embedding_job
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
@@ -49,7 +50,7 @@ async def prepare(
 ) -> PreparedRequest:
     """Prepare a request for one variant. `journal` is the default for resumable ones. Raises ClientError."""
     if api in TASK_PATHS:
-        jobs = [make_embedding_job(batch.answers[0], served.record)]
+        jobs = [make_embedding_job(api, batch.answers[0], served.record)]
         contracts = [(Contract.RESTART_ONLY, api)]
         why_not = "not-continuable"
         return PreparedRequest(caller, api, served, batch, jobs, contracts, JournalMode.OFF, why_not, arrived_at)
@@ -89,12 +90,15 @@ async def _make_jobs(batch: RequestBatch, served: ServedVariant, *, seed_request
     encoded: Iterator[list[int]] = iter(())
     if texts:
         new_tokens = min((request.max_new or 0) if request.limit_given else 0 for request in batch.answers)
-        encoded = iter(await encode(tokenizer, texts, record.context_length, new_tokens, affixes=record.prompt_affixes))
+        limit = tokenize_limit(record, new_tokens)
+        encoded = iter(await encode(tokenizer, texts, limit, new_tokens, affixes=record.prompt_affixes))
     jobs: list[GenerationJob] = []
     tokens = 0
     for prompt in prompts:
         ids = next(encoded) if isinstance(prompt, str) else prompt
         answers = batch.answers[len(jobs) : len(jobs) + per_prompt]
+        if record.auto_truncate:
+            answers, ids = truncate(answers, ids, record.context_length)
         await yield_after(len(ids))
         prompt_jobs = validate_all(answers, ids, record, random.getrandbits(30), seed_requests=seed_requests)
         tokens += len(ids) * per_prompt

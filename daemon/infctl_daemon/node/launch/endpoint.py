@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, attention_ranks, count_of, value_of
+from infctl.domain.engine.flags import AUTO_TRUNCATE, INCREMENTAL_OUTPUT, attention_ranks, count_of, value_of
 from infctl.store.records import EndpointRecord
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
@@ -53,6 +53,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         kv_feed=launch.kv_feed is not None,
         kv_identity=launch.kv_identity,
         incremental_output=value_of(spec.engine_args, INCREMENTAL_OUTPUT) is not None,
+        auto_truncate=value_of(spec.engine_args, AUTO_TRUNCATE) is not None,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
         rank_stopped=launch.rank_stopped,

@@ -67,7 +67,7 @@ def test_values_are_no_flags() -> None:
 
 
 def test_an_abbreviation_says_what_it_stands_for() -> None:
-    assert refusal("--allow-auto").startswith("--allow-auto (--allow-auto-truncate) breaks recovery: ")
+    assert refusal("--skip-tok").startswith("--skip-tok (--skip-tokenizer-init) breaks recovery: ")
 
 
 @pytest.mark.parametrize(

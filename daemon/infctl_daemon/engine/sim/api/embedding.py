@@ -24,6 +24,11 @@ async def crash(request: web.Request) -> web.Response:
     os._exit(1)
 
 
+async def refuse(request: web.Request) -> web.Response:
+    message = "This model does not appear to be an embedding model by default."
+    return web.json_response({"object": "error", "message": message, "code": 400}, status=400)
+
+
 async def embed(generation: Generation, model: str, request: web.Request) -> web.Response:
     body = parse_json(await json_body(request))
     inputs = body["input"]

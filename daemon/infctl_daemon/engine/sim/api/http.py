@@ -161,6 +161,8 @@ class HttpApi:
             route.add_post("/v1/rerank", partial(embedding.rerank, self._generation))
             for path in ("/generate", GENERATE_PATH, "/v1/chat/completions"):
                 route.add_post(path, embedding.crash)  # the first route for a path wins
+        else:
+            route.add_post("/v1/rerank", embedding.refuse)
         for path in ("/health", "/health_generate"):
             route.add_get(path, self.health)
         route.add_get("/ready", self.ready)

@@ -22,6 +22,7 @@ from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_gramma
 from infctl_daemon.gateway.protocols.chat.size_check import check_chat
 from infctl_daemon.gateway.protocols.chat.vision import ImageRenderer
 from infctl_daemon.gateway.protocols.json_body import raw_fields, split_ids
+from infctl_daemon.gateway.request.auto_truncate import tokenize_limit
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import SLICE_BYTES
@@ -41,7 +42,7 @@ _PROBE_WORD = "xylophone"
 async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str) -> RequestBatch:
     """Check that a chat of `size` bytes can fit the variant, then render it. Raises ClientError."""
     if chat.input_ids is None:
-        await check_chat(chat, size, served.tokenizer, served.record.context_length)
+        await check_chat(chat, size, served.tokenizer, tokenize_limit(served.record, chat.generation.max_new))
     build = partial(_build_batch, served, rpc, pin)
     if sources := sources_in(chat.rendering["messages"]):
         renderer = ImageRenderer(served, rpc, pin, partial(render, rpc, served.record, pin=pin), build)
