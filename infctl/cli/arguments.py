@@ -6,7 +6,7 @@ from infctl.domain.errors import UsageError
 from infctl.view.kinds import WORDS, Kind, nearest
 
 
-def wanted(words: list[str]) -> dict[Kind, list[str]]:
+def parse_objects(words: list[str]) -> dict[Kind, list[str]]:
     """Map each requested kind to its requested names, in order. An empty list means all.
 
     Accepts `groups`, `groups,nodes`, `groups a b` and `group/a node/n1`. Raises UsageError.
@@ -15,36 +15,36 @@ def wanted(words: list[str]) -> dict[Kind, list[str]]:
     if "," in first:
         if rest or "/" in first:
             raise UsageError("use KIND/NAME to name objects of different kinds", hint="infctl get group/a node/n1")
-        return {kind_of(word): [] for word in first.split(",") if word}
-    found: dict[Kind, list[str]] = {}
+        return {parse_kind(word): [] for word in first.split(",") if word}
+    names_by_kind: dict[Kind, list[str]] = {}
     kind = None
     for word in words:
         head, slash, name = word.partition("/")
         if kind is not None and not slash:
             if not word:
                 raise UsageError("empty name")
-            found[kind].append(word)
+            names_by_kind[kind].append(word)
             continue
-        kind = kind_of(head)
-        names = found.setdefault(kind, [])
+        kind = parse_kind(head)
+        names = names_by_kind.setdefault(kind, [])
         if slash:
             if not name or "/" in name:
                 raise UsageError(f"{word!r} is not an address", hint=f"use {kind.value}/NAME")
             names.append(name)
-    return found
+    return names_by_kind
 
 
-def subject_of(word: str) -> str:
+def parse_subject(word: str) -> str:
     """Return the full address of an event subject. Raises UsageError."""
     if word.startswith("policy/"):  # the policy is a singleton, not a kind
         return word
-    ((kind, names),) = wanted([word]).items()
+    ((kind, names),) = parse_objects([word]).items()
     if not names:
         raise UsageError(f"{word!r} is not an address", hint=f"use {kind.value}/NAME")
     return f"{kind.value}/{names[0]}"
 
 
-def id_of(word: str) -> str:
+def parse_stream_id(word: str) -> str:
     """Return the ID from `stream/ID` or a bare ID. Raises UsageError."""
     kind, slash, name = word.rpartition("/")
     if slash and kind not in ("stream", "streams", "s"):
@@ -52,13 +52,13 @@ def id_of(word: str) -> str:
     return name
 
 
-def kind_of(word: str) -> Kind:
+def parse_kind(word: str) -> Kind:
     """Resolve a kind's name or alias. Raises UsageError."""
     if word not in WORDS:
-        near = nearest(word, sorted(WORDS))
+        suggestion = nearest(word, sorted(WORDS))
         raise UsageError(
             f"unknown kind {word!r}",
             reason="UnknownKind",
-            hint=f"did you mean {near}?" if near else f"one of: {', '.join(k.plural for k in Kind)}",
+            hint=f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(k.plural for k in Kind)}",
         )
     return WORDS[word]

@@ -31,124 +31,142 @@ def answer(argv: list[str]) -> str:
         shell, _, *words = argv
         with open(WORDS, encoding="utf-8") as file:
             root = json.load(file)
-        found = offers(root, _joined(words) if shell == "bash" else words, _names, bash=shell == "bash")
+        candidates = offers(
+            root, _rejoin_options(words) if shell == "bash" else words, _fetch_names, bash=shell == "bash"
+        )
     except Exception:
         # An error message would corrupt the line being typed, so offer nothing.
         return ""
-    return "".join(f"{w}\n" if shell == "bash" or not text else f"{w}\t{text}\n" for w, text in found)
+    return "".join(f"{word}\n" if shell == "bash" or not text else f"{word}\t{text}\n" for word, text in candidates)
 
 
-def offers(root: Node, words: list[str], names: Names, *, bash: bool = False) -> list[Offer]:
+def offers(root: Node, words: list[str], list_names: Names, *, bash: bool = False) -> list[Offer]:
     """Return the candidates for the last word, each with its description."""
     *before, current = words or [""]
     node = root
-    given = []
+    arguments = []
     flags = {}
-    pending = ""
-    literal = False
+    pending_option = ""
+    after_double_dash = False
     for word in before:
-        if pending:
-            flags[pending] = word
-            pending = ""
-        elif word == "--" and not literal:
-            literal = True
-        elif word.startswith("-") and len(word) > 1 and not literal:
+        if pending_option:
+            flags[pending_option] = word
+            pending_option = ""
+        elif word == "--" and not after_double_dash:
+            after_double_dash = True
+        elif word.startswith("-") and len(word) > 1 and not after_double_dash:
             name, equals, value = word.partition("=")
             if equals:
                 flags[name] = value
             elif node["options"].get(word, {}).get("values"):
-                pending = word
+                pending_option = word
         elif "commands" in node:
             if word not in node["commands"]:
                 return []
             node = node["commands"][word]
         else:
-            given.append(word)
-    where = {flag: flags[flag] for flag in _CLUSTER_FLAGS if flag in flags}
-    if pending:
-        return _fit(_values(node["options"][pending]["values"], current, [], where, names), current)
-    if current.startswith("-") and not literal:
+            arguments.append(word)
+    cluster_flags = {flag: flags[flag] for flag in _CLUSTER_FLAGS if flag in flags}
+    if pending_option:
+        return _filter_by_prefix(
+            _complete_value(node["options"][pending_option]["values"], current, [], cluster_flags, list_names), current
+        )
+    if current.startswith("-") and not after_double_dash:
         name, equals, value = current.partition("=")
         if not equals:
-            return _fit([(o, known["help"]) for o, known in node["options"].items()], current)
-        found = _fit(_values(node["options"].get(name, {}).get("values"), value, [], where, names), value)
+            return _filter_by_prefix([(flag, option["help"]) for flag, option in node["options"].items()], current)
+        candidates = _filter_by_prefix(
+            _complete_value(node["options"].get(name, {}).get("values"), value, [], cluster_flags, list_names), value
+        )
         # bash treats the part after '=' as a separate word
-        return found if bash else [(f"{name}={word}", text) for word, text in found]
+        return candidates if bash else [(f"{name}={word}", text) for word, text in candidates]
     if "commands" in node:
-        return _fit([(word, child["help"]) for word, child in node["commands"].items()], current)
-    return _fit(_values(node["values"], current, given, where, names), current)
+        return _filter_by_prefix([(word, child["help"]) for word, child in node["commands"].items()], current)
+    return _filter_by_prefix(_complete_value(node["values"], current, arguments, cluster_flags, list_names), current)
 
 
-def _values(what: Any, current: str, given: list[str], where: dict[str, str], names: Names) -> list[Offer]:
-    """Return the values of an option or argument. `what` is a list of words or the name of a source."""
-    if isinstance(what, list):
-        return [(word, "") for word in what]
-    if what == "contexts":
+def _complete_value(
+    source: Any, current: str, arguments: list[str], cluster_flags: dict[str, str], list_names: Names
+) -> list[Offer]:
+    """Return the values of an option or argument. `source` is a list of words or the name of a source."""
+    if isinstance(source, list):
+        return [(word, "") for word in source]
+    if source == "contexts":
         from infctl.config.context import load_contexts
 
-        found = load_contexts()
-        return [(name, f"cluster {context.cluster}") for name, context in sorted(found.contexts.items())]
-    if what == "files":
+        config = load_contexts()
+        return [(name, f"cluster {context.cluster}") for name, context in sorted(config.contexts.items())]
+    if source == "files":
         return [(FILES, "")]
-    if what == "addresses":
-        return _addresses(current, where, names)
-    if what == "groups":
-        return [(f"group/{name}", "") for name in names("group", where)]
-    if what == "gpus":
-        return [(name, "") for name in names("gpu", where)]
-    if what == "nodes":
-        return [(name, "") for name in names("node", where)]
-    if isinstance(what, str) and what.startswith("addresses:"):
-        kinds = what.partition(":")[2].split(",")
-        return [offer for offer in _addresses(current, where, names) if offer[0].partition("/")[0] in kinds]
-    if what == "objects":
-        return _objects(current, given, where, names)
+    if source == "addresses":
+        return _complete_address(current, cluster_flags, list_names)
+    if source == "groups":
+        return [(f"group/{name}", "") for name in list_names("group", cluster_flags)]
+    if source == "gpus":
+        return [(name, "") for name in list_names("gpu", cluster_flags)]
+    if source == "nodes":
+        return [(name, "") for name in list_names("node", cluster_flags)]
+    if isinstance(source, str) and source.startswith("addresses:"):
+        kinds = source.partition(":")[2].split(",")
+        return [
+            offer
+            for offer in _complete_address(current, cluster_flags, list_names)
+            if offer[0].partition("/")[0] in kinds
+        ]
+    if source == "objects":
+        return _complete_object(current, arguments, cluster_flags, list_names)
     return []
 
 
-def _objects(current: str, given: list[str], where: dict[str, str], names: Names) -> list[Offer]:
+def _complete_object(
+    current: str, arguments: list[str], cluster_flags: dict[str, str], list_names: Names
+) -> list[Offer]:
     """Complete a kind and then its names, or KIND/NAME addresses once one has been used."""
     from infctl.view.kinds import WORDS as KINDS
     from infctl.view.kinds import Kind
 
-    if "/" in current or any("/" in word for word in given):
-        return [(word, text) for word, text in _addresses(current, where, names) if word not in given]
-    if not given:
-        several, comma, _ = current.rpartition(",")
-        taken = {KINDS.get(word) for word in several.split(",")}
-        return [(f"{several}{comma}{kind.plural}", "") for kind in Kind if kind not in taken]
-    kind = KINDS.get(given[0])
-    return [(name, "") for name in names(kind.value, where) if name not in given] if kind else []
+    if "/" in current or any("/" in word for word in arguments):
+        return [
+            (word, text)
+            for word, text in _complete_address(current, cluster_flags, list_names)
+            if word not in arguments
+        ]
+    if not arguments:
+        earlier_kinds, comma, _ = current.rpartition(",")
+        taken = {KINDS.get(word) for word in earlier_kinds.split(",")}
+        return [(f"{earlier_kinds}{comma}{kind.plural}", "") for kind in Kind if kind not in taken]
+    kind = KINDS.get(arguments[0])
+    return [(name, "") for name in list_names(kind.value, cluster_flags) if name not in arguments] if kind else []
 
 
-def _addresses(current: str, where: dict[str, str], names: Names) -> list[Offer]:
+def _complete_address(current: str, cluster_flags: dict[str, str], list_names: Names) -> list[Offer]:
     from infctl.view.kinds import WORDS as KINDS
     from infctl.view.kinds import Kind
 
     word, slash, _ = current.partition("/")
     if not slash:
         return [(f"{kind.value}/", "") for kind in Kind if kind is not Kind.EVENT]
-    return [(f"{word}/{name}", "") for name in names(KINDS[word].value, where)] if word in KINDS else []
+    return [(f"{word}/{name}", "") for name in list_names(KINDS[word].value, cluster_flags)] if word in KINDS else []
 
 
-def _fit(found: Iterable[Offer], current: str) -> list[Offer]:
-    return [(word, text) for word, text in found if word.startswith(current) or word == FILES]
+def _filter_by_prefix(candidates: Iterable[Offer], current: str) -> list[Offer]:
+    return [(word, text) for word, text in candidates if word.startswith(current) or word == FILES]
 
 
-def _joined(words: list[str]) -> list[str]:
+def _rejoin_options(words: list[str]) -> list[str]:
     """Rejoin `--option=value`, which bash splits at '='."""
-    found: list[str] = []
+    joined: list[str] = []
     for word in words:
-        if word == "=" and found and found[-1].startswith("--") and "=" not in found[-1]:
-            found[-1] += "="
-        elif found and found[-1].startswith("--") and found[-1].endswith("="):
-            found[-1] += word
+        if word == "=" and joined and joined[-1].startswith("--") and "=" not in joined[-1]:
+            joined[-1] += "="
+        elif joined and joined[-1].startswith("--") and joined[-1].endswith("="):
+            joined[-1] += word
         else:
-            found.append(word)
-    return found
+            joined.append(word)
+    return joined
 
 
-def _names(kind: str, where: dict[str, str]) -> Iterable[str]:
+def _fetch_names(kind: str, cluster_flags: dict[str, str]) -> Iterable[str]:
     from infctl.client.names import known_names
 
-    return known_names(kind, *(where.get(flag, "") for flag in _CLUSTER_FLAGS))
+    return known_names(kind, *(cluster_flags.get(flag, "") for flag in _CLUSTER_FLAGS))

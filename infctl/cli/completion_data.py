@@ -22,7 +22,7 @@ _SOURCES = {
 
 def vocabulary(tree: LazyGroup) -> dict[str, Any]:
     """Return all commands and options with the values they accept."""
-    root = _node(tree, "")
+    root = _export_command(tree, "")
     root["commands"]["help"]["values"] = [*TOPICS, *root["commands"]]
     return root
 
@@ -31,7 +31,7 @@ def text_of(words: dict[str, Any]) -> str:
     return json.dumps(words, indent=1, ensure_ascii=False) + "\n"
 
 
-def _node(command: Any, short: str) -> dict[str, Any]:
+def _export_command(command: Any, summary: str) -> dict[str, Any]:
     from typer._click import Context
 
     context = Context(command, info_name=command.name, **command.context_settings)
@@ -39,16 +39,16 @@ def _node(command: Any, short: str) -> dict[str, Any]:
     values: Any = None
     for parameter in command.get_params(context):
         if parameter.param_type_name == "option":
-            known = {"help": _sentence(parameter.help or ""), "values": _values(parameter)}
-            options.update(dict.fromkeys(sorted(parameter.opts, key=len), known))
+            option = {"help": _first_line(parameter.help or ""), "values": _values(parameter)}
+            options.update(dict.fromkeys(sorted(parameter.opts, key=len), option))
         else:
             values = _values(parameter)
-    node: dict[str, Any] = {"help": short, "options": options, "values": values}
+    node: dict[str, Any] = {"help": summary, "options": options, "values": values}
     if isinstance(command, LazyGroup):
         node["commands"] = {
-            word: _node(command.get_command(context, word), short)
+            word: _export_command(command.get_command(context, word), summary)
             for section in command.sections.values()
-            for word, (short, _) in section.items()
+            for word, (summary, _) in section.items()
         }
     return node
 
@@ -80,5 +80,5 @@ def _values(parameter: Any) -> Any:
     return words if len(words) > 1 and all(word == word.lower() for word in words) else "any"
 
 
-def _sentence(text: str) -> str:
+def _first_line(text: str) -> str:
     return text.split("\n")[0].rstrip(".")

@@ -43,44 +43,56 @@ class ConfirmFlags:
 
 
 def confirm_change(
-    question: str, risk: Risk, name: str, given: ConfirmFlags, place: ClusterTarget, *, why: bool = True
+    question: str,
+    risk: Risk,
+    name: str,
+    confirm_flags: ConfirmFlags,
+    cluster_target: ClusterTarget,
+    *,
+    ask_reason: bool = True,
 ) -> str:
-    """Confirm a change and return its reason. With `why`, prompt for the reason if none was passed.
+    """Confirm a change and return its reason. With `ask_reason`, prompt for the reason if none was passed.
 
     `name` is the address to type; its last segment is accepted too. Raises UsageError, or Abort if the user declines.
     """
-    level = Risk(min(risk + place.protected, Risk.HIGH))
-    named = (name, name.rpartition("/")[2])
-    if given.confirm and given.confirm not in named:
-        raise UsageError(f"--confirm {given.confirm} does not match {name}", reason="NotConfirmed")
-    there = io.can_prompt()
-    where = f" ({place.origin} is protected)" if place.protected else ""
-    if level is Risk.HIGH and not given.confirm:
-        if not there:
-            hint = f"pass --confirm {name}{'; --yes is not enough' if given.yes else ''}"
-            raise UsageError(f"confirmation required, but cannot prompt{where}", reason="NeedsConfirm", hint=hint)
-        if _answer(f"{question}{where} Type {named[1]} to confirm: ") not in named:
+    level = Risk(min(risk + cluster_target.protected, Risk.HIGH))
+    accepted_names = (name, name.rpartition("/")[2])
+    if confirm_flags.confirm and confirm_flags.confirm not in accepted_names:
+        raise UsageError(f"--confirm {confirm_flags.confirm} does not match {name}", reason="NotConfirmed")
+    can_prompt = io.can_prompt()
+    protected_note = f" ({cluster_target.origin} is protected)" if cluster_target.protected else ""
+    if level is Risk.HIGH and not confirm_flags.confirm:
+        if not can_prompt:
+            hint = f"pass --confirm {name}{'; --yes is not enough' if confirm_flags.yes else ''}"
+            raise UsageError(
+                f"confirmation required, but cannot prompt{protected_note}", reason="NeedsConfirm", hint=hint
+            )
+        if _prompt(f"{question}{protected_note} Type {accepted_names[1]} to confirm: ") not in accepted_names:
             raise typer.Abort
-    elif level is Risk.MEDIUM and not (given.yes or given.confirm):
-        if not there:
-            raise UsageError(f"confirmation required, but cannot prompt{where}", reason="NeedsYes", hint="pass --yes")
-        if _answer(f"{question}{where} [y/N] ").lower() not in ("y", "yes"):
+    elif level is Risk.MEDIUM and not (confirm_flags.yes or confirm_flags.confirm):
+        if not can_prompt:
+            raise UsageError(
+                f"confirmation required, but cannot prompt{protected_note}", reason="NeedsYes", hint="pass --yes"
+            )
+        if _prompt(f"{question}{protected_note} [y/N] ").lower() not in ("y", "yes"):
             raise typer.Abort
-    return _reason(given, place, there) if why else given.reason
+    return _ask_reason(confirm_flags, cluster_target, can_prompt) if ask_reason else confirm_flags.reason
 
 
-def _reason(given: ConfirmFlags, place: ClusterTarget, there: bool) -> str:
-    reason = given.reason.strip()
-    if not reason and there and (place.protected or not given.yes):
-        reason = _answer(f"Reason for the audit log{'' if place.protected else ' (optional)'}: ")
-    if not reason and place.protected:
+def _ask_reason(confirm_flags: ConfirmFlags, cluster_target: ClusterTarget, can_prompt: bool) -> str:
+    reason = confirm_flags.reason.strip()
+    if not reason and can_prompt and (cluster_target.protected or not confirm_flags.yes):
+        reason = _prompt(f"Reason for the audit log{'' if cluster_target.protected else ' (optional)'}: ")
+    if not reason and cluster_target.protected:
         raise UsageError(
-            f"{place.origin} is protected: changes require a reason", reason="NeedsReason", hint="pass -m REASON"
+            f"{cluster_target.origin} is protected: changes require a reason",
+            reason="NeedsReason",
+            hint="pass -m REASON",
         )
     return reason
 
 
-def _answer(question: str) -> str:
+def _prompt(question: str) -> str:
     """Read one line from the terminal. Raises Abort at end of input, KeyboardInterrupt or Exit on a signal."""
     with _interruptible():
         io.err(question, end="")
@@ -104,12 +116,14 @@ def _interruptible() -> Iterator[None]:
             raise KeyboardInterrupt
         raise typer.Exit(143)
 
-    before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    previous_handlers = {
+        number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    }
     try:
         yield
     except (KeyboardInterrupt, typer.Exit):
         io.err()
         raise
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -16,10 +16,10 @@ _JSON_WORDS = frozenset({"-ojson", "-o=json", "--output=json", "--json", "-ojson
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    _leave(run(list(sys.argv[1:] if argv is None else argv)))
+    _exit_now(run(list(sys.argv[1:] if argv is None else argv)))
 
 
-def _leave(code: int) -> NoReturn:
+def _exit_now(code: int) -> NoReturn:
     """Exit without interpreter teardown, which is slow and waits for threads. `atexit` handlers do not run."""
     import os
 
@@ -46,9 +46,9 @@ def run(argv: list[str]) -> int:
         from infctl.domain.errors import InfctlError
 
         io.close_quietly()
-        full = InfctlError(f"cannot write output: {error}", reason="NotWritten")
-        show_error(full, as_json=wants_json(argv))
-        return full.exit_code
+        write_error = InfctlError(f"cannot write output: {error}", reason="NotWritten")
+        show_error(write_error, as_json=wants_json(argv))
+        return write_error.exit_code
     except SystemExit as error:
         # typer exits this way, after wrapping stdout, when its help output hits a closed pipe
         if sys.stdout is not stdout:
@@ -74,7 +74,7 @@ def wants_json(argv: Sequence[str]) -> bool:
 
 
 def _dispatch(argv: list[str]) -> int:
-    if (text := _at_once(argv)) is not None:
+    if (text := _answer_without_tree(argv)) is not None:
         from infctl.cli import io
 
         io.out(text, end="")
@@ -100,8 +100,8 @@ def _dispatch(argv: list[str]) -> int:
         io.err("aborted")
         return 1
     except UsageError as error:
-        where = error.ctx.command_path if error.ctx is not None else "infctl"
-        show(error.format_message(), "Usage", f"{where} --help", 2, as_json=as_json)
+        command_path = error.ctx.command_path if error.ctx is not None else "infctl"
+        show(error.format_message(), "Usage", f"{command_path} --help", 2, as_json=as_json)
         return 2
     except ClickException as error:
         show(error.format_message(), "Usage", "", 2, as_json=as_json)
@@ -114,7 +114,7 @@ def _dispatch(argv: list[str]) -> int:
         return 70
 
 
-def _at_once(argv: list[str]) -> str | None:
+def _answer_without_tree(argv: list[str]) -> str | None:
     """Return the output of a command that needs no command tree, else None."""
     if argv in (["version"], ["--version"], ["-V"], ["version", "--short"]):
         from infctl import __version__

@@ -54,10 +54,10 @@ def show_bug(error: BaseException, *, as_json: bool) -> None:
     if os.environ.get("INFCTL_TRACEBACK"):
         io.err("".join(traceback.format_exception(error)).rstrip())
     frames = traceback.extract_tb(error.__traceback__)
-    where = f" at {frames[-1].filename.rsplit('/', 1)[-1]}:{frames[-1].lineno}" if frames else ""
+    location = f" at {frames[-1].filename.rsplit('/', 1)[-1]}:{frames[-1].lineno}" if frames else ""
     show(
         f"{type(error).__name__}: {error}",
-        f"Bug{where}",
+        f"Bug{location}",
         "rerun with INFCTL_TRACEBACK=1 and report the traceback",
         70,
         as_json=as_json,

@@ -31,17 +31,17 @@ def out(text: str = "", *, end: str = "\n") -> None:
     try:
         sys.stdout.write(text + end)
     except OSError as error:
-        raise _lost(error) from None
+        raise _translate_write_error(error) from None
 
 
 def flush() -> None:
     try:
         sys.stdout.flush()
     except OSError as error:
-        raise _lost(error) from None
+        raise _translate_write_error(error) from None
 
 
-def _lost(error: OSError) -> BaseException:
+def _translate_write_error(error: OSError) -> BaseException:
     return StdoutClosed() if isinstance(error, BrokenPipeError) else StdoutWriteError(error.strerror)
 
 

@@ -24,7 +24,7 @@ def man_page(topics: Mapping[str, str]) -> str:
         ".SH COMMANDS",
     ]
     for command, text in pages.items():
-        lines += [f".SS {_escaped(command)}", *_verbatim(text)]
+        lines += [f".SS {_escape(command)}", *_verbatim(text)]
     for title, text in topics.items():
         lines += [f".SH {title}", *_verbatim(text)]
     return "\n".join(lines) + "\n"
@@ -36,10 +36,10 @@ def _read(path: str) -> str:
 
 
 def _verbatim(text: str) -> Iterable[str]:
-    return [".nf", *(_escaped(line) for line in text.strip("\n").splitlines()), ".fi"]
+    return [".nf", *(_escape(line) for line in text.strip("\n").splitlines()), ".fi"]
 
 
-def _escaped(line: str) -> str:
+def _escape(line: str) -> str:
     """Escape a line for roff, which treats a leading dot or quote as a request."""
     line = line.replace("\\", r"\e").replace("-", r"\-")
     return rf"\&{line}" if line.startswith((".", "'")) else line

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from infctl.cli.confirmation import Risk
-from infctl.cli.progress import target_of
+from infctl.cli.progress import parse_target
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import InfctlError, NotFound, PartialFailure, StoreError, UsageError
 from infctl.ports.store import Store
@@ -19,19 +19,19 @@ from infctl.view.state.labels import labels_of, nodes_with
 
 def targets_of(words: Sequence[str], *kinds: str) -> list[str]:
     """Expand and deduplicate addresses. Raises UsageError."""
-    return list(dict.fromkeys(target_of(word, *kinds) for word in words))
+    return list(dict.fromkeys(parse_target(word, *kinds) for word in words))
 
 
-async def chosen(store: Store, keys: Keys, targets: list[str], labels: str) -> list[str]:
+async def select_targets(store: Store, keys: Keys, targets: list[str], labels: str) -> list[str]:
     """Return `targets`, or the nodes that match `labels`. Raises NotFound, or UsageError unless exactly one is set."""
     if bool(targets) == bool(labels):
         raise UsageError("name a target or pass -l KEY=VALUE" + (", not both" if labels else ""))
     if targets:
         return targets
-    found = nodes_with(await read_prefixes(store, keys, ("nodes",)), labels_of(labels))
-    if not found:
+    nodes = nodes_with(await read_prefixes(store, keys, ("nodes",)), labels_of(labels))
+    if not nodes:
         raise NotFound(f"no node matches {labels}", hint="infctl get nodes -o wide")
-    return [f"node/{name}" for name in found]
+    return [f"node/{name}" for name in nodes]
 
 
 def risk_of(targets: Sequence[str], labels: str) -> Risk:
@@ -39,7 +39,7 @@ def risk_of(targets: Sequence[str], labels: str) -> Risk:
     return Risk.MEDIUM if labels and len(targets) > 1 else Risk.LOW
 
 
-def together(targets: Sequence[str]) -> str:
+def confirmation_word(targets: Sequence[str]) -> str:
     """Return the word that confirms the change: the only target, or `all`."""
     return targets[0] if len(targets) == 1 else "all"
 
@@ -49,30 +49,30 @@ async def run_each(
 ) -> None:
     """Run `work` on each target in turn, stopping at the first error of type `stop_on`. Raises the combined errors."""
     errors: dict[str, InfctlError] = {}
-    for n, target in enumerate(targets):
+    for index, target in enumerate(targets):
         try:
             await work(target)
         except InfctlError as error:
             errors[target] = error
             if isinstance(error, stop_on):
-                errors |= {left: InfctlError("not attempted") for left in targets[n + 1 :]}
+                errors |= {skipped: InfctlError("not attempted") for skipped in targets[index + 1 :]}
                 break
-    settle(errors, len(targets))
+    raise_combined(errors, len(targets))
 
 
-async def at_once(work: Mapping[str, Awaitable[None]]) -> None:
+async def run_concurrently(work: Mapping[str, Awaitable[None]]) -> None:
     """Await the work for all targets concurrently. Raises the combined errors."""
-    ends = await asyncio.gather(*work.values(), return_exceptions=True)
+    outcomes = await asyncio.gather(*work.values(), return_exceptions=True)
     errors: dict[str, InfctlError] = {}
-    for target, end in zip(work, ends, strict=True):
-        if isinstance(end, InfctlError):
-            errors[target] = end
-        elif end is not None:
-            raise end
-    settle(errors, len(work))
+    for target, outcome in zip(work, outcomes, strict=True):
+        if isinstance(outcome, InfctlError):
+            errors[target] = outcome
+        elif outcome is not None:
+            raise outcome
+    raise_combined(errors, len(work))
 
 
-def settle(errors: Mapping[str, InfctlError], total: int) -> None:
+def raise_combined(errors: Mapping[str, InfctlError], total: int) -> None:
     """Raise the errors, if any, as one. `total` is the number of targets."""
     if not errors:
         return

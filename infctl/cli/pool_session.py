@@ -15,7 +15,7 @@ from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
 from infctl.cli.options import check_output
 from infctl.cli.output.data import print_json, print_yaml
-from infctl.cli.progress import print_progress, target_of
+from infctl.cli.progress import parse_target, print_progress
 from infctl.client.connect import ClusterTarget, find_cluster, open_cluster
 from infctl.client.ops.pool_changes import PoolChange, write_change
 from infctl.client.query.rollout import follow_pool
@@ -50,12 +50,14 @@ class PoolSession:
     def address(self) -> str:
         return f"pool/{self.name}"
 
-    async def change(self, change: PoolChange, question: str, given: ConfirmFlags, *, dry_run: bool = False) -> None:
+    async def change(
+        self, change: PoolChange, question: str, confirm_flags: ConfirmFlags, *, dry_run: bool = False
+    ) -> None:
         """Confirm the change and write it."""
         reason = ""
         if change.event and not dry_run:
             risk = Risk.MEDIUM if change.stops else Risk.LOW
-            reason = confirm_change(question, risk, self.address, given, self.place)
+            reason = confirm_change(question, risk, self.address, confirm_flags, self.place)
         await self.write(change, reason, dry_run=dry_run)
 
     async def write(self, change: PoolChange, reason: str, *, dry_run: bool = False) -> None:
@@ -69,11 +71,11 @@ class PoolSession:
         """Print progress until the rollout or the scaling ends. Raises the error that matches the exit code."""
         self.reported = True
         try:
-            done = await follow_pool(self.store, self.keys, self.pool, timeout, print_progress, scaling=scaling)
+            progress = await follow_pool(self.store, self.keys, self.pool, timeout, print_progress, scaling=scaling)
         except asyncio.CancelledError:
             io.err(f"detached; the controller continues. Follow: infctl rollout status {self.address}")
             raise
-        io.out(io.printable(f"{self.address} {done.text}"))
+        io.out(io.printable(f"{self.address} {progress.text}"))
         io.flush()
 
 
@@ -81,11 +83,11 @@ class PoolSession:
 async def open_pool(target: str, output: str, *where: str) -> AsyncIterator[PoolSession]:
     """`where` are the flags that select the cluster. Raises UsageError, NotFound or StoreError."""
     check_output(output, "text", "json", "yaml")
-    name = target_of(target, "pool").partition("/")[2]
-    place = find_cluster(*where)
-    async with open_cluster(place) as (store, keys):
-        s = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
-        session = PoolSession(store, keys, place, s, pool_named(s, name))
+    name = parse_target(target, "pool").partition("/")[2]
+    cluster_target = find_cluster(*where)
+    async with open_cluster(cluster_target) as (store, keys):
+        snapshot = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
+        session = PoolSession(store, keys, cluster_target, snapshot, pool_named(snapshot, name))
         try:
             with contextlib.redirect_stdout(sys.stdout if output == "text" else sys.stderr):
                 yield session
@@ -93,13 +95,15 @@ async def open_pool(target: str, output: str, *where: str) -> AsyncIterator[Pool
             if session.reported and not isinstance(error, StoreError):
                 await _print_pool(session, output)
             raise
-        for problem in controller_problems(s) if session.pool.roles and not session.reported else ():
+        for problem in controller_problems(snapshot) if session.pool.roles and not session.reported else ():
             io.err(io.printable(f"warning: controller: {problem.text} ({problem.command})"))
         await _print_pool(session, output)
 
 
 async def _print_pool(session: PoolSession, output: str) -> None:
     if output != "text":
-        s = await read_snapshot(session.store, session.keys, [Kind.POOL])
-        items = [one for one in documents(s, Kind.POOL) if one["metadata"]["name"] == session.name]
-        (print_json if output == "json" else print_yaml)(as_list(Kind.POOL, items, s.revision))
+        snapshot = await read_snapshot(session.store, session.keys, [Kind.POOL])
+        items = [
+            document for document in documents(snapshot, Kind.POOL) if document["metadata"]["name"] == session.name
+        ]
+        (print_json if output == "json" else print_yaml)(as_list(Kind.POOL, items, snapshot.revision))

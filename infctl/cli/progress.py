@@ -14,8 +14,8 @@ from datetime import datetime, timedelta
 from infctl.cli import io
 from infctl.client.ops.drain_plan import DrainPlan
 from infctl.client.ops.gateway_drain import is_gateway
-from infctl.client.ops.intent_result import IntentResult, ended, node_of
-from infctl.client.ops.intents import WrittenIntent, follow, unheard
+from infctl.client.ops.intent_result import IntentResult, combine_statuses, node_of
+from infctl.client.ops.intents import WrittenIntent, find_unresponsive, follow
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import (
     Conflict,
@@ -37,15 +37,15 @@ from infctl.store.keys import Keys
 from infctl.view.humanize import clock, duration
 from infctl.view.state.drains import is_over
 
-SAY_AGAIN = 10.0
-SLACK = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
+REPEAT_PROGRESS_S = 10.0
+DEADLINE_SLACK_S = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
 _KINDS = {"group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
           "pool": "pool", "pools": "pool", "p": "pool",
           "gateway": "gateway", "gateways": "gateway", "gw": "gateway"}  # fmt: skip
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
 
-def target_of(word: str, *kinds: str) -> str:
+def parse_target(word: str, *kinds: str) -> str:
     """Expand an address such as `g/x` to `group/x`. Raises UsageError unless it is one of `kinds`."""
     kind, name = parse_address(word, {short: long for short, long in _KINDS.items() if long in kinds})
     return f"{kind}/{name}"
@@ -56,153 +56,170 @@ def print_progress(text: str) -> None:
     io.err(f"{datetime.now().astimezone():%H:%M:%S} {io.printable(text)}")
 
 
-def seconds_of(text: str, flag: str = "--deadline") -> float:
+def parse_duration(text: str, flag: str = "--deadline") -> float:
     """Parse `90s`, `15m`, `1h` or a plain number into seconds. Raises UsageError."""
     number, unit = (text[:-1], text[-1]) if text and text[-1] in _UNITS else (text, "s")
     try:
-        found = float(number) * _UNITS[unit]
+        seconds = float(number) * _UNITS[unit]
     except ValueError:
-        found = 0.0
-    if not 0 < found <= 86400.0:
+        seconds = 0.0
+    if not 0 < seconds <= 86400.0:
         raise UsageError(f"{flag}: {text!r} is not a duration between 1s and 24h", hint="for example 90s, 15m or 2h")
-    return found
+    return seconds
 
 
 def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool = False) -> None:
     """Print what will happen and the latest time of each step. A step that starts `later` has no times yet."""
     now = datetime.now().astimezone()
 
-    def at(seconds: float) -> str:
+    def time_after(seconds: float) -> str:
         return (now + timedelta(seconds=seconds)).strftime("%H:%M:%S")
 
-    io.err(f"{verb} {plan.target}: {_count(len(plan.groups), 'group')}, {_count(plan.streams, 'stream')} in flight")
+    io.err(
+        f"{verb} {plan.target}: {_format_count(len(plan.groups), 'group')}, "
+        f"{_format_count(plan.streams, 'stream')} in flight"
+    )
     replaced = {group.name for group in plan.groups if group.replaced and verb == "drain"}
     if later:
         io.err("  starts when the group before it is ready again")
     elif not at_once:
         when = "once replacements are ready" if replaced else "now"
         io.err(
-            f"  new requests stop {when}; SIGTERM by {at(plan.instants.stop)}, SIGKILL at "
-            f"{at(plan.instants.kill)} (deadline: {duration(plan.instants.kill)} in total)"
+            f"  new requests stop {when}; SIGTERM by {time_after(plan.instants.stop)}, SIGKILL at "
+            f"{time_after(plan.instants.kill)} (deadline: {duration(plan.instants.kill)} in total)"
         )
     owners = {group.node for group in plan.groups}
     for group in plan.groups:
         waits = f"; waits for {group.waits.rule}: {group.waits.why}" if group.waits and not at_once else ""
         if group.name in replaced:
             waits = f"; {REPLACE_FIRST.why}"
-        streams = f", {_count(group.streams, 'stream')}" if group.serves else ""
+        streams = f", {_format_count(group.streams, 'stream')}" if group.serves else ""
         owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
         if group.fate and not at_once and not later:
-            io.err(f"    {_fate(group.fate, at(plan.instants.hand_over))}")
+            io.err(f"    {_format_forecast(group.fate, time_after(plan.instants.hand_over))}")
         if group.launch_wait and verb == "restart":
             io.err(f"    streams and requests with no other group wait up to {duration(group.launch_wait)} for it")
     warn_unresponsive(plan.unheard, plan.executors)
 
 
-def show_gateway_plan(target: str, deadline: float, requests: int, others: int) -> None:
-    """`others` counts the gateways that stay ready."""
-    io.err(f"drain {target}: {_count(requests, 'request')} in flight")
+def show_gateway_plan(target: str, deadline: float, requests: int, ready_gateways: int) -> None:
+    """`ready_gateways` counts the gateways that stay ready."""
+    io.err(f"drain {target}: {_format_count(requests, 'request')} in flight")
     io.err(f"  /ready fails now; what still arrives is served, and nothing is cut (deadline: {duration(deadline)})")
-    if not others:
+    if not ready_gateways:
         io.err("  warning: no other gateway is ready, so a load balancer has nowhere to send requests")
 
 
-def _fate(fate: Forecast, hand_over: str) -> str:
+def _format_forecast(forecast: Forecast, hand_over: str) -> str:
     """Summarize the worst-case forecast. Each stream is counted exactly once."""
-    parts = [f"{fate.finish} will finish"] if fate.finish else []
-    if fate.move:
-        parts.append(f"{fate.move} will migrate at {hand_over} ({fate.replayed} tokens to recompute)")
-    if fate.cut:
-        parts.append(f"{fate.cut} may be cut off")
-    return f"{', '.join(parts)}; other groups have capacity for {fate.room}"
+    parts = [f"{forecast.finish} will finish"] if forecast.finish else []
+    if forecast.move:
+        parts.append(f"{forecast.move} will migrate at {hand_over} ({forecast.replayed} tokens to recompute)")
+    if forecast.cut:
+        parts.append(f"{forecast.cut} may be cut off")
+    return f"{', '.join(parts)}; other groups have capacity for {forecast.room}"
 
 
-def warn_unresponsive(unheard: Iterable[str], executors: Sequence[str]) -> None:
+def warn_unresponsive(unresponsive: Iterable[str], executors: Sequence[str]) -> None:
     """Warn about daemons that must execute the intent but are not responding."""
-    then = "nothing is done" if len(executors) == 1 else "its part is skipped"
-    for node in unheard:
+    consequence = "nothing is done" if len(executors) == 1 else "its part is skipped"
+    for node in unresponsive:
         io.err(
             f"  warning: the daemon on node/{node} is not responding; unless it accepts the request within "
-            f"{duration(START_WITHIN)}, {then}"
+            f"{duration(START_WITHIN)}, {consequence}"
         )
 
 
-async def watch_it(
-    store: Store, keys: Keys, written: WrittenIntent, deadline: float, verb: str, back: str, *, others: bool = False
+async def watch_intent(
+    store: Store,
+    keys: Keys,
+    written: WrittenIntent,
+    deadline: float,
+    verb: str,
+    undo_command: str,
+    *,
+    omit_notice: bool = False,
 ) -> None:
     """Follow an intent until it finishes and print the outcome. Raises the error that matches the exit code.
 
-    `others` means that another intent is already being followed, so the Ctrl-C notice is omitted.
+    `omit_notice` means that another intent is already being followed, so the Ctrl-C notice is omitted.
     """
     target = written.intent.target
-    if not others:
+    if not omit_notice:
         io.err(f"Ctrl-C stops watching; the {verb} continues.")
     try:
-        statuses = await _until_closed(store, keys, written, deadline)
+        statuses = await _follow_until_closed(store, keys, written, deadline)
     except asyncio.CancelledError:
-        undo = f"   Undo: {back}" if back else ""
-        again = f"Follow: infctl drain {target} --monitor" if verb == "drain" else f"Check: infctl describe {target}"
-        io.err(f"detached; the {verb} continues. {again}{undo}")
+        undo = f"   Undo: {undo_command}" if undo_command else ""
+        next_step = (
+            f"Follow: infctl drain {target} --monitor" if verb == "drain" else f"Check: infctl describe {target}"
+        )
+        io.err(f"detached; the {verb} continues. {next_step}{undo}")
         raise
-    _print_outcome(target, verb, ended(statuses))
+    _print_outcome(target, verb, combine_statuses(statuses))
 
 
-async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadline: float) -> list[IntentStatus]:
+async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent, deadline: float) -> list[IntentStatus]:
     """Print progress until the intent finishes, then return each executor's final status."""
     began = time.monotonic()
-    last: dict[str, IntentStatus] = {}
-    said: dict[str, str] = {}
-    said_at = asked_at = began
+    latest_statuses: dict[str, IntentStatus] = {}
+    printed: dict[str, str] = {}
+    printed_at = leases_checked_at = began
     statuses = follow(store, keys, written, print_progress)
     pending: asyncio.Future[IntentStatus] | None = None
     try:
         while True:
             pending = pending or asyncio.ensure_future(anext(statuses))
-            done, _ = await asyncio.wait({pending}, timeout=SAY_AGAIN)
+            done, _ = await asyncio.wait({pending}, timeout=REPEAT_PROGRESS_S)
             now = time.monotonic()
             if done:
                 status = pending.result()
                 pending = None
-                last[node_of(status)] = status
-                if is_over(written.intent, last):
-                    return list(last.values())
-            due = now - said_at >= SAY_AGAIN
-            for line in [line for status in last.values() for line in status.groups]:
-                text = _progress(line)
-                if (due and not line.outcome) or text != said.get(line.group):
-                    said[line.group] = text
-                    said_at = now
+                latest_statuses[node_of(status)] = status
+                if is_over(written.intent, latest_statuses):
+                    return list(latest_statuses.values())
+            is_repeat_due = now - printed_at >= REPEAT_PROGRESS_S
+            for progress in [progress for status in latest_statuses.values() for progress in status.groups]:
+                text = _format_progress(progress)
+                if (is_repeat_due and not progress.outcome) or text != printed.get(progress.group):
+                    printed[progress.group] = text
+                    printed_at = now
                     print_progress(text)
             if is_gateway(written.intent.target):
-                for status in last.values():
-                    if due or status.message != said.get(status.executor):
-                        said[status.executor] = status.message
-                        said_at = now
+                for status in latest_statuses.values():
+                    if is_repeat_due or status.message != printed.get(status.executor):
+                        printed[status.executor] = status.message
+                        printed_at = now
                         print_progress(f"{status.executor} draining: {status.message}")
                 if not done:
-                    await _check_gateway(store, keys, written, overdue=now - began > deadline + SLACK)
+                    await _check_gateway(store, keys, written, overdue=now - began > deadline + DEADLINE_SLACK_S)
                 continue
-            silent = [] if not written.intent.executors and last else [n for n in written.executors if n not in last]
-            if silent and now - asked_at >= SAY_AGAIN:
-                asked_at = now
+            silent_nodes = (
+                []
+                if not written.intent.executors and latest_statuses
+                else [n for n in written.executors if n not in latest_statuses]
+            )
+            if silent_nodes and now - leases_checked_at >= REPEAT_PROGRESS_S:
+                leases_checked_at = now
                 try:
-                    away = await unheard(store, keys, silent)
+                    unresponsive = await find_unresponsive(store, keys, silent_nodes)
                 except StoreUnavailable:  # `follow` reports the outage; the drain continues, but its state is unknown
                     if now - began > START_WITHIN + deadline:
                         raise
                     continue
-                for node in silent:
-                    why = "is not responding" if node in away else "has not accepted the request yet"
-                    print_progress(f"the daemon on node/{node} {why}")
-            running = any(status.state == State.RUNNING for status in last.values())
-            if silent and not running and now - began > START_WITHIN:
+                for node in silent_nodes:
+                    problem = "is not responding" if node in unresponsive else "has not accepted the request yet"
+                    print_progress(f"the daemon on node/{node} {problem}")
+            running = any(status.state == State.RUNNING for status in latest_statuses.values())
+            if silent_nodes and not running and now - began > START_WITHIN:
                 raise InfctlError(
-                    f"{_no_daemon(silent, last)} accepted the request within {duration(START_WITHIN)}; it has expired",
+                    f"{_no_daemon(silent_nodes, latest_statuses)} accepted the request "
+                    f"within {duration(START_WITHIN)}; it has expired",
                     reason="NotTakenUp",
-                    hint=f"infctl describe node/{silent[0]}",
+                    hint=f"infctl describe node/{silent_nodes[0]}",
                 )
-            if running and now - began > deadline + SLACK:
+            if running and now - began > deadline + DEADLINE_SLACK_S:
                 raise DeadlineExceeded(
                     "still running past its deadline", hint=f"infctl describe {written.intent.target}"
                 )
@@ -223,8 +240,8 @@ async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, ov
         raise DeadlineExceeded(f"{target} has not reported by the deadline", hint=f"infctl describe {target}")
 
 
-def _no_daemon(silent: Sequence[str], heard: Sized) -> str:
-    return f"no daemon on {', '.join(f'node/{node}' for node in silent)}" if heard else "no daemon"
+def _no_daemon(silent_nodes: Sequence[str], statuses: Sized) -> str:
+    return f"no daemon on {', '.join(f'node/{node}' for node in silent_nodes)}" if statuses else "no daemon"
 
 
 async def _close(statuses: AsyncIterator[IntentStatus]) -> None:
@@ -232,19 +249,19 @@ async def _close(statuses: AsyncIterator[IntentStatus]) -> None:
         await statuses.aclose()  # type: ignore[attr-defined]
 
 
-def _progress(line: DrainProgress) -> str:
+def _format_progress(progress: DrainProgress) -> str:
     now = datetime.now().astimezone()
-    if line.outcome:
-        return f"group/{line.group}: {line.outcome}{f' ({line.message})' if line.message else ''}"
-    streams = _count(line.streams, "stream")
-    if line.streams and line.oldest_at_ms:
-        oldest = max(0.0, time.time() - line.oldest_at_ms / 1000.0)
-        streams += f" left (oldest {duration(oldest)}, {line.tokens} tokens)"
-    parts = [f"group/{line.group} {line.stage}: {streams}"]
-    if line.waits_for:
-        parts.append(f"waiting for {line.waits_for}")
-    if line.next:
-        parts.append(f"{line.next} at {clock(line.next_at, now).partition('.')[0]}")
+    if progress.outcome:
+        return f"group/{progress.group}: {progress.outcome}{f' ({progress.message})' if progress.message else ''}"
+    streams = _format_count(progress.streams, "stream")
+    if progress.streams and progress.oldest_at_ms:
+        oldest = max(0.0, time.time() - progress.oldest_at_ms / 1000.0)
+        streams += f" left (oldest {duration(oldest)}, {progress.tokens} tokens)"
+    parts = [f"group/{progress.group} {progress.stage}: {streams}"]
+    if progress.waits_for:
+        parts.append(f"waiting for {progress.waits_for}")
+    if progress.next:
+        parts.append(f"{progress.next} at {clock(progress.next_at, now).partition('.')[0]}")
     return "; ".join(parts)
 
 
@@ -255,20 +272,22 @@ def _print_outcome(target: str, verb: str, status: IntentResult) -> None:
         io.out(f"{target} {status.message}")
         return
     if status.state == State.EXPIRED:
-        why = f"{target}: the {verb} expired: {status.message}"
-        raise Conflict(why, reason="Expired", hint="check the current state and run the command again")
+        problem = f"{target}: the {verb} expired: {status.message}"
+        raise Conflict(problem, reason="Expired", hint="check the current state and run the command again")
     if status.outcome == "refused":
         raise Conflict(f"{target}: {status.message}", reason="Refused")
     if status.outcome == "timeout":
-        why = f"{target} still had {status.message} at the deadline; it keeps serving them, and /ready keeps failing"
-        raise DeadlineExceeded(why, hint=f"check the load balancer, or wait: infctl wait {target} --for drained")
+        problem = (
+            f"{target} still had {status.message} at the deadline; it keeps serving them, and /ready keeps failing"
+        )
+        raise DeadlineExceeded(problem, hint=f"check the load balancer, or wait: infctl wait {target} --for drained")
     if status.state == State.FAILED:
-        kind = Conflict if status.guarded else InfctlError
+        error_type = Conflict if status.guarded else InfctlError
         hint = "wait for another group, or pass --allow-below-min" if status.guarded else f"infctl describe {target}"
         if Rule.BUDGET in status.message:
             hint = "apply the pool with a higher spec.budgets.disruptions, or wait for its other drains"
-        why = f"{target}: the {verb} failed: {status.message}"
-        raise kind(why, reason="Guarded" if status.guarded else "Failed", hint=hint)
+        problem = f"{target}: the {verb} failed: {status.message}"
+        raise error_type(problem, reason="Guarded" if status.guarded else "Failed", hint=hint)
     io.out(f"{target} {status.outcome}{message}")
     if status.outcome == "undrained" and verb != "undrain":
         io.flush()
@@ -276,11 +295,11 @@ def _print_outcome(target: str, verb: str, status: IntentResult) -> None:
     if status.cut:
         io.flush()
         raise PartialFailure(
-            f"{_count(status.cut, 'stream')} {'was' if status.cut == 1 else 'were'} cut off",
+            f"{_format_count(status.cut, 'stream')} {'was' if status.cut == 1 else 'were'} cut off",
             reason="StreamsCut",
             hint="use a longer --deadline, or keep another group of the pool ready to take the streams",
         )
 
 
-def _count(n: int, what: str) -> str:
-    return f"{n or 'no'} {what}{'' if n == 1 else 's'}"
+def _format_count(count: int, noun: str) -> str:
+    return f"{count or 'no'} {noun}{'' if count == 1 else 's'}"

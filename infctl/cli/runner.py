@@ -19,7 +19,7 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
     # Commands report an etcd outage once themselves; the adapter would log it for every watch.
     logging.getLogger("infctl.adapters.etcd.watch").setLevel(logging.ERROR)
 
-    async def guarded() -> T:
+    async def run_until_signal() -> T:
         nonlocal terminated
         task = asyncio.current_task()
         assert task is not None
@@ -36,7 +36,7 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
         return await work
 
     try:
-        return asyncio.run(guarded())
+        return asyncio.run(run_until_signal())
     except asyncio.CancelledError:
         if terminated:
             raise typer.Exit(143) from None

@@ -53,10 +53,10 @@ def read_sources(files: list[str]) -> list[tuple[str, str]]:
             continue
         path = Path(name)
         if path.is_dir():
-            inside = sorted(p for p in path.iterdir() if p.suffix in (".yaml", ".yml"))
-            if not inside:
+            yaml_files = sorted(p for p in path.iterdir() if p.suffix in (".yaml", ".yml"))
+            if not yaml_files:
                 raise UsageError(f"{path} contains no *.yaml files")
-            sources.extend((str(p), read_file(p)) for p in inside)
+            sources.extend((str(p), read_file(p)) for p in yaml_files)
         else:
             sources.append((name, read_file(path)))
     return sources

@@ -26,83 +26,86 @@ if TYPE_CHECKING:
     from infctl.store.records import StreamRecord
     from infctl.view.state.snapshot import Snapshot
 
-SAY_EVERY = 5.0
+PROGRESS_INTERVAL_S = 5.0
 _ERRORS = {1: (InfctlError, "Failed"), 4: (DeadlineExceeded, "DeadlineExceeded"), 6: (Conflict, "Refused"),
            7: (PartialFailure, "PartialFailure")}  # fmt: skip
 
 
-def meant_by(words: Sequence[str], chosen: StreamFilter) -> StreamFilter:
+def add_addresses(words: Sequence[str], option_filter: StreamFilter) -> StreamFilter:
     """Add `stream/ID`, `group/NAME` and `node/NAME` arguments to the filter. Raises UsageError."""
-    found: dict[Kind | None, set[str]] = {Kind.STREAM: set(), Kind.GROUP: set(), Kind.NODE: set()}
+    names_by_kind: dict[Kind | None, set[str]] = {Kind.STREAM: set(), Kind.GROUP: set(), Kind.NODE: set()}
     for word in words:
         head, _, name = word.partition("/")
         kind = WORDS.get(head)
-        if kind not in found or not name:
+        if kind not in names_by_kind or not name:
             raise UsageError(f"{word!r} is not an address", hint="use stream/ID, group/NAME or node/NAME")
-        found[kind].add(name)
-    if found[Kind.STREAM] and (found[Kind.GROUP] or found[Kind.NODE]):
+        names_by_kind[kind].add(name)
+    if names_by_kind[Kind.STREAM] and (names_by_kind[Kind.GROUP] or names_by_kind[Kind.NODE]):
         raise UsageError("cannot combine stream IDs with groups or nodes")
-    meant = replace(
-        chosen,
-        names=frozenset(found[Kind.STREAM]),
-        groups=chosen.groups | found[Kind.GROUP],
-        nodes=chosen.nodes | found[Kind.NODE],
+    stream_filter = replace(
+        option_filter,
+        names=frozenset(names_by_kind[Kind.STREAM]),
+        groups=option_filter.groups | names_by_kind[Kind.GROUP],
+        nodes=option_filter.nodes | names_by_kind[Kind.NODE],
     )
-    if meant.is_wide:
+    if stream_filter.is_wide:
         raise UsageError(
             "no streams selected",
             hint="name streams, a group or a node, or filter with --client, --contract or --older",
         )
-    return meant
+    return stream_filter
 
 
-def to_confirm(meant: StreamFilter) -> str:
+def confirmation_word(stream_filter: StreamFilter) -> str:
     """Return the word that confirms the change: the only selected group or node, or `streams`."""
-    places = [*(f"group/{name}" for name in meant.groups), *(f"node/{name}" for name in meant.nodes)]
-    return places[0] if len(places) == 1 else "streams"
+    addresses = [*(f"group/{name}" for name in stream_filter.groups), *(f"node/{name}" for name in stream_filter.nodes)]
+    return addresses[0] if len(addresses) == 1 else "streams"
 
 
-def find(s: Snapshot, meant: StreamFilter) -> list[StreamRecord]:
+def find_streams(snapshot: Snapshot, stream_filter: StreamFilter) -> list[StreamRecord]:
     """Return the selected streams, including finished ones that were named explicitly. Raises NotFound."""
-    if meant.names:
-        meant = replace(meant, states=states_of(["all"]))
-    for kind, names, known in (("group", meant.groups, s.groups), ("node", meant.nodes, s.node_leases | s.node_specs)):
+    if stream_filter.names:
+        stream_filter = replace(stream_filter, states=states_of(["all"]))
+    for kind, names, known in (
+        ("group", stream_filter.groups, snapshot.groups),
+        ("node", stream_filter.nodes, snapshot.node_leases | snapshot.node_specs),
+    ):
         if missing := sorted(names - known.keys()):
             raise NotFound(f"{kind}/{missing[0]} not found", hint=f"infctl get {kind}s")
-    found = meant.chosen(s, datetime.now().astimezone())
-    if missing := sorted(meant.names - {r.stream for r in found} - {r.parent for r in found}):
+    streams = stream_filter.chosen(snapshot, datetime.now().astimezone())
+    if missing := sorted(stream_filter.names - {r.stream for r in streams} - {r.parent for r in streams}):
         raise NotFound("\n".join(f"stream/{name} not found" for name in missing), hint="infctl streams ls")
-    return found
+    return streams
 
 
-async def run(
-    store: Store, keys: Keys, streams: Sequence[StreamRecord], wish: BatchRequest, output: str, *, named: bool
+async def run_batch(
+    store: Store, keys: Keys, streams: Sequence[StreamRecord], batch: BatchRequest, output: str, *, named: bool
 ) -> None:
     """Run the operation and print each stream's outcome. Raises the error that matches the overall exit code."""
-    io.err(f"processing up to {wish.at_once} at a time; Ctrl-C skips those not yet started")
+    io.err(f"processing up to {batch.at_once} at a time; Ctrl-C skips those not yet started")
     outcomes: list[Outcome] = []
-    clock = asyncio.create_task(_report_progress(outcomes, len(streams)))
+    progress_task = asyncio.create_task(_report_progress(outcomes, len(streams)))
     try:
-        async with aclosing(carry_out(store, keys, streams, wish, print_progress)) as coming:
-            async for outcome in coming:
+        async with aclosing(carry_out(store, keys, streams, batch, print_progress)) as arriving:
+            async for outcome in arriving:
                 outcomes.append(outcome)
                 if output == "text":
-                    _print_outcome(outcome, wish.kind)
+                    _print_outcome(outcome, batch.kind)
     finally:
-        clock.cancel()
+        progress_task.cancel()
         if output == "json":
             _print_as_json(outcomes)
         io.flush()
         if len(outcomes) < len(streams):
             io.err(f"stopped after {len(outcomes)} of {len(streams)}; operations already started continue")
     if code := exit_code(outcomes, named=named):
-        kind, reason = _ERRORS[code]
-        raise kind(summary(outcomes, wish.kind), reason=reason, hint="infctl streams ls")
+        error_type, reason = _ERRORS[code]
+        raise error_type(summary(outcomes, batch.kind), reason=reason, hint="infctl streams ls")
 
 
 async def _report_progress(outcomes: Sequence[Outcome], total: int) -> None:
     while True:
-        await asyncio.sleep(SAY_EVERY)
+        await asyncio.sleep(PROGRESS_INTERVAL_S)
         io.flush()
         io.err(f"{datetime.now():%H:%M:%S} {len(outcomes)} of {total} done")
 

@@ -29,7 +29,7 @@ TextOrJson = Annotated[str, typer.Option("-o", "--output", metavar="text|json", 
 MAX_CONCURRENT = 100  # a batch of intents is written in one etcd transaction
 
 
-def chosen_by(
+def build_stream_filter(
     group: str = "",
     node: str = "",
     state: str = "running",
@@ -40,7 +40,7 @@ def chosen_by(
     names: frozenset[str] = frozenset(),
 ) -> StreamFilter:
     """Build a stream filter from option values. Raises UsageError."""
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
 
     return StreamFilter(
@@ -50,20 +50,20 @@ def chosen_by(
         states=states_of(_parse_names(state, "--state")),
         contracts=contracts_of(_parse_names(contract, "--contract")),
         clients=_parse_names(client, "--client"),
-        older=seconds_of(older, "--older") if older else 0.0,
-        younger=seconds_of(younger, "--younger") if younger else 0.0,
+        older=parse_duration(older, "--older") if older else 0.0,
+        younger=parse_duration(younger, "--younger") if younger else 0.0,
     )
 
 
 def _parse_names(text: str, flag: str) -> frozenset[str]:
     """Parse a list such as `a,group/b` into bare names. Raises UsageError."""
-    words = frozenset(word.strip().rpartition("/")[2] for word in text.split(",")) if text else frozenset()
-    if "" in words:
+    names = frozenset(word.strip().rpartition("/")[2] for word in text.split(",")) if text else frozenset()
+    if "" in names:
         raise UsageError(f"{flag}: {text!r} contains an empty name")
-    return words
+    return names
 
 
-def at_once_of(number: int) -> int:
+def check_max_concurrent(number: int) -> int:
     """Validate `--max-concurrent`. Raises UsageError."""
     if not 1 <= number <= MAX_CONCURRENT:
         raise UsageError(f"--max-concurrent must be between 1 and {MAX_CONCURRENT}, not {number}")

@@ -44,8 +44,8 @@ class LazyGroup(TyperGroup):
 
         word = args[0]
         if word not in self._entries and not word.startswith("-"):
-            near = self._synonyms.get(word) or nearest(word, list(self._entries))
-            ctx.fail(f"No such command '{word}'." + (f" Did you mean '{near}'?" if near else ""))
+            suggestion = self._synonyms.get(word) or nearest(word, list(self._entries))
+            ctx.fail(f"No such command '{word}'." + (f" Did you mean '{suggestion}'?" if suggestion else ""))
         return super().resolve_command(ctx, args)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -69,17 +69,19 @@ def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     )
     app.command(name, help=help)(callback)
     command: Any = typer.main.get_command(app)
-    for place, option in enumerate(command.params, 1):
+    for position, option in enumerate(command.params, 1):
         if "--yes" in option.opts:
-            command.params.insert(place, _no_input())
+            command.params.insert(position, _no_input_option())
             break
     return command
 
 
-def _no_input() -> TyperOption:
-    def note(_: Any, __: Any, given: bool) -> None:
-        if given:
+def _no_input_option() -> TyperOption:
+    def set_variable(_: Any, __: Any, is_set: bool) -> None:
+        if is_set:
             os.environ[io.NO_INPUT] = "1"
 
-    words = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
-    return TyperOption(param_decls=["--no-input"], is_flag=True, help=words, expose_value=False, callback=note)
+    help_text = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
+    return TyperOption(
+        param_decls=["--no-input"], is_flag=True, help=help_text, expose_value=False, callback=set_variable
+    )

@@ -24,7 +24,7 @@ from infctl.view.documents.changes import Change, ChangeType
 from infctl.view.documents.columns import COLUMNS, Column
 from infctl.view.kinds import Kind
 
-_WORDS = {ChangeType.ADDED: "new", ChangeType.MODIFIED: "changed", ChangeType.DELETED: "deleted"}
+_CHANGE_LABELS = {ChangeType.ADDED: "new", ChangeType.MODIFIED: "changed", ChangeType.DELETED: "deleted"}
 
 
 async def watch_kinds(
@@ -36,44 +36,44 @@ async def watch_kinds(
     context: str,
     cluster: str,
     *,
-    again: float = 0.0,
+    refilter_interval: float = 0.0,
 ) -> None:
     """Print the current objects, then changes until interrupted. Raises UsageError, NotFound, StoreError.
 
-    `again` is the interval in seconds at which to re-evaluate a `keep` filter that depends on age.
+    `refilter_interval` is the interval in seconds at which to re-evaluate a `keep` filter that depends on age.
     """
     if output is Output.YAML:
         raise UsageError("-w does not support YAML output", hint="-o json prints one line of JSON per change")
-    table = output in (Output.TABLE, Output.WIDE)
-    if table and len(kinds) > 1:
+    is_table = output in (Output.TABLE, Output.WIDE)
+    if is_table and len(kinds) > 1:
         raise UsageError("-w with table output supports only one kind", hint="use -o json to watch several kinds")
-    lines = _Table(next(iter(kinds)), wide=output is Output.WIDE, headers=not no_headers) if table else None
-    away = ""
-    place = find_cluster(endpoints, context, cluster)
+    table = _Table(next(iter(kinds)), wide=output is Output.WIDE, headers=not no_headers) if is_table else None
+    outage = ""
+    cluster_target = find_cluster(endpoints, context, cluster)
     async with (
-        open_cluster(place) as (store, keys),
-        aclosing(changes(store, keys, kinds, keep or (lambda _: True), again)) as batches,
+        open_cluster(cluster_target) as (store, keys),
+        aclosing(changes(store, keys, kinds, keep or (lambda _: True), refilter_interval)) as batches,
     ):
         async for batch in batches:
             # events expire on their own, so their deletion is not worth reporting
-            told = [c for c in batch.changes if c.kind is not Kind.EVENT or c.type is not ChangeType.DELETED]
+            visible_changes = [c for c in batch.changes if c.kind is not Kind.EVENT or c.type is not ChangeType.DELETED]
             if batch.first and Kind.STREAM in kinds:  # a later change is recorded with the position at that time
-                now = await read_prefixes(store, keys, ("streams", "gateways"))
-                positions, _ = await live_positions(now, place, now.streams)
-                told = [_at_position(change, positions) for change in told]
-            if lines is not None:
-                lines.print_changes(told, first=batch.first)
+                snapshot = await read_prefixes(store, keys, ("streams", "gateways"))
+                positions, _ = await live_positions(snapshot, cluster_target, snapshot.streams)
+                visible_changes = [_at_position(change, positions) for change in visible_changes]
+            if table is not None:
+                table.print_changes(visible_changes, first=batch.first)
             elif output is Output.NAME:
-                for change in told:
+                for change in visible_changes:
                     io.out(f"{change.kind.value}/{change.document['metadata']['name']}")
             else:
-                _print_as_json(batch, told, back=bool(away and not batch.away))
-            if batch.away != away and (lines is not None or output is Output.NAME):
+                _print_as_json(batch, visible_changes, reconnected=bool(outage and not batch.away))
+            if batch.away != outage and (table is not None or output is Output.NAME):
                 if batch.away:
                     io.err(f"{batch.store} is unreachable ({batch.away}); changes will be shown after reconnecting")
                 else:
                     io.err(f"reconnected to {batch.store}")
-            away = batch.away
+            outage = batch.away
             io.flush()
 
 
@@ -84,12 +84,12 @@ def _at_position(change: Change, positions: dict[str, int]) -> Change:
     return replace(change, document={**document, "status": {**document["status"], "committedTokens": committed}})
 
 
-def _print_as_json(batch: ChangeBatch, told: list[Change], *, back: bool) -> None:
+def _print_as_json(batch: ChangeBatch, visible_changes: list[Change], *, reconnected: bool) -> None:
     """Print changes as JSON lines. BOOKMARK means caught up to its revision; DISCONNECTED lasts until the next line."""
-    print_lines({"type": str(change.type), "object": change.document} for change in told)
+    print_lines({"type": str(change.type), "object": change.document} for change in visible_changes)
     if batch.away:
         print_lines([{"type": "DISCONNECTED", "reason": batch.away}])
-    elif batch.first or back:
+    elif batch.first or reconnected:
         print_lines([{"type": "BOOKMARK", "revision": batch.revision}])
 
 
@@ -102,13 +102,13 @@ class _Table:
         self._headers = headers
         self._widths: list[int] = []
 
-    def print_changes(self, told: list[Change], *, first: bool) -> None:
+    def print_changes(self, visible_changes: list[Change], *, first: bool) -> None:
         now = datetime.now().astimezone()
         rows = []
-        for change in told:
-            if change.type is ChangeType.MODIFIED and not self._differs(change, now):
+        for change in visible_changes:
+            if change.type is ChangeType.MODIFIED and not self._has_visible_change(change, now):
                 continue
-            stamp = [f"{now:%H:%M:%S}", "" if first else _WORDS[change.type]] if self._stamped else []
+            stamp = [f"{now:%H:%M:%S}", "" if first else _CHANGE_LABELS[change.type]] if self._stamped else []
             rows.append([*stamp, *(column.cell(change.document, now) for column in self._columns)])
         if not rows and not self._headers:
             return
@@ -119,7 +119,7 @@ class _Table:
         )
         self._headers = False
 
-    def _differs(self, change: Change, now: datetime) -> bool:
+    def _has_visible_change(self, change: Change, now: datetime) -> bool:
         assert change.before is not None
         return any(_cell(c, change.before, now) != _cell(c, change.document, now) for c in self._columns)
 

@@ -27,7 +27,9 @@ class ClusterStore(EtcdStore):
     ) -> None:
         super().__init__(endpoints, tls=tls, login=login)
         self._keys = keys
-        self._listed: dict[str, dict[str, int]] = {}  # the revisions in a prefix's last listing, where its watch starts
+        self._listed_revisions: dict[
+            str, dict[str, int]
+        ] = {}  # the revisions in a prefix's last listing, where its watch starts
         self._valkey_events: tuple[KeyValue, ...] = ()
         self.request_store = RequestStoreFinder(
             self, root=keys.root, key=keys.request_store, read_credentials=load_environment_credentials
@@ -35,8 +37,8 @@ class ClusterStore(EtcdStore):
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         valkey = await self.request_store.find() if key.startswith(self._keys.streams) else None
-        found = await valkey.get(key, timeout=timeout) if valkey else None
-        return found or await super().get(key, timeout=timeout)
+        kv = await valkey.get(key, timeout=timeout) if valkey else None
+        return kv or await super().get(key, timeout=timeout)
 
     async def range(
         self, prefix: str, *, limit: int = 0, revision: int = 0, keys_only: bool = False, timeout: float = 10.0
@@ -52,7 +54,7 @@ class ClusterStore(EtcdStore):
             return listing
         if self.request_store.url:
             listing = replace(listing, kvs=merge(listing.kvs, in_valkey)[: limit or None])
-            self._listed[prefix] = {kv.key: kv.mod_revision for kv in listing.kvs}
+            self._listed_revisions[prefix] = {kv.key: kv.mod_revision for kv in listing.kvs}
         return listing
 
     async def _list_valkey(self, prefix: str, timeout: float) -> tuple[KeyValue, ...]:
@@ -71,7 +73,9 @@ class ClusterStore(EtcdStore):
                         break
                 else:
                     return
-        async with aclosing(watch_by_polling(lambda: self.range(prefix), self._listed.get(prefix))) as changes:
+        async with aclosing(
+            watch_by_polling(lambda: self.range(prefix), self._listed_revisions.get(prefix))
+        ) as changes:
             async for item in changes:
                 yield item
 

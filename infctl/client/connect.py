@@ -45,54 +45,63 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
     context = context or os.environ.get("INFCTL_CONTEXT", "")
     cluster = cluster or os.environ.get("INFCTL_CLUSTER", "")
     if endpoints:
-        return ClusterTarget(_split(endpoints), cluster or "default", "--endpoints", from_environment(), _token())
+        return ClusterTarget(
+            _parse_endpoints(endpoints), cluster or "default", "--endpoints", from_environment(), _token_file()
+        )
     if not context and (env := os.environ.get("INFCTL_ENDPOINTS", "")):
-        return ClusterTarget(_split(env), cluster or "default", "INFCTL_ENDPOINTS", from_environment(), _token())
+        return ClusterTarget(
+            _parse_endpoints(env), cluster or "default", "INFCTL_ENDPOINTS", from_environment(), _token_file()
+        )
     from infctl.config.context import load_contexts, unknown_context
 
-    found = load_contexts()
-    name = context or found.current
+    config = load_contexts()
+    name = context or config.current
     if not name:
         raise UsageError(
             "no cluster is configured",
             reason="NoCluster",
-            hint=f"use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {found.path}, or run infctl dev up",
+            hint=f"use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {config.path}, or run infctl dev up",
         )
-    chosen: Context | None = found.contexts.get(name)
-    if chosen is None:
-        raise unknown_context(name, found)
-    token = _token() or chosen.read_token_file
+    selected: Context | None = config.contexts.get(name)
+    if selected is None:
+        raise unknown_context(name, config)
+    token_file = _token_file() or selected.read_token_file
     return ClusterTarget(
-        chosen.endpoints,
-        cluster or chosen.cluster,
+        selected.endpoints,
+        cluster or selected.cluster,
         f"context {name}",
-        chosen.tls,
-        token,
-        chosen.protected,
-        chosen.login,
+        selected.tls,
+        token_file,
+        selected.protected,
+        selected.login,
     )
 
 
-def _token() -> Path | None:
-    named = os.environ.get("INFCTL_READ_TOKEN_FILE", "")
-    return Path(named).expanduser() if named else None
+def _token_file() -> Path | None:
+    path = os.environ.get("INFCTL_READ_TOKEN_FILE", "")
+    return Path(path).expanduser() if path else None
 
 
-def _split(text: str) -> tuple[str, ...]:
-    found = tuple(part.strip() for part in text.split(",") if part.strip())
-    if not found:
+def _parse_endpoints(text: str) -> tuple[str, ...]:
+    endpoints = tuple(part.strip() for part in text.split(",") if part.strip())
+    if not endpoints:
         raise UsageError("the list of endpoints is empty", hint="use HOST:PORT[,HOST:PORT...]")
-    return found
+    return endpoints
 
 
 @asynccontextmanager
-async def open_cluster(place: ClusterTarget) -> AsyncIterator[tuple[Store, Keys]]:
+async def open_cluster(cluster_target: ClusterTarget) -> AsyncIterator[tuple[Store, Keys]]:
     """Yield a store and the cluster's keys, and close the store on exit."""
     from infctl.client.cluster_store import ClusterStore
     from infctl.store.keys import Keys
 
-    keys = Keys(place.cluster)
-    store = ClusterStore(place.endpoints, keys, tls=check_files(place.tls, place.origin), login=place.login)
+    keys = Keys(cluster_target.cluster)
+    store = ClusterStore(
+        cluster_target.endpoints,
+        keys,
+        tls=check_files(cluster_target.tls, cluster_target.origin),
+        login=cluster_target.login,
+    )
     try:
         yield store, keys
     finally:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 DEADLINE = 0.25
 FRESH = 5.0
 STALE = 600.0
-MOST = 1000
+MAX_KEYS = 1000
 _MAX_BYTES = 1 << 20
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
 _PREFIXES = {
@@ -41,105 +41,109 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
     """Return the sorted names of a kind, from the cache if etcd is too slow. Raises InfctlError."""
     if kind not in _PREFIXES:
         return []
-    place = find_cluster(endpoints, context, cluster)
-    until = time.monotonic() + DEADLINE
-    where = f"{place.cluster}@{','.join(place.endpoints)}"
-    path = os.path.join(cache_home(), "complete", f"{crc32(where.encode()):08x}.{kind}")
-    cached, age = _cached(path, where)
+    cluster_target = find_cluster(endpoints, context, cluster)
+    deadline = time.monotonic() + DEADLINE
+    cache_key = f"{cluster_target.cluster}@{','.join(cluster_target.endpoints)}"
+    path = os.path.join(cache_home(), "complete", f"{crc32(cache_key.encode()):08x}.{kind}")
+    cached, age = _read_cache(path, cache_key)
     if age < FRESH:
         return cached
-    for endpoint in place.endpoints:
+    for endpoint in cluster_target.endpoints:
         try:
             read = {"gpu": read_gpu_names, "gateway": read_gateway_names}.get(kind, read_names)
-            found = read(endpoint, f"/infctl/v1/{place.cluster}/{_PREFIXES[kind]}/", until, place.tls)
+            names = read(
+                endpoint, f"/infctl/v1/{cluster_target.cluster}/{_PREFIXES[kind]}/", deadline, cluster_target.tls
+            )
         except (OSError, ValueError):
             continue
-        _write_cache(path, where, found)
-        return found
+        _write_cache(path, cache_key, names)
+        return names
     return cached if age < STALE else []
 
 
-def read_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
+def read_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:
     """Return the valid names directly under a prefix. Raises OSError, or ValueError for a bad response."""
     keys = [a2b_base64(kv["key"])[len(prefix) :].decode(errors="replace")
-            for kv in _range(endpoint, prefix, until, tls, keys_only=True)]  # fmt: skip
+            for kv in _range(endpoint, prefix, deadline, tls, keys_only=True)]  # fmt: skip
     # a spec may name a node that does not exist
-    return _legal(key.partition("/")[0] for key in keys if not key.endswith("/notification"))
+    return _valid_names(key.partition("/")[0] for key in keys if not key.endswith("/notification"))
 
 
-def read_gpu_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
+def read_gpu_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:
     """Return the valid GPU names in node status records. Raises like `read_names`."""
     names = []
-    for kv in _range(endpoint, prefix, until, tls, keys_only=False):
+    for kv in _range(endpoint, prefix, deadline, tls, keys_only=False):
         if a2b_base64(kv["key"]).endswith(b"/status"):
-            told = json.loads(a2b_base64(kv.get("value", "")))
-            gpus = told.get("gpus") if isinstance(told, dict) else None
+            status = json.loads(a2b_base64(kv.get("value", "")))
+            gpus = status.get("gpus") if isinstance(status, dict) else None
             names += [gpu["name"] for gpu in gpus or () if isinstance(gpu, dict) and isinstance(gpu.get("name"), str)]
-    return _legal(names)
+    return _valid_names(names)
 
 
-def read_gateway_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
+def read_gateway_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:
     """Return the names of gateways rather than of their workers, whose records may be too large to read in time."""
     names = []
-    for name in read_names(endpoint, prefix, until, tls):
+    for name in read_names(endpoint, prefix, deadline, tls):
         gateway, _, number = name.rpartition("-w")
         names.append(gateway if gateway and number.isdigit() else name)
-    return _legal(names)
+    return _valid_names(names)
 
 
-def _range(endpoint: str, prefix: str, until: float, tls: TlsFiles | None, *, keys_only: bool) -> list[dict[str, str]]:
+def _range(
+    endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None, *, keys_only: bool
+) -> list[dict[str, str]]:
     start = prefix.encode()
     end = start[:-1] + bytes([start[-1] + 1])
-    request = {"key": _base64(start), "range_end": _base64(end), "keys_only": keys_only, "limit": MOST}
-    answer = json.loads(_post(endpoint, tls, "/v3/kv/range", json.dumps(request).encode(), until))
-    found: list[dict[str, str]] = answer.get("kvs", [])
-    return found
+    request = {"key": _base64(start), "range_end": _base64(end), "keys_only": keys_only, "limit": MAX_KEYS}
+    response = json.loads(_post(endpoint, tls, "/v3/kv/range", json.dumps(request).encode(), deadline))
+    kvs: list[dict[str, str]] = response.get("kvs", [])
+    return kvs
 
 
-def _legal(names: Iterable[str]) -> list[str]:
+def _valid_names(names: Iterable[str]) -> list[str]:
     return sorted({name for name in names if name and _LETTERS.issuperset(name)})
 
 
-def _post(endpoint: str, tls: TlsFiles | None, path: str, body: bytes, until: float) -> bytes:
+def _post(endpoint: str, tls: TlsFiles | None, path: str, body: bytes, deadline: float) -> bytes:
     """Send one HTTP/1.0 request; the server closes the connection, so no framing is needed."""
-    with _connect(endpoint, tls, until) as connection:
+    with _connect(endpoint, tls, deadline) as connection:
         connection.sendall(b"POST %s HTTP/1.0\r\nContent-Length: %d\r\n\r\n" % (path.encode(), len(body)) + body)
-        answer = b""
-        while len(answer) < _MAX_BYTES:
-            connection.settimeout(_left(until))
+        response = b""
+        while len(response) < _MAX_BYTES:
+            connection.settimeout(_seconds_left(deadline))
             part = connection.recv(65536)
             if not part:
                 break
-            answer += part
-    head, _, content = answer.partition(b"\r\n\r\n")
+            response += part
+    head, _, content = response.partition(b"\r\n\r\n")
     if b" 200 " not in head.partition(b"\r\n")[0] + b" ":
         raise ValueError("response status is not 200")
     return content
 
 
-def _connect(endpoint: str, tls: TlsFiles | None, until: float) -> socket.socket:
+def _connect(endpoint: str, tls: TlsFiles | None, deadline: float) -> socket.socket:
     if endpoint.startswith("unix:"):
         connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(_left(until))
+        connection.settimeout(_seconds_left(deadline))
         connection.connect(endpoint.removeprefix("unix:").removeprefix("//"))
         return connection
     scheme, separator, address = endpoint.rpartition("://")
     host, _, port = address.rstrip("/").rpartition(":")
     host = host.strip("[]")
-    connection = socket.create_connection((host, int(port)), timeout=_left(until))
+    connection = socket.create_connection((host, int(port)), timeout=_seconds_left(deadline))
     if scheme == "https" or (not separator and tls is not None):
-        return _encrypted(connection, tls or TlsFiles(), host, until)
+        return _start_tls(connection, tls or TlsFiles(), host, deadline)
     return connection
 
 
-def _encrypted(connection: socket.socket, files: TlsFiles, host: str, until: float) -> socket.socket:
+def _start_tls(connection: socket.socket, files: TlsFiles, host: str, deadline: float) -> socket.socket:
     import ssl
 
     try:
         context = ssl.create_default_context(cafile=str(files.ca) if files.ca else None)
         if files.cert and files.key:
             context.load_cert_chain(files.cert, files.key, password=_no_password)
-        connection.settimeout(_left(until))
+        connection.settimeout(_seconds_left(deadline))
         return context.wrap_socket(connection, server_hostname=files.server_name or host)
     except BaseException:
         connection.close()
@@ -150,35 +154,35 @@ def _no_password() -> str:
     raise ValueError("completion cannot prompt for a password")
 
 
-def _left(until: float) -> float:
-    left = until - time.monotonic()
-    if left <= 0:
+def _seconds_left(deadline: float) -> float:
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
         raise TimeoutError
-    return left
+    return seconds
 
 
 def _base64(data: bytes) -> str:
     return b2a_base64(data, newline=False).decode()
 
 
-def _cached(path: str, where: str) -> tuple[list[str], float]:
+def _read_cache(path: str, cache_key: str) -> tuple[list[str], float]:
     """Return the cached names and their age in seconds (`STALE` if there are none)."""
     try:
         age = time.time() - os.stat(path).st_mtime
         with open(path, encoding="utf-8") as file:
-            first, *names = file.read().splitlines()
+            stored_key, *names = file.read().splitlines()
     except (OSError, ValueError):
         return [], STALE
-    return (names, age if age >= 0 else STALE) if first == where else ([], STALE)
+    return (names, age if age >= 0 else STALE) if stored_key == cache_key else ([], STALE)
 
 
-def _write_cache(path: str, where: str, names: list[str]) -> None:
+def _write_cache(path: str, cache_key: str, names: list[str]) -> None:
     """Write the cache. Best effort: a full disk must not break completion."""
-    fresh = f"{path}.{os.getpid()}"
+    temporary = f"{path}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
-        with open(fresh, "w", encoding="utf-8") as file:
-            file.write("\n".join([where, *names]))
-        os.replace(fresh, path)
+        with open(temporary, "w", encoding="utf-8") as file:
+            file.write("\n".join([cache_key, *names]))
+        os.replace(temporary, path)
     except OSError:
         return

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 # a splice is recognised when this many following tokens match the reference at an offset
-_FIT = 4
-_SHIFTS = 16
+_SPLICE_MATCH_TOKENS = 4
+_SHIFT_LIMIT = 16
 
 
 @dataclass(slots=True)
@@ -61,29 +61,34 @@ class TokenVerdict:
 
 def compare(received: Received, reference: Sequence[int]) -> TokenVerdict:
     """Compare with an uninterrupted run of the same request."""
-    got = received.ids
+    ids = received.ids
     lost = received.lost
     repeated = received.repeated
-    at = next((i for i, (a, b) in enumerate(zip(got, reference, strict=False)) if a != b), -1)
-    if at < 0 and len(got) != len(reference):
-        at = min(len(got), len(reference))
-        lost += max(0, len(reference) - len(got)) if not received.lost else 0
-    elif at >= 0:
-        shift = _shift(got, reference, at)
+    differs_at = next((i for i, (a, b) in enumerate(zip(ids, reference, strict=False)) if a != b), -1)
+    if differs_at < 0 and len(ids) != len(reference):
+        differs_at = min(len(ids), len(reference))
+        lost += max(0, len(reference) - len(ids)) if not received.lost else 0
+    elif differs_at >= 0:
+        shift = _find_shift(ids, reference, differs_at)
         repeated = max(repeated, shift)
         lost = max(lost, -shift)
-    exact = at < 0 and not received.faults and lost == 0 and repeated == 0
-    return TokenVerdict(len(got), lost, repeated, exact, at, tuple(received.faults))
+    exact = differs_at < 0 and not received.faults and lost == 0 and repeated == 0
+    return TokenVerdict(len(ids), lost, repeated, exact, differs_at, tuple(received.faults))
 
 
-def _shift(got: Sequence[int], reference: Sequence[int], at: int) -> int:
+def _find_shift(ids: Sequence[int], reference: Sequence[int], differs_at: int) -> int:
     """Return the offset at a splice: n > 0 tokens repeated, n < 0 tokens skipped, 0 if they just differ."""
-    for n in range(1, _SHIFTS):
+    for shift in range(1, _SHIFT_LIMIT):
         # repeated: after n extra tokens, the reference continues
-        again = got[at + n : at + n + _FIT]
-        if len(again) == _FIT and again == list(reference[at : at + _FIT]):
-            return n
-        left_out = reference[at + n : at + n + _FIT]
-        if len(left_out) == _FIT and list(left_out) == got[at : at + _FIT]:
-            return -n
+        after_repeat = ids[differs_at + shift : differs_at + shift + _SPLICE_MATCH_TOKENS]
+        if len(after_repeat) == _SPLICE_MATCH_TOKENS and after_repeat == list(
+            reference[differs_at : differs_at + _SPLICE_MATCH_TOKENS]
+        ):
+            return shift
+        after_skip = reference[differs_at + shift : differs_at + shift + _SPLICE_MATCH_TOKENS]
+        if (
+            len(after_skip) == _SPLICE_MATCH_TOKENS
+            and list(after_skip) == ids[differs_at : differs_at + _SPLICE_MATCH_TOKENS]
+        ):
+            return -shift
     return 0

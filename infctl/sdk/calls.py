@@ -34,33 +34,33 @@ class Settings:
     @property
     def headers(self) -> dict[str, str]:
         """The headers sent with every request."""
-        own = {"accept-encoding": "identity", "user-agent": "infctl-sdk"}
-        return {**own, "authorization": f"Bearer {self.api_key}"} if self.api_key else own
+        common = {"accept-encoding": "identity", "user-agent": "infctl-sdk"}
+        return {**common, "authorization": f"Bearer {self.api_key}"} if self.api_key else common
 
 
-def settings_of(addresses: str | Sequence[str], more: Mapping[str, Any]) -> Settings:
+def settings_of(addresses: str | Sequence[str], options: Mapping[str, Any]) -> Settings:
     """Validate the addresses and build the settings. Raises UsageError."""
-    listed = [addresses] if isinstance(addresses, str) else list(addresses)
-    if not listed or not all(one.startswith(("http://", "https://")) for one in listed):
+    urls = [addresses] if isinstance(addresses, str) else list(addresses)
+    if not urls or not all(url.startswith(("http://", "https://")) for url in urls):
         raise UsageError("a client needs at least one gateway URL, starting with http:// or https://")
-    return Settings(tuple(one.rstrip("/") for one in listed), **more)
+    return Settings(tuple(url.rstrip("/") for url in urls), **options)
 
 
 class StreamBase:
     """The request metadata that both stream classes expose."""
 
-    def __init__(self, course: StreamSession) -> None:
-        self._course = course
+    def __init__(self, session: StreamSession) -> None:
+        self._session = session
 
     @property
     def id(self) -> str:
         """The request id, once a gateway has responded."""
-        return self._course.stream
+        return self._session.stream
 
     @property
     def recovery(self) -> str:
         """The recovery contract (`x-infctl-recovery`), once a gateway has responded."""
-        return self._course.recovery
+        return self._session.recovery
 
 
 class Calls(ABC, Generic[S]):
@@ -74,25 +74,25 @@ class Calls(ABC, Generic[S]):
     settings: Settings
 
     @abstractmethod
-    def _stream(self, course: StreamSession) -> S: ...
+    def _stream(self, session: StreamSession) -> S: ...
 
-    def completion(self, **asked: Any) -> S:
+    def completion(self, **arguments: Any) -> S:
         """Stream `POST /v1/completions`."""
-        return self._ask("/v1/completions", **{"return_token_ids": True, **asked})
+        return self._post("/v1/completions", **{"return_token_ids": True, **arguments})
 
-    def chat(self, **asked: Any) -> S:
+    def chat(self, **arguments: Any) -> S:
         """Stream `POST /v1/chat/completions`."""
-        return self._ask("/v1/chat/completions", **{"return_token_ids": True, **asked})
+        return self._post("/v1/chat/completions", **{"return_token_ids": True, **arguments})
 
-    def generate(self, **asked: Any) -> S:
+    def generate(self, **arguments: Any) -> S:
         """Stream SGLang's native `POST /generate`."""
-        return self._ask("/generate", **asked)
+        return self._post("/generate", **arguments)
 
     def follow(self, stream: str, *, deadline: float | None = None) -> S:
         """Read a running or recently finished stream from its start, by request id."""
-        return self._begin(StreamRequest("", None, stream=stream), deadline)
+        return self._open_stream(StreamRequest("", None, stream=stream), deadline)
 
-    def _ask(
+    def _post(
         self,
         path: str,
         *,
@@ -105,9 +105,9 @@ class Calls(ABC, Generic[S]):
     ) -> S:
         all_headers = {**(headers or {}), **({"idempotency-key": idempotency_key} if idempotency_key else {})}
         encoded = json.dumps({**body, "stream": True}).encode()
-        return self._begin(StreamRequest(path, encoded, all_headers, resume, rewind), deadline)
+        return self._open_stream(StreamRequest(path, encoded, all_headers, resume, rewind), deadline)
 
-    def _begin(self, asked: StreamRequest, deadline: float | None) -> S:
+    def _open_stream(self, request: StreamRequest, deadline: float | None) -> S:
         settings = self.settings
         until = time.monotonic() + (settings.deadline if deadline is None else deadline)
-        return self._stream(StreamSession(settings.addresses, asked, until=until, retries=settings.retries))
+        return self._stream(StreamSession(settings.addresses, request, until=until, retries=settings.retries))

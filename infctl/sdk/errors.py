@@ -117,14 +117,14 @@ BY_CODE: dict[str, type[GatewayError]] = {
 }
 
 
-def told(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
+def error_from_body(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
     """Convert the `error` object of a response or frame into an exception, whatever its shape."""
     if not isinstance(error, dict):
         error = {}
     code = error.get("code")
     param = error.get("param")
-    kind = BY_CODE.get(str(code)) or BY_TYPE.get(str(error.get("type")), InternalError)
-    return kind(
+    error_type = BY_CODE.get(str(code)) or BY_TYPE.get(str(error.get("type")), InternalError)
+    return error_type(
         str(error.get("message") or f"the gateway returned {status or 'an error'} without a message"),
         code=code if isinstance(code, str) else "",
         param=param if isinstance(param, str) else None,
@@ -137,17 +137,17 @@ def told(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
 def refused(status: int, headers: Mapping[str, str], body: bytes) -> GatewayError:
     """Convert a non-200 response. One from something else, such as a proxy, is retryable if its status is 5xx."""
     try:
-        said = json.loads(body)
+        document = json.loads(body)
     except (ValueError, RecursionError):
-        said = None
-    wait = _seconds(headers.get("retry-after", ""))
-    if isinstance(said, dict) and isinstance(said.get("error"), dict):
-        return told(said["error"], status, wait)
-    kind = Unavailable if status >= 500 else InternalError
+        document = None
+    retry_after = _parse_retry_after(headers.get("retry-after", ""))
+    if isinstance(document, dict) and isinstance(document.get("error"), dict):
+        return error_from_body(document["error"], status, retry_after)
+    error_type = Unavailable if status >= 500 else InternalError
     message = f"received status {status} from something other than a gateway"
-    return kind(message, retryable=status >= 500, status=status, retry_after=wait)
+    return error_type(message, retryable=status >= 500, status=status, retry_after=retry_after)
 
 
-def _seconds(text: str) -> float:
+def _parse_retry_after(text: str) -> float:
     """Parse `Retry-After` as seconds; gateways never send the date form."""
     return float(text) if text.isascii() and text.isdigit() and len(text) < 7 else 0.0

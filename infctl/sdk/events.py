@@ -9,7 +9,7 @@ from typing import Any
 
 from infctl.sdk.errors import Unreachable
 
-MOST_BYTES = 64 << 20  # per event: `/generate` frames repeat the whole output
+MAX_EVENT_BYTES = 64 << 20  # per event: `/generate` frames repeat the whole output
 END = "[DONE]"
 
 
@@ -37,7 +37,7 @@ class Reader:
     def feed(self, data: bytes) -> Iterator[Event]:
         """Yield the events that `data` completes. Raises Unreachable for invalid ones."""
         *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) > MOST_BYTES:
+        if len(self._rest) > MAX_EVENT_BYTES:
             raise Unreachable("a stream event exceeds the size limit")
         for line in lines:
             if line.startswith(b"data:"):
@@ -47,19 +47,19 @@ class Reader:
             elif line.startswith(b": infctl migrated"):
                 self._migrated = True
             elif not line.rstrip(b"\r") and self._data:
-                yield self._event()
+                yield self._finish_event()
 
-    def _event(self) -> Event:
-        said = b"\n".join(self._data)
+    def _finish_event(self) -> Event:
+        data = b"\n".join(self._data)
         mark = self._mark
         migrated = self._migrated
         self._data = []
         self._mark = ""
         self._migrated = False
-        if said == END.encode():
+        if data == END.encode():
             return Event(None, mark)
         try:
-            body = json.loads(said)
+            body = json.loads(data)
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):

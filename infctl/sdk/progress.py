@@ -37,10 +37,10 @@ class Chunk:
 
 
 @dataclass(slots=True)
-class _Answer:
+class _Choice:
     count: int = 0
     crc: int = 0
-    letters: int = 0  # of the text; only `/generate` repeats it
+    characters: int = 0  # of the text; only `/generate` repeats it
 
 
 class Progress:
@@ -50,69 +50,73 @@ class Progress:
         self.mark = ""
         self.begun = False
         self.tokens = 0
-        self._answers: dict[int, _Answer] = {}
-        self._once: set[str] = set()  # delivered events that occur once per choice
-        self._since: set[str] = set()  # other events without tokens delivered since `mark`
+        self._choices: dict[int, _Choice] = {}
+        self._delivered_once: set[str] = set()  # delivered events that occur once per choice
+        self._delivered_since_mark: set[str] = set()  # other events without tokens delivered since `mark`
 
     def take(self, event: Event) -> Chunk | None:
         """Return the event's new content, or None. Raises Unreachable if it is inconsistent."""
         assert event.body is not None
         try:
-            chunk = _generated(event.body) if "output_ids" in event.body else _chosen(event.body)
-            new = self._marked(event, chunk) if event.mark else self._unmarked(chunk)
+            chunk = _decode_generate(event.body) if "output_ids" in event.body else _decode_choice(event.body)
+            new = self._take_with_id(event, chunk) if event.mark else self._take_without_id(chunk)
         except (ValueError, TypeError, AttributeError, KeyError, IndexError, struct.error):
             raise Unreachable("a stream event has an unexpected shape") from None
         self.begun = self.begun or new is not None
         return new
 
-    def _marked(self, event: Event, chunk: Chunk) -> Chunk | None:
+    def _take_with_id(self, event: Event, chunk: Chunk) -> Chunk | None:
         counts, _, digest = event.mark.partition("-")
-        positions = [int(one) for one in counts.split(".")]
-        answer = self._answers.setdefault(chunk.index, _Answer())
-        through = positions[chunk.index] if len(positions) > 1 else positions[0]
-        if through <= answer.count:
+        positions = [int(count) for count in counts.split(".")]
+        choice = self._choices.setdefault(chunk.index, _Choice())
+        position = positions[chunk.index] if len(positions) > 1 else positions[0]
+        if position <= choice.count:
             return None
         new = chunk
         if chunk.token_ids:
-            before = len(chunk.token_ids) - (through - answer.count)
-            if before != (answer.count if _is_cumulative(chunk) else 0):
-                raise Unreachable(f"expected tokens {answer.count} to {through}, got {len(chunk.token_ids)} tokens")
-            ids = chunk.token_ids[before:]
-            crc = zlib.crc32(struct.pack(f"<{len(ids)}I", *ids), answer.crc)
+            repeated = len(chunk.token_ids) - (position - choice.count)
+            if repeated != (choice.count if _is_cumulative(chunk) else 0):
+                raise Unreachable(f"expected tokens {choice.count} to {position}, got {len(chunk.token_ids)} tokens")
+            ids = chunk.token_ids[repeated:]
+            crc = zlib.crc32(struct.pack(f"<{len(ids)}I", *ids), choice.crc)
             if int(digest, 16) != self._digest(len(positions), chunk.index, crc):
-                raise Unreachable(f"digest mismatch after {through} tokens")
-            new = self._cut(chunk, answer, ids)
-            answer.crc = crc
-        self.tokens += through - answer.count
-        answer.count = through
+                raise Unreachable(f"digest mismatch after {position} tokens")
+            new = self._drop_delivered(chunk, choice, ids)
+            choice.crc = crc
+        self.tokens += position - choice.count
+        choice.count = position
         self.mark = event.mark
-        self._since.clear()
+        self._delivered_since_mark.clear()
         return new
 
-    def _digest(self, answers: int, index: int, crc: int) -> int:
+    def _digest(self, choice_count: int, index: int, crc: int) -> int:
         """Return the digest of a single choice, or the digest over those of all choices."""
-        if answers == 1:
+        if choice_count == 1:
             return crc
-        crcs = [self._answers[i].crc if i in self._answers else 0 for i in range(answers)]
+        crcs = [self._choices[i].crc if i in self._choices else 0 for i in range(choice_count)]
         crcs[index] = crc
-        return zlib.crc32(struct.pack(f"<{answers}I", *crcs))
+        return zlib.crc32(struct.pack(f"<{choice_count}I", *crcs))
 
-    def _unmarked(self, chunk: Chunk) -> Chunk | None:
+    def _take_without_id(self, chunk: Chunk) -> Chunk | None:
         once = _once_key(chunk)
-        known, said = (self._once, once) if once else (self._since, json.dumps({**chunk.body, "created": 0}))
-        if said in known:
+        delivered, key = (
+            (self._delivered_once, once)
+            if once
+            else (self._delivered_since_mark, json.dumps({**chunk.body, "created": 0}))
+        )
+        if key in delivered:
             return None
-        known.add(said)
-        answer = self._answers.setdefault(chunk.index, _Answer())
-        return self._cut(chunk, answer, chunk.token_ids[answer.count :])
+        delivered.add(key)
+        choice = self._choices.setdefault(chunk.index, _Choice())
+        return self._drop_delivered(chunk, choice, chunk.token_ids[choice.count :])
 
     @staticmethod
-    def _cut(chunk: Chunk, answer: _Answer, ids: Sequence[int]) -> Chunk:
+    def _drop_delivered(chunk: Chunk, choice: _Choice, ids: Sequence[int]) -> Chunk:
         """Keep only what is new."""
         if not _is_cumulative(chunk):
             return chunk
-        text = chunk.text[answer.letters :]
-        answer.letters = len(chunk.text)
+        text = chunk.text[choice.characters :]
+        choice.characters = len(chunk.text)
         return Chunk(chunk.body, chunk.index, text, ids, chunk.finish_reason, chunk.usage)
 
 
@@ -133,7 +137,7 @@ def _once_key(chunk: Chunk) -> str:
     return f"role {chunk.index}" if "role" in choices[0].get("delta", ()) and not chunk.text else ""
 
 
-def _chosen(body: Mapping[str, Any]) -> Chunk:
+def _decode_choice(body: Mapping[str, Any]) -> Chunk:
     """Decode a completion or chat event."""
     if not body["choices"]:
         return Chunk(body, usage=body.get("usage"))
@@ -144,6 +148,6 @@ def _chosen(body: Mapping[str, Any]) -> Chunk:
     )
 
 
-def _generated(body: Mapping[str, Any]) -> Chunk:
+def _decode_generate(body: Mapping[str, Any]) -> Chunk:
     finish = body["meta_info"].get("finish_reason")
     return Chunk(body, body.get("index", 0), body["text"], body["output_ids"], finish["type"] if finish else None)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from urllib.parse import quote
 
-from infctl.sdk.errors import DeadlinePassed, GatewayError, NoSuchStream, NotRecoverable, Unreachable, told
+from infctl.sdk.errors import DeadlinePassed, GatewayError, NoSuchStream, NotRecoverable, Unreachable, error_from_body
 from infctl.sdk.events import Reader
 from infctl.sdk.progress import Chunk, Progress
 
@@ -62,59 +62,59 @@ def _calls_tools(chunk: Chunk) -> bool:
 class StreamSession:
     """`done`: the stream is complete. `stream` and `recovery` are set once a gateway has responded."""
 
-    def __init__(self, addresses: Sequence[str], asked: StreamRequest, *, until: float, retries: int) -> None:
+    def __init__(self, addresses: Sequence[str], request: StreamRequest, *, until: float, retries: int) -> None:
         self.done = False
-        self.stream = asked.stream
+        self.stream = request.stream
         self.recovery = ""
         self.progress = Progress()
-        self._taken_back = False
+        self._rewound = False
         self._called_tools = ""  # the last request that delivered a tool call
         self._addresses = addresses
-        self._asked = asked
-        self._until = until
+        self._request = request
+        self._deadline = until
         self._retries = retries
         self._failures = 0
-        self._at = 0
+        self._gateway_index = 0
         self._answered = False
-        self._ended = not asked.stream
-        self._tokens = 0
+        self._ended = not request.stream
+        self._tokens_at_connect = 0
         self._reader = Reader()
 
     @property
     def address(self) -> str:
         """The current gateway."""
-        return self._addresses[self._at % len(self._addresses)]
+        return self._addresses[self._gateway_index % len(self._addresses)]
 
     @property
     def running(self) -> bool:
         """Whether a request that this session started may still be running; False when only following one."""
-        return bool(self._asked.path) and not (self._ended or self.done)
+        return bool(self._request.path) and not (self._ended or self.done)
 
     def left(self, now: float) -> float:
         """Return the seconds until the deadline. Raises DeadlinePassed."""
-        if now >= self._until:
+        if now >= self._deadline:
             raise DeadlinePassed("the deadline of this call has passed", code="deadline")
-        return self._until - now
+        return self._deadline - now
 
     def call(self, now: float) -> Call:
         """Build the next HTTP request. Raises DeadlinePassed."""
-        left = self.left(now)
+        seconds_left = self.left(now)
         self._answered = False
-        self._tokens = self.progress.tokens
+        self._tokens_at_connect = self.progress.tokens
         self._reader = Reader()
-        headers = dict(self._asked.headers)
+        headers = dict(self._request.headers)
         if not self._ended:
             if self.progress.mark:
                 headers["last-event-id"] = self.progress.mark
-            return Call("GET", stream_url(self.address, self.stream), headers, None, min(RESUME_S, left))
-        if left < math.inf:
-            headers["x-infctl-deadline"] = f"{left:.3f}"
+            return Call("GET", stream_url(self.address, self.stream), headers, None, min(RESUME_S, seconds_left))
+        if seconds_left < math.inf:
+            headers["x-infctl-deadline"] = f"{seconds_left:.3f}"
         headers["x-infctl-stream-ids"] = "on"
         if self._called_tools:  # the gateway refuses if one of its calls was claimed
             headers["x-infctl-replaces"] = self._called_tools
         headers["content-type"] = "application/json"
-        headers["x-infctl-resume"] = "on" if self._asked.resume else "off"
-        return Call("POST", self.address + self._asked.path, headers, self._asked.body, min(HEAD_S, left))
+        headers["x-infctl-resume"] = "on" if self._request.resume else "off"
+        return Call("POST", self.address + self._request.path, headers, self._request.body, min(HEAD_S, seconds_left))
 
     def answered(self, headers: Mapping[str, str]) -> None:
         """Record the headers of a successful response."""
@@ -130,49 +130,49 @@ class StreamSession:
                 self.done = True
                 return
             if "error" in event.body:
-                error = told(event.body["error"])
+                error = error_from_body(event.body["error"])
                 self._ended = error.code != MOVED
                 raise error
             chunk = self.progress.take(event)
             if chunk is not None:
                 if _calls_tools(chunk):
                     self._called_tools = self.stream
-                if self._taken_back:
-                    self._taken_back = False
+                if self._rewound:
+                    self._rewound = False
                     chunk = replace(chunk, rewound=True)
                 yield replace(chunk, migrated=True) if event.migrated else chunk
 
-    def again(self, error: GatewayError, now: float, dice: float) -> float:
-        """Return the backoff in seconds; `dice` is from 0 to 1. Raises `error` if a retry cannot help, or
+    def again(self, error: GatewayError, now: float, jitter: float) -> float:
+        """Return the backoff in seconds; `jitter` is from 0 to 1. Raises `error` if a retry cannot help, or
         DeadlinePassed."""
-        gone = isinstance(error, NoSuchStream)
-        if gone or isinstance(error, NotRecoverable) or not self._asked.resume:
+        is_gone = isinstance(error, NoSuchStream)
+        if is_gone or isinstance(error, NotRecoverable) or not self._request.resume:
             self._ended = True
-        unfit = error.code == POSITION_UNKNOWN
-        if not (error.retryable or gone or unfit) or (self._ended and not self._asked.path):
+        is_position_unknown = error.code == POSITION_UNKNOWN
+        if not (error.retryable or is_gone or is_position_unknown) or (self._ended and not self._request.path):
             raise error
-        if self.progress.begun and (self._ended or unfit):
-            self._take_back(error)
+        if self.progress.begun and (self._ended or is_position_unknown):
+            self._rewind(error)
         self.left(now)
-        if self.progress.tokens > self._tokens:
+        if self.progress.tokens > self._tokens_at_connect:
             self._failures = 0
         if self._failures >= self._retries:
             raise error
         # after a broken connection the stream is probably still there; otherwise try the next gateway
         if not self._answered or error.code == MOVED or (isinstance(error, Unreachable) and error.silent):
-            self._at += 1
+            self._gateway_index += 1
         rounds = self._failures // len(self._addresses)
         self._failures += 1
-        wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + dice / 2) if self._failures > 1 else 0.0
+        wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + jitter / 2) if self._failures > 1 else 0.0
         if error.code != MOVED:  # a moved stream can resume immediately
             wait = max(wait, error.retry_after)
-        if now + wait >= self._until:
+        if now + wait >= self._deadline:
             raise error
         return wait
 
-    def _take_back(self, error: GatewayError) -> None:
+    def _rewind(self, error: GatewayError) -> None:
         """Restart the output and flag the next chunk. Raises `error` unless the caller allows a rewind."""
-        if not self._asked.rewind:
+        if not self._request.rewind:
             raise error
         self.progress = Progress()
-        self._taken_back = True
+        self._rewound = True

@@ -65,27 +65,27 @@ class Tool:
     wait: float
     _gateway: int = 0
 
-    def execute(self, call: Any, given: Mapping[str, Any]) -> Steps[Any]:
+    def execute(self, call: Any, overrides: Mapping[str, Any]) -> Steps[Any]:
         """Return the call's result, whoever runs it."""
-        key, arguments = read_call(call, given)
+        key, arguments = read_call(call, overrides)
         try:  # now, because a failure after the claim would leave the outcome unknown
             inspect.signature(self.function).bind(key, **arguments)
             json.dumps(arguments, allow_nan=False)
         except (TypeError, ValueError) as error:
             raise UsageError(f"invalid arguments for {self.name}: {error}") from None
         claim_id = uuid.uuid4().hex
-        until = time.monotonic() + self.wait
+        deadline = time.monotonic() + self.wait
         claim = {"name": self.name, "arguments": arguments, "claim_id": claim_id, "lease_seconds": self.lease}
         claim |= {"idempotent": self.idempotent, "compensate": self.compensate is not None}
         while True:
-            found = yield from self._send(key, claim)
-            if found["action"] != Action.NONE:
-                return (yield from self._run(key, arguments, claim_id, found["action"]))
-            if found["state"] != State.RUNNING:
-                return _outcome(found)
-            if (left := until - time.monotonic()) <= 0:
+            execution = yield from self._send(key, claim)
+            if execution["action"] != Action.NONE:
+                return (yield from self._run(key, arguments, claim_id, execution["action"]))
+            if execution["state"] != State.RUNNING:
+                return _recorded_result(execution)
+            if (seconds_left := deadline - time.monotonic()) <= 0:
                 raise DeadlinePassed(f"{key} is still running in another executor", code="deadline", retryable=True)
-            yield from self._send(f"{key}?wait={min(left, POLL_S):.3f}", None, POLL_S + REQUEST_S)
+            yield from self._send(f"{key}?wait={min(seconds_left, POLL_S):.3f}", None, POLL_S + REQUEST_S)
 
     def _run(self, key: str, arguments: Mapping[str, Any], claim_id: str, action: str) -> Steps[Any]:
         def invoke(function: Callable[..., Any]) -> Invoke:
@@ -142,7 +142,7 @@ class Tool:
             url = f"{addresses[gateway]}/v1/tool-executions/{path}"
             try:
                 call = Call("POST" if content else "GET", url, {"content-type": "application/json"}, content, timeout)
-                return _execution((yield call))
+                return _parse_execution((yield call))
             except GatewayError as error:
                 if not error.retryable or error.code == "tool_ledger_full" or failures >= self.settings.retries:
                     raise
@@ -153,16 +153,16 @@ class Tool:
                 yield min(LONGEST_WAIT_S, backoff) * random.uniform(0.5, 1.0)
 
 
-def read_call(call: Any, given: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+def read_call(call: Any, overrides: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """Return the key and arguments of a tool call of any chat API, or of a key. Raises UsageError.
 
-    Arguments in `given` take the place of the call's.
+    Arguments in `overrides` take the place of the call's.
     """
     key = call if isinstance(call, str) else _field(call, "idempotency_key", "call_id", "id")
     if not isinstance(key, str) or parse_key(key) is None:
         raise UsageError(f"{str(key)[:80]!r} is not the key of a tool call from an infctl gateway")
-    if given or isinstance(call, str):
-        return key, dict(given)
+    if overrides or isinstance(call, str):
+        return key, dict(overrides)
     arguments = _field(_field(call, "function") or call, "arguments", "args", "input")
     if _field(call, "type") == "custom_tool_call":
         return key, {"input": arguments}
@@ -180,22 +180,22 @@ def _field(source: Any, *names: str) -> Any:
     return next((value for value in values if value is not None), None)
 
 
-def _execution(response: Any) -> dict[str, Any]:
+def _parse_execution(response: Any) -> dict[str, Any]:
     if response.status_code != 200:
         raise refused(response.status_code, response.headers, response.content)
     with contextlib.suppress(ValueError):
-        if isinstance(found := response.json(), dict) and found.get("object") == "tool_execution":
-            return found
+        if isinstance(execution := response.json(), dict) and execution.get("object") == "tool_execution":
+            return execution
     raise Unreachable("the response is not a tool execution")
 
 
-def _outcome(found: Mapping[str, Any]) -> Any:
+def _recorded_result(execution: Mapping[str, Any]) -> Any:
     """Return the result that another executor recorded. Raises ToolError."""
-    key = found["key"]
-    if found["state"] == State.FAILED:
-        raise ToolFailed(found["error"] or f"{key} failed", key)
-    if found["state"] != State.SUCCEEDED:
-        raise ToolOutcomeUnknown(f"{key} may have taken effect: {found['error'] or 'its executor was lost'}", key)
-    if found["result_omitted"]:
+    key = execution["key"]
+    if execution["state"] == State.FAILED:
+        raise ToolFailed(execution["error"] or f"{key} failed", key)
+    if execution["state"] != State.SUCCEEDED:
+        raise ToolOutcomeUnknown(f"{key} may have taken effect: {execution['error'] or 'its executor was lost'}", key)
+    if execution["result_omitted"]:
         raise ToolResultOmitted(f"{key} succeeded, but its result was not recorded", key)
-    return found["result"]
+    return execution["result"]

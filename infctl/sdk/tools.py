@@ -17,7 +17,7 @@ from infctl.domain.errors import UsageError
 from infctl.sdk.calls import Settings
 from infctl.sdk.session import Call
 from infctl.sdk.tool_run import Invoke, Steps, Tool
-from infctl.sdk.transport import links, waits
+from infctl.sdk.transport import timeout_of, translate_errors
 
 Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 
@@ -92,7 +92,7 @@ def _perform(http: httpx.Client, steps: Steps[Any], stop: threading.Event) -> An
             return end.value
         try:
             if isinstance(step, Call):
-                with links():
+                with translate_errors():
                     value = http.request(**_request(step))
             elif isinstance(step, Invoke):
                 value = _invoke(http, step)
@@ -125,7 +125,7 @@ async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any], cancelled: 
             return end.value
         try:
             if isinstance(step, Call):
-                with links():
+                with translate_errors():
                     value = await http.request(**_request(step))
             elif isinstance(step, Invoke):
                 if cancelled.is_set():
@@ -168,5 +168,5 @@ def _request(call: Call) -> dict[str, Any]:
         "url": call.url,
         "headers": call.headers,
         "content": call.body,
-        "timeout": waits(call),
+        "timeout": timeout_of(call),
     }

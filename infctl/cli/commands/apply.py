@@ -51,7 +51,7 @@ def apply(
 
 
 async def _apply(
-    files: list[str], dry_run: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str
+    files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
@@ -60,32 +60,32 @@ async def _apply(
     from infctl.client.ops.apply import apply_specs
 
     specs = read_specs(files)
-    place = find_cluster(endpoints, context, cluster)
+    cluster_target = find_cluster(endpoints, context, cluster)
     if not dry_run:
         question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
-        confirm_change(question, Risk.LOW, place.cluster, given, place, why=False)
-    async with open_cluster(place) as (store, keys):
-        async for applied in apply_specs(store, keys, specs, reason=given.reason, dry_run=dry_run):
-            what = io.printable(_what(applied))
-            io.out(f"{applied.address} {applied.outcome}{what}{' (dry run)' if dry_run else ''}")
+        confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)
+    async with open_cluster(cluster_target) as (store, keys):
+        async for applied in apply_specs(store, keys, specs, reason=confirm_flags.reason, dry_run=dry_run):
+            changes = io.printable(_format_changes(applied))
+            io.out(f"{applied.address} {applied.outcome}{changes}{' (dry run)' if dry_run else ''}")
             note_rollout(applied, done=not dry_run)
 
 
-def _what(applied: ApplyResult) -> str:
+def _format_changes(applied: ApplyResult) -> str:
     """List the changed fields, grouped by when they take effect."""
     from infctl.client.ops.diff import TakesEffect
 
     if applied.unreadable:
         return f" (replaces an unreadable record: {applied.unreadable})"
-    words = {
+    labels = {
         TakesEffect.NOW: "now",
         TakesEffect.MOVES: "the group moves",
         TakesEffect.ROLLOUT: "rolls out",
         TakesEffect.NEXT_LAUNCH: "at the next launch",
     }
     parts = []
-    for when, word in words.items():
-        fields = [change.field for change in applied.changes if change.takes_effect is when]
+    for takes_effect, label in labels.items():
+        fields = [change.field for change in applied.changes if change.takes_effect is takes_effect]
         if fields:
-            parts.append(f"{word}: {', '.join(fields)}")
+            parts.append(f"{label}: {', '.join(fields)}")
     return f" ({'; '.join(parts)})" if parts else ""

@@ -62,17 +62,17 @@ KEY_SYNONYMS = {"create": "new", "add": "new", "make": "new", "generate": "new"}
 
 
 def command() -> Any:
-    made = {
+    commands = {
         "certs": ("Create a CA and certificates.", lambda: leaf("certs", certs, CERTS)),
         "init": ("Create roles in etcd.", lambda: leaf("init", init, INIT)),
-        "key": ("Manage API keys.", _keys),
+        "key": ("Manage API keys.", _key_commands),
     }
-    return LazyGroup("auth", help=HELP, synonyms=SYNONYMS, sections={"Commands": made})
+    return LazyGroup("auth", help=HELP, synonyms=SYNONYMS, sections={"Commands": commands})
 
 
-def _keys() -> Any:
-    made = {"new": ("Generate an API key.", lambda: leaf("new", new, NEW))}
-    return LazyGroup("key", help=KEY, synonyms=KEY_SYNONYMS, sections={"Commands": made})
+def _key_commands() -> Any:
+    commands = {"new": ("Generate an API key.", lambda: leaf("new", new, NEW))}
+    return LazyGroup("key", help=KEY, synonyms=KEY_SYNONYMS, sections={"Commands": commands})
 
 
 def certs(
@@ -115,29 +115,36 @@ def init(
     from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
     from infctl.cli.runner import run_async
     from infctl.client.connect import find_cluster
-    from infctl.client.ops.auth_init import roles_wanted
+    from infctl.client.ops.auth_init import parse_user_roles
 
-    wanted = roles_wanted(users or [])
-    place = find_cluster(endpoints, context, cluster)
+    roles = parse_user_roles(users or [])
+    cluster_target = find_cluster(endpoints, context, cluster)
     if not dry_run:
-        confirm_change("Write roles into etcd?", Risk.LOW, place.cluster, ConfirmFlags(yes=yes), place, why=False)
-    run_async(_init(place, wanted, dry_run))
+        confirm_change(
+            "Write roles into etcd?",
+            Risk.LOW,
+            cluster_target.cluster,
+            ConfirmFlags(yes=yes),
+            cluster_target,
+            ask_reason=False,
+        )
+    run_async(_init(cluster_target, roles, dry_run))
 
 
-async def _init(place: ClusterTarget, users: dict[str, Role], dry_run: bool) -> None:
+async def _init(cluster_target: ClusterTarget, users: dict[str, Role], dry_run: bool) -> None:
     from infctl.cli import io
     from infctl.client.ops.auth_init import init_access
 
     changed = False
-    async for done in init_access(place, users, dry_run=dry_run):
+    async for message in init_access(cluster_target, users, dry_run=dry_run):
         changed = True
-        io.out(f"{done}{' (dry run)' if dry_run else ''}")
+        io.out(f"{message}{' (dry run)' if dry_run else ''}")
     if not changed:
         io.out("unchanged")
 
 
 def new(
-    who: Annotated[str, typer.Argument(metavar="WHO", show_default=False)],
+    principal: Annotated[str, typer.Argument(metavar="WHO", show_default=False)],
     operator: Annotated[bool, typer.Option("--operator", help="Allow reading and cancelling any stream.")] = False,
     expires: Annotated[str, typer.Option("--expires", metavar="DATE", help="Expiry date, e.g. 2027-01-31.")] = "",
     keys_file: Annotated[
@@ -149,9 +156,9 @@ def new(
     from infctl.cli import io
     from infctl.config.security.api_keys_edit import add_entry, new_key
 
-    made = new_key(who, operator=operator, expires=expires)
+    generated = new_key(principal, operator=operator, expires=expires)
     if keys_file:
-        add_entry(Path(keys_file).expanduser(), made.entry)
+        add_entry(Path(keys_file).expanduser(), generated.entry)
     else:
-        io.err(made.entry, end="")
-    io.out(made.key)
+        io.err(generated.entry, end="")
+    io.out(generated.key)

@@ -45,14 +45,14 @@ def bump(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    group = target_of(target, "group").partition("/")[2]
+    group = parse_target(target, "group").partition("/")[2]
     run_async(_bump(group, fence_only, ConfirmFlags(reason, yes, confirm), wait, endpoints, context, cluster))
 
 
-async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *find_by: str) -> None:
+async def _bump(group: str, fence_only: bool, confirm_flags: ConfirmFlags, wait: bool, *find_by: str) -> None:
     import asyncio
 
     from infctl.cli import io
@@ -60,36 +60,36 @@ async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *
     from infctl.cli.progress import print_progress
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.bump import bump, read_launch
-    from infctl.client.ops.intents import unheard
+    from infctl.client.ops.intents import find_unresponsive
     from infctl.client.query.wait import wait_for
     from infctl.view.explain.wait_condition import READY, WaitCondition
     from infctl.view.kinds import Kind
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        seen = await read_launch(store, keys, group)
-        node = seen.spec.node
-        launch = seen.generation.launch
-        away = bool(await unheard(store, keys, [node]))
-        io.err(f"bump group/{group}: generation {seen.generation.generation}, launch {launch} on node/{node}")
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        fence_target = await read_launch(store, keys, group)
+        node = fence_target.spec.node
+        launch = fence_target.generation.launch
+        is_daemon_down = bool(await find_unresponsive(store, keys, [node]))
+        io.err(f"bump group/{group}: generation {fence_target.generation.generation}, launch {launch} on node/{node}")
         if fence_only:
             io.err("  it gets no new requests until its daemon re-registers it; nothing is stopped")
         else:
             io.err("  the launch ends immediately: streams migrate to other groups and the daemon restarts it")
-        if away:
+        if is_daemon_down:
             io.err(f"  the daemon on node/{node} is not responding: the fence still applies, the rest waits for it")
-        reason = confirm_change(f"Bump group/{group}?", Risk.MEDIUM, f"group/{group}", given, place)
-        generation = await bump(store, keys, seen, fence_only=fence_only, reason=reason)
+        reason = confirm_change(f"Bump group/{group}?", Risk.MEDIUM, f"group/{group}", confirm_flags, cluster_target)
+        generation = await bump(store, keys, fence_target, fence_only=fence_only, reason=reason)
         io.out(f"group/{group} {'fenced' if fence_only else 'bumped'} (generation {generation})")
         io.flush()
-        if away or not wait:
+        if is_daemon_down or not wait:
             return
-        timers = seen.spec.restart
-        patience = 60.0 if fence_only else 60.0 + timers.max_delay + timers.longest_load + timers.canary_deadline
+        timers = fence_target.spec.restart
+        timeout = 60.0 if fence_only else 60.0 + timers.max_delay + timers.longest_load + timers.canary_deadline
         io.err("Ctrl-C stops watching; the bump stays in effect.")
         try:
-            wanted = {(Kind.GROUP, group): WaitCondition(READY, generation=generation)}
-            await wait_for(store, keys, wanted, patience, print_progress)
+            conditions = {(Kind.GROUP, group): WaitCondition(READY, generation=generation)}
+            await wait_for(store, keys, conditions, timeout, print_progress)
         except asyncio.CancelledError:
             io.err(f"detached; the bump stays in effect. Check: infctl explain endpoint/{group}")
             raise

@@ -17,8 +17,8 @@ from infctl.cli.stream_options import (
     StateFilter,
     TextOrJson,
     Younger,
-    at_once_of,
-    chosen_by,
+    build_stream_filter,
+    check_max_concurrent,
 )
 from infctl.cli.tree import leaf
 
@@ -44,7 +44,7 @@ def command() -> Any:
 
 
 def cancel(
-    what: Annotated[
+    addresses: Annotated[
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
     ] = None,
@@ -55,7 +55,7 @@ def cancel(
     client: ClientFilter = "",
     older: Older = "",
     younger: Younger = "",
-    at_once: MaxConcurrent = 64,
+    max_concurrent: MaxConcurrent = 64,
     dry_run: DryRun = False,
     output: TextOrJson = "text",
     reason: Reason = "",
@@ -67,20 +67,38 @@ def cancel(
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
-    from infctl.cli.stream_batch import meant_by
+    from infctl.cli.stream_batch import add_addresses
 
-    meant = meant_by(what or [], chosen_by(group, node, state, contract, client, older, younger))
+    stream_filter = add_addresses(
+        addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
+    )
     check_output(output, "text", "json")
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_cancel(meant, at_once_of(at_once), dry_run, output, given, endpoints, context, cluster))
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(
+        _cancel(
+            stream_filter,
+            check_max_concurrent(max_concurrent),
+            dry_run,
+            output,
+            confirm_flags,
+            endpoints,
+            context,
+            cluster,
+        )
+    )
 
 
 async def _cancel(
-    meant: StreamFilter, at_once: int, dry_run: bool, output: str, given: ConfirmFlags, *find_by: str
+    stream_filter: StreamFilter,
+    max_concurrent: int,
+    dry_run: bool,
+    output: str,
+    confirm_flags: ConfirmFlags,
+    *find_by: str,
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.stream_batch import find, run, show_plan, to_confirm
+    from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.stream_batch import BatchRequest
     from infctl.client.state.read import read_prefixes
@@ -88,18 +106,26 @@ async def _cancel(
     from infctl.domain.operations.intents import IntentKind
     from infctl.domain.request.phases import TERMINAL
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        streams = find(await read_prefixes(store, keys, ("nodes", "groups", "streams")), meant)
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        streams = find_streams(await read_prefixes(store, keys, ("nodes", "groups", "streams")), stream_filter)
         count = f"{len(streams)} stream{'' if len(streams) == 1 else 's'}"
         io.err(f"cancel {count}, {sum(r.committed for r in streams)} recorded tokens")
         if dry_run or not streams:
-            plan = [Outcome(r.stream, Fate.PLANNED if r.state not in TERMINAL else Fate.ENDED,
-                            f"{r.state} on group/{r.group or '-'}, client {r.principal}") for r in streams]  # fmt: skip
+            plan = [
+                Outcome(
+                    record.stream,
+                    Fate.PLANNED if record.state not in TERMINAL else Fate.ENDED,
+                    f"{record.state} on group/{record.group or '-'}, client {record.principal}",
+                )
+                for record in streams
+            ]
             show_plan(plan, IntentKind.CANCEL, output)
             return
-        named = bool(meant.names)
+        named = bool(stream_filter.names)
         risk = Risk.MEDIUM if named else Risk.HIGH
-        why = confirm_change(f"Cancel {count}?", risk, to_confirm(meant), given, place)
-        wish = BatchRequest(IntentKind.CANCEL, at_once, why, {"confirm": True})
-        await run(store, keys, streams, wish, output, named=named)
+        reason = confirm_change(
+            f"Cancel {count}?", risk, confirmation_word(stream_filter), confirm_flags, cluster_target
+        )
+        batch = BatchRequest(IntentKind.CANCEL, max_concurrent, reason, {"confirm": True})
+        await run_batch(store, keys, streams, batch, output, named=named)

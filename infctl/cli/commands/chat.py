@@ -57,14 +57,17 @@ def chat(
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
     with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4) as client:
-        while (line := _read(interactive)) is not None:
+        while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue
-            asked = [*messages, {"role": "user", "content": line}]
+            conversation = [*messages, {"role": "user", "content": line}]
             try:
                 messages = [
-                    *asked,
-                    {"role": "assistant", "content": _answer(client, model=model, messages=asked, **limit)},
+                    *conversation,
+                    {
+                        "role": "assistant",
+                        "content": _print_answer(client, model=model, messages=conversation, **limit),
+                    },
                 ]
             except Unauthorized as error:
                 raise InfctlError(error.message, reason=error.reason, hint="set INFCTL_API_KEY") from None
@@ -74,7 +77,7 @@ def chat(
                 io.err(f"error: {io.printable(str(error))}" if isinstance(error, GatewayError) else "[interrupted]")
 
 
-def _read(interactive: bool) -> str | None:
+def _read_line(interactive: bool) -> str | None:
     try:
         return input("> " if interactive else "")
     except EOFError:
@@ -83,7 +86,7 @@ def _read(interactive: bool) -> str | None:
         raise InfctlError("the input is not valid text in this locale") from None
 
 
-def _answer(client: Client, **body: Any) -> str:
+def _print_answer(client: Client, **body: Any) -> str:
     """Print one answer as it arrives, and return its text. Raises GatewayError."""
     text = ""
     tokens = 0

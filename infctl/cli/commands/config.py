@@ -75,23 +75,23 @@ def get_contexts(
     from infctl.cli import io
     from infctl.config.context import load_contexts
 
-    found = load_contexts()
-    if _printed(output, {"apiVersion": "infctl/v1", "kind": "ContextList", "metadata": {"revision": None},
-                         "items": _documents(found)}, ("table", "name")):  # fmt: skip
+    config = load_contexts()
+    if _print_if_structured(output, {"apiVersion": "infctl/v1", "kind": "ContextList", "metadata": {"revision": None},
+                         "items": _documents(config)}, ("table", "name")):  # fmt: skip
         return
     if output == "name":
-        for name in sorted(found.contexts):
+        for name in sorted(config.contexts):
             io.out(name)
         return
-    if not found.contexts:
-        io.err(f"no contexts in {found.path}; infctl dev up creates one")
+    if not config.contexts:
+        io.err(f"no contexts in {config.path}; infctl dev up creates one")
         return
     from infctl.cli.output.table import print_cells
 
-    rows = [["*" if name == found.current else "", name, context.cluster, ",".join(context.endpoints) or "-"]
-            for name, context in sorted(found.contexts.items())]  # fmt: skip
+    rows = [["*" if name == config.current else "", name, context.cluster, ",".join(context.endpoints) or "-"]
+            for name, context in sorted(config.contexts.items())]  # fmt: skip
     print_cells(["CURRENT", "NAME", "CLUSTER", "ENDPOINTS"], rows, headers=not no_headers)
-    _note_overrides(found)
+    _note_overrides(config)
 
 
 def current() -> None:
@@ -101,15 +101,15 @@ def current() -> None:
     from infctl.config.context import load_contexts, unknown_context
     from infctl.domain.errors import NotFound
 
-    found = load_contexts()
-    chosen = os.environ.get("INFCTL_CONTEXT", "") or found.current
-    if not chosen:
+    config = load_contexts()
+    name = os.environ.get("INFCTL_CONTEXT", "") or config.current
+    if not name:
         raise NotFound(
-            f"no current context is set in {found.path}", reason="NoContext", hint="infctl config use-context NAME"
+            f"no current context is set in {config.path}", reason="NoContext", hint="infctl config use-context NAME"
         )
-    if chosen not in found.contexts:
-        raise unknown_context(chosen, found)
-    io.out(chosen)
+    if name not in config.contexts:
+        raise unknown_context(name, config)
+    io.out(name)
 
 
 def use(name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)]) -> None:
@@ -117,11 +117,11 @@ def use(name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)]
     from infctl.config.context import load_contexts, use_context
 
     changed = use_context(name)
-    found = load_contexts()
-    context = found.contexts[name]
-    where = f"cluster {context.cluster} at {','.join(context.endpoints)}"
-    io.out(f"context {name} {'is now current' if changed else 'is already current'} ({where})")
-    _note_overrides(found)
+    config = load_contexts()
+    context = config.contexts[name]
+    location = f"cluster {context.cluster} at {','.join(context.endpoints)}"
+    io.out(f"context {name} {'is now current' if changed else 'is already current'} ({location})")
+    _note_overrides(config)
 
 
 def view(
@@ -131,42 +131,45 @@ def view(
     from infctl.client.connect import find_cluster
     from infctl.config.context import load_contexts, text_of
 
-    found = load_contexts()
+    config = load_contexts()
     try:
-        place = find_cluster()
+        cluster_target = find_cluster()
     except UsageError as error:
         if error.reason != "NoCluster":
             raise
-        place = None
-    effective = place and {
-        "endpoints": list(place.endpoints),
-        "cluster": place.cluster,
-        "origin": place.origin,
-        "etcdTls": _tls(place.tls),
-        "readTokenFile": _path(place.read_token_file),
-        "protected": place.protected,
+        cluster_target = None
+    effective = cluster_target and {
+        "endpoints": list(cluster_target.endpoints),
+        "cluster": cluster_target.cluster,
+        "origin": cluster_target.origin,
+        "etcdTls": _tls(cluster_target.tls),
+        "readTokenFile": _path(cluster_target.read_token_file),
+        "protected": cluster_target.protected,
     }
     document = {
         "apiVersion": "infctl/v1",
         "kind": "Config",
-        "path": str(found.path),
-        "currentContext": found.current or None,
-        "contexts": _documents(found),
+        "path": str(config.path),
+        "currentContext": config.current or None,
+        "contexts": _documents(config),
         "effective": effective,
     }
-    if _printed(output, document, ("toml", "table")):
+    if _print_if_structured(output, document, ("toml", "table")):
         return
-    io.out(f"# {found.path}{'' if found.path.exists() else ' (does not exist)'}")
-    io.out(text_of(found), end="")
+    io.out(f"# {config.path}{'' if config.path.exists() else ' (does not exist)'}")
+    io.out(text_of(config), end="")
     io.out()
-    if place is None:
+    if cluster_target is None:
         io.out("# no cluster selected: run infctl config use-context NAME, or infctl dev up")
     else:
-        identity = f", as {place.tls.cert}" if place.tls and place.tls.cert else ""
-        io.out(f"# commands use cluster {place.cluster} at {','.join(place.endpoints)}{identity} ({place.origin})")
+        identity = f", as {cluster_target.tls.cert}" if cluster_target.tls and cluster_target.tls.cert else ""
+        io.out(
+            f"# commands use cluster {cluster_target.cluster} "
+            f"at {','.join(cluster_target.endpoints)}{identity} ({cluster_target.origin})"
+        )
 
 
-def _documents(found: Contexts) -> list[dict[str, Any]]:
+def _documents(config: Contexts) -> list[dict[str, Any]]:
     return [
         {
             "apiVersion": "infctl/v1",
@@ -179,9 +182,9 @@ def _documents(found: Contexts) -> list[dict[str, Any]]:
                 "readTokenFile": _path(context.read_token_file),
                 "protected": context.protected,
             },
-            "status": {"current": name == found.current},
+            "status": {"current": name == config.current},
         }
-        for name, context in sorted(found.contexts.items())
+        for name, context in sorted(config.contexts.items())
     ]
 
 
@@ -189,32 +192,32 @@ def _tls(files: TlsFiles | None) -> dict[str, str | None] | None:
     """Return the paths of the TLS files without reading them."""
     if files is None:
         return None
-    named = {"ca": files.ca, "cert": files.cert, "key": files.key, "serverName": files.server_name}
-    return {name: str(value) if value else None for name, value in named.items()}
+    settings = {"ca": files.ca, "cert": files.cert, "key": files.key, "serverName": files.server_name}
+    return {name: str(value) if value else None for name, value in settings.items()}
 
 
 def _path(file: Path | None) -> str | None:
     return str(file) if file else None
 
 
-def _printed(output: str, document: dict[str, Any], texts: tuple[str, ...]) -> bool:
+def _print_if_structured(output: str, document: dict[str, Any], text_formats: tuple[str, ...]) -> bool:
     """Print `document` if `output` is json or yaml, and return whether it did. Raises UsageError."""
     if output in ("json", "yaml"):
         from infctl.cli.output.data import print_json, print_yaml
 
         (print_json if output == "json" else print_yaml)(document)
         return True
-    check_output(output, *texts, "json", "yaml")
+    check_output(output, *text_formats, "json", "yaml")
     return False
 
 
-def _note_overrides(found: Contexts) -> None:
+def _note_overrides(config: Contexts) -> None:
     """Print a note if the environment overrides the file's current context."""
     import os
 
     from infctl.cli import io
 
-    if (name := os.environ.get("INFCTL_CONTEXT", "")) and name != found.current:
+    if (name := os.environ.get("INFCTL_CONTEXT", "")) and name != config.current:
         io.err(f"note: INFCTL_CONTEXT={name} overrides the file")
     elif not name and (endpoints := os.environ.get("INFCTL_ENDPOINTS", "")):
         io.err(f"note: INFCTL_ENDPOINTS={endpoints} overrides the file")

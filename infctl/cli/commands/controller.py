@@ -52,8 +52,8 @@ def command() -> Any:
         sections={
             "Commands": {
                 "status": ("Show which node runs the controller.", lambda: leaf("status", status, STATUS)),
-                "pause": ("Stop it from changing groups.", lambda: leaf("pause", _switch(paused=True), PAUSE)),
-                "resume": ("Let it change groups again.", lambda: leaf("resume", _switch(paused=False), RESUME)),
+                "pause": ("Stop it from changing groups.", lambda: leaf("pause", _build_switch(paused=True), PAUSE)),
+                "resume": ("Let it change groups again.", lambda: leaf("resume", _build_switch(paused=False), RESUME)),
             }
         },
     )
@@ -74,7 +74,7 @@ def status(
         raise typer.Exit(1)
 
 
-def _switch(*, paused: bool) -> Callable[..., None]:
+def _build_switch(*, paused: bool) -> Callable[..., None]:
     def switch(
         reason: Reason = "",
         yes: Yes = False,
@@ -90,13 +90,13 @@ def _switch(*, paused: bool) -> Callable[..., None]:
         from infctl.client.connect import find_cluster, open_cluster
         from infctl.client.ops.controller import set_paused
 
-        place = find_cluster(endpoints, context, cluster)
+        cluster_target = find_cluster(endpoints, context, cluster)
         question = f"{'Pause' if paused else 'Resume'} the controller?"
-        why = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), place)
+        confirmed_reason = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), cluster_target)
 
         async def run() -> None:
-            async with open_cluster(place) as (store, keys):
-                changed = await set_paused(store, keys, paused=paused, reason=why)
+            async with open_cluster(cluster_target) as (store, keys):
+                changed = await set_paused(store, keys, paused=paused, reason=confirmed_reason)
                 if output != "text":
                     await _show(store, keys, output)
                 elif changed:

@@ -46,21 +46,27 @@ def cordon(
 
 
 async def _cordon(
-    nodes: list[str], labels: str, given: ConfirmFlags, endpoints: str, context: str, cluster: str
+    nodes: list[str], labels: str, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import confirm_change
-    from infctl.cli.multi_target import chosen, risk_of, run_each, together
+    from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.intents import set_cordon
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        nodes = await chosen(store, keys, nodes, labels)
-        reason = confirm_change(f"Cordon {', '.join(nodes)}?", risk_of(nodes, labels), together(nodes), given, place)
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        nodes = await select_targets(store, keys, nodes, labels)
+        reason = confirm_change(
+            f"Cordon {', '.join(nodes)}?",
+            risk_of(nodes, labels),
+            confirmation_word(nodes),
+            confirm_flags,
+            cluster_target,
+        )
 
-        async def one(node: str) -> None:
-            done = await set_cordon(store, keys, node.partition("/")[2], cordoned=True, reason=reason)
-            io.out(f"{node} {'' if done.changed else 'already '}cordoned")
+        async def cordon_node(node: str) -> None:
+            outcome = await set_cordon(store, keys, node.partition("/")[2], cordoned=True, reason=reason)
+            io.out(f"{node} {'' if outcome.changed else 'already '}cordoned")
 
-        await run_each(nodes, one)
+        await run_each(nodes, cordon_node)

@@ -29,8 +29,8 @@ Examples:
 """
 
 VIEWS = ("overview", "nodes", "groups", "gpus", "streams", "gateways", "events", "logs")
-ONCE_S = 10.0
-PAGE = (120, 50)  # columns and lines when there is no terminal
+ONCE_TIMEOUT_S = 10.0
+DEFAULT_SIZE = (120, 50)  # columns and lines when there is no terminal
 
 
 def command() -> Any:
@@ -52,8 +52,8 @@ def dashboard(
     if view not in VIEWS:
         from infctl.view.kinds import nearest
 
-        near = nearest(view, list(VIEWS))
-        hint = f"did you mean {near}?" if near else f"one of: {', '.join(VIEWS)}"
+        suggestion = nearest(view, list(VIEWS))
+        hint = f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(VIEWS)}"
         raise UsageError(f"unknown view {view!r}", hint=hint)
     if record and replay:
         raise UsageError("--record cannot be combined with --replay")
@@ -62,33 +62,33 @@ def dashboard(
 
     from infctl.cli import io
 
-    once = once or not all(io.is_tty(one) for one in (sys.stdin, sys.stdout, sys.stderr))
+    once = once or not all(io.is_tty(stream) for stream in (sys.stdin, sys.stdout, sys.stderr))
     from infctl.client.connect import ClusterTarget, find_cluster
     from infctl.tui.app import Dashboard, Settings
     from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
 
-    place: ClusterTarget | None = None
+    cluster_target: ClusterTarget | None = None
     feed: Feed
     if replay:
         feed = RecordingFeed(replay)
     else:
-        place = find_cluster(endpoints, context, cluster)
-        feed = ClusterFeed(place, record)
-    named = {"--endpoints": endpoints, "--context": context, "--cluster": cluster}
+        cluster_target = find_cluster(endpoints, context, cluster)
+        feed = ClusterFeed(cluster_target, record)
+    flag_values = {"--endpoints": endpoints, "--context": context, "--cluster": cluster}
     settings = Settings(
-        place=place,
-        cluster=tuple(word for flag, value in named.items() if value for word in (flag, value)),
+        place=cluster_target,
+        cluster=tuple(word for flag, value in flag_values.items() if value for word in (flag, value)),
         view=view,
         locked=read_only,
-        protected=place is not None and place.protected,
+        protected=cluster_target is not None and cluster_target.protected,
         plain=plain,
         light=light,
         once=once,
     )
-    _run(Dashboard(feed, settings, _settled), once=once)
+    _run(Dashboard(feed, settings, _freeze_heap), once=once)
 
 
-def _settled() -> None:
+def _freeze_heap() -> None:
     """Exclude the loaded snapshot from garbage collection, whose repeated scans would delay key presses."""
     import gc
 
@@ -115,18 +115,20 @@ def _run(app: Dashboard, *, once: bool) -> None:
         return
     import asyncio
 
-    async def picture() -> str | None:
-        width = io.width(PAGE[0])
-        async with asyncio.timeout(ONCE_S):
-            return await app.run_async(headless=True, size=(width, PAGE[1]))
+    async def render_once() -> str | None:
+        width = io.width(DEFAULT_SIZE[0])
+        async with asyncio.timeout(ONCE_TIMEOUT_S):
+            return await app.run_async(headless=True, size=(width, DEFAULT_SIZE[1]))
 
     try:
-        text = asyncio.run(picture())
+        text = asyncio.run(render_once())
     except TimeoutError:
         from infctl.domain.errors import StoreUnavailable
 
-        away = app.beat.away if app.beat else ""
-        raise StoreUnavailable(f"etcd did not respond within {ONCE_S:g} s{f': {away}' if away else ''}") from None
+        outage = app.beat.away if app.beat else ""
+        raise StoreUnavailable(
+            f"etcd did not respond within {ONCE_TIMEOUT_S:g} s{f': {outage}' if outage else ''}"
+        ) from None
     if app.failure is not None:
         raise app.failure
     if app.return_code:

@@ -24,8 +24,10 @@ Examples:
 
 
 def command() -> Any:
-    made = {"bundle": ("Write a diagnostic bundle.", lambda: leaf("bundle", bundle, BUNDLE))}
-    return LazyGroup("debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": made})
+    commands = {"bundle": ("Write a diagnostic bundle.", lambda: leaf("bundle", bundle, BUNDLE))}
+    return LazyGroup(
+        "debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": commands}
+    )
 
 
 def bundle(
@@ -48,18 +50,18 @@ async def _bundle(file: str, *find_by: str) -> None:
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster
-    from infctl.client.diagnose.incidents import written_aside
+    from infctl.client.diagnose.incidents import write_atomically
     from infctl.client.diagnose.support_bundle import collect, write
     from infctl.domain.errors import InfctlError
     from infctl.view.humanize import size
 
-    place = find_cluster(*find_by)
-    files = await collect(place)
-    folder = f"infctl-{place.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    cluster_target = find_cluster(*find_by)
+    files = await collect(cluster_target)
+    folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = Path(file or f"{folder}.tar.gz")
     try:
-        async with written_aside(path) as into:
-            write(files, folder, into)
+        async with write_atomically(path) as archive:
+            write(files, folder, archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
     for missing in files["about.json"]["missing"]:

@@ -40,29 +40,35 @@ def delete(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    address = target_of(target, "group", "pool")
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_delete(address, force, given, endpoints, context, cluster))
+    address = parse_target(target, "group", "pool")
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(_delete(address, force, confirm_flags, endpoints, context, cluster))
 
 
-async def _delete(target: str, force: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str) -> None:
+async def _delete(
+    target: str, force: bool, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
+) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.delete import check, delete, read_object
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        doomed = await read_object(store, keys, target)
-        if pool := doomed.replica_of:
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        delete_target = await read_object(store, keys, target)
+        if pool := delete_target.replica_of:
             io.err(f"warning: {target} is a replica, so the controller will replace it; see infctl scale pool/{pool}")
-        check(doomed, force=force)
-        if doomed.replicas:
-            io.err(f"note: the controller will drain and remove the groups of {target} ({doomed.replicas} now)")
-        streams = f", with {doomed.streams} running stream{'' if doomed.streams == 1 else 's'}" if doomed.serves else ""
-        reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, given, place)
-        await delete(store, keys, doomed, reason=reason, force=force)
+        check(delete_target, force=force)
+        if delete_target.replicas:
+            io.err(f"note: the controller will drain and remove the groups of {target} ({delete_target.replicas} now)")
+        streams = (
+            f", with {delete_target.streams} running stream{'' if delete_target.streams == 1 else 's'}"
+            if delete_target.serves
+            else ""
+        )
+        reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, confirm_flags, cluster_target)
+        await delete(store, keys, delete_target, reason=reason, force=force)
         io.out(f"{target} deleted")

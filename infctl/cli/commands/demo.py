@@ -64,15 +64,15 @@ def demo(
             io.err()
         io.err(io.paint(f"· {line.lstrip()}", "dim", io.stderr()))
 
-    def text(words: str) -> None:
+    def show_text(text: str) -> None:
         if not as_json:
-            io.out(io.printable(words), end="")
+            io.out(io.printable(text), end="")
             io.flush()
 
-    async def play() -> DemoOutcome:
-        return await Demo(options, show_progress, text).run()
+    async def run_demo() -> DemoOutcome:
+        return await Demo(options, show_progress, show_text).run()
 
-    outcome = run_async(play())
+    outcome = run_async(run_demo())
     if as_json:
         from infctl.cli.output.data import print_json
 
@@ -81,7 +81,7 @@ def demo(
             io.err(f"problem: {problem}")
     else:
         show(outcome)
-    if not outcome.kept:
+    if not outcome.passed:
         raise typer.Exit(1)
 
 
@@ -95,17 +95,22 @@ def show(outcome: DemoOutcome) -> None:
         for line in outcome.timeline:
             io.out(f"  {io.printable(line)}")
     io.out("\nclient verdict")
-    io.out(f"  tokens {report.tokens}, lost {report.lost}, repeated {report.repeated}, "
-           f"equal to an uninterrupted run: {'yes' if report.exact else 'NO'}")  # fmt: skip
+    io.out(
+        f"  tokens {report.tokens}, lost {report.lost}, repeated {report.repeated}, "
+        f"equal to an uninterrupted run: {'yes' if report.exact else 'NO'}"
+    )
     if report.gap_ms is not None:
-        io.out(f"  gap {_ms(report.gap_ms)} (replay prefill {_ms(report.prefill_ms)}, net {_ms(report.net_gap_ms)}), "
-               f"detected after {_ms(report.detect_ms)}")  # fmt: skip
+        io.out(
+            f"  gap {_format_ms(report.gap_ms)} (replay prefill {_format_ms(report.prefill_ms)}, "
+            f"net {_format_ms(report.net_gap_ms)}), "
+            f"detected after {_format_ms(report.detect_ms)}"
+        )
         io.out(f"  requests sent to the dead launch after the fault notice: {report.requests_after_notice}")
     for problem in outcome.problems:
         io.out(io.paint(f"  problem: {problem}", "red"))
-    word, style = ("PASSED: one unbroken stream", "green") if outcome.kept else ("FAILED", "red")
-    io.out(io.paint(f"  {word}", style))
+    verdict, style = ("PASSED: one unbroken stream", "green") if outcome.passed else ("FAILED", "red")
+    io.out(io.paint(f"  {verdict}", style))
 
 
-def _ms(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     return "unknown" if value is None else f"{value:.0f} ms"

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import wanted
+from infctl.cli.arguments import parse_objects
 from infctl.cli.options import Cluster, ContextName, Endpoints
 from infctl.cli.tree import leaf
 from infctl.view.kinds import Kind
@@ -29,12 +29,12 @@ def command() -> Any:
 
 
 def describe(
-    what: Annotated[list[str], typer.Argument(metavar="KIND/NAME... | KIND [NAME...]", show_default=False)],
+    addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME... | KIND [NAME...]", show_default=False)],
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    kinds = wanted(what)
+    kinds = parse_objects(addresses)
     from infctl.cli.runner import run_async
 
     run_async(_describe(kinds, endpoints, context, cluster))
@@ -46,19 +46,22 @@ async def _describe(kinds: dict[Kind, list[str]], endpoints: str, context: str, 
     from infctl.cli import io
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.describe import describe as described
+    from infctl.client.query.describe import describe as describe_objects
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        found = await described(store, keys, place, kinds, datetime.now().astimezone())
-    for warning in found.warnings:
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        description = await describe_objects(store, keys, cluster_target, kinds, datetime.now().astimezone())
+    for warning in description.warnings:
         io.err(io.printable(warning))
-    if not found.pages and not found.missing:
-        io.err(f"no {' and no '.join(k.plural for k in kinds)} in cluster {place.cluster} ({place.origin})")
-    for n, page in enumerate(found.pages):
-        if n:
+    if not description.pages and not description.missing:
+        io.err(
+            f"no {' and no '.join(k.plural for k in kinds)} "
+            f"in cluster {cluster_target.cluster} ({cluster_target.origin})"
+        )
+    for index, page in enumerate(description.pages):
+        if index:
             io.out("\n")
         print_page(page)
-    if found.missing:
+    if description.missing:
         io.flush()
-        raise found.missing
+        raise description.missing

@@ -102,20 +102,20 @@ def up(
     from infctl.cli.runner import run_async
     from infctl.client.local import dev
 
-    chosen = parse_engine(engine)
-    model = parse_model(model, chosen)
+    engine_kind = parse_engine(engine)
+    model = parse_model(model, engine_kind)
     if etcd not in (None, 1, 3):
         raise UsageError(f"unsupported number of etcd members: {etcd}", hint="one of: 1, 3")
     if gateways is not None and not 1 <= gateways <= dev.MOST_GATEWAYS:
         raise UsageError(f"unsupported number of gateways: {gateways}", hint=f"from 1 to {dev.MOST_GATEWAYS}")
-    if gpus and chosen.value != "sim":
+    if gpus and engine_kind.value != "sim":
         raise UsageError("--gpus requires the simulated engine", hint="infctl dev up --engine sim --gpus")
-    if chosen.value == "sim":
+    if engine_kind.value == "sim":
         io.err("engine: simulated (infctl dev up --engine sglang runs the real one)")
-    running = run_async(dev.up(chosen, io.err, etcd, gateways, gpus, model))
-    io.out(f"gateway  {running.gateway}")
-    io.out(f"admin    {running.admin}")
-    io.out(f"etcd     {','.join(running.endpoints)}  (context {dev.CONTEXT})")
+    addresses = run_async(dev.up(engine_kind, io.err, etcd, gateways, gpus, model))
+    io.out(f"gateway  {addresses.gateway}")
+    io.out(f"admin    {addresses.admin}")
+    io.out(f"etcd     {','.join(addresses.endpoints)}  (context {dev.CONTEXT})")
     io.err("next: infctl get groups; stop the cluster with infctl dev down")
 
 
@@ -123,10 +123,12 @@ def status() -> None:
     from infctl.cli import io
     from infctl.client.local import dev
 
-    parts = dev.status()
-    for part in parts:
-        io.out(f"{part.name:<8} {f'pid {part.pid}' if part.pid else 'not running':<12} {part.where}".rstrip())
-    if any(part.pid is None for part in parts):
+    processes = dev.status()
+    for process in processes:
+        io.out(
+            f"{process.name:<8} {f'pid {process.pid}' if process.pid else 'not running':<12} {process.where}".rstrip()
+        )
+    if any(process.pid is None for process in processes):
         raise typer.Exit(1)
 
 

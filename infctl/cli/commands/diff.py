@@ -59,19 +59,21 @@ async def _diff(files: list[str], output: str, endpoints: str, context: str, clu
 
     specs = read_specs(files)
     async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-        found = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
-    if unreadable := [f"the stored {one.address} is unreadable: {one.unreadable}" for one in found if one.unreadable]:
+        results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
+    if unreadable := [
+        f"the stored {applied.address} is unreadable: {applied.unreadable}" for applied in results if applied.unreadable
+    ]:
         # exit code 1 is reserved for "there are changes"
         raise PartialFailure("\n".join(unreadable), reason=BadRecord.reason, hint="infctl apply replaces it")
     if output == "diff":
-        print_diff(line for applied in found for line in applied.lines)
-        for applied in found:
+        print_diff(line for applied in results for line in applied.lines)
+        for applied in results:
             note_rollout(applied, done=False)
     else:
         from infctl.cli.output.data import print_json, print_yaml
 
-        (print_json if output == "json" else print_yaml)(document(found))
-    return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in found)
+        (print_json if output == "json" else print_yaml)(document(results))
+    return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in results)
 
 
 def print_diff(lines: Iterable[str]) -> None:
@@ -84,26 +86,28 @@ def print_diff(lines: Iterable[str]) -> None:
         io.out(io.paint(text, style) if style else text)
 
 
-def document(found: list[ApplyResult]) -> dict[str, Any]:
+def document(results: list[ApplyResult]) -> dict[str, Any]:
     import msgspec
 
-    from infctl.view.models import resources as m
+    from infctl.view.models import resources as resources
 
     items = [
-        m.DiffView(
-            api_version=m.API_VERSION,
+        resources.DiffView(
+            api_version=resources.API_VERSION,
             address=applied.address,
             outcome=str(applied.outcome),
             changes=[
-                m.ChangeView(field=c.field, before=c.before, after=c.after, takes_effect=str(c.takes_effect))
-                for c in applied.changes
+                resources.ChangeView(
+                    field=change.field, before=change.before, after=change.after, takes_effect=str(change.takes_effect)
+                )
+                for change in applied.changes
             ],
         )
-        for applied in found
+        for applied in results
     ]
     plain: list[dict[str, Any]] = msgspec.to_builtins(items)
     return {
-        "apiVersion": m.API_VERSION,
+        "apiVersion": resources.API_VERSION,
         "kind": "DiffList",
         "metadata": {"revision": None},
         "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in plain],

@@ -39,24 +39,24 @@ def doctor(
     from infctl.client.diagnose.cluster_doctor import examine_cluster
     from infctl.view.doctor.cluster_report import HEADS, document, ordered, summary, worst
 
-    place = find_cluster(endpoints, context, cluster)
-    found = run_async(examine_cluster(place))
-    checks = found.checks
+    cluster_target = find_cluster(endpoints, context, cluster)
+    diagnosis = run_async(examine_cluster(cluster_target))
+    checks = diagnosis.checks
     if output == "table":
         from infctl.cli.output.table import print_cells
         from infctl.view.wrap import hang
 
-        shown = ordered(checks)
-        print_cells(HEADS, [(c.answer.upper(), c.check, c.message) for c in shown], headers=True, flex=True)
-        if todo := dict.fromkeys(f"{c.check}: {c.hint}" for c in shown if c.hint):
+        ordered_checks = ordered(checks)
+        print_cells(HEADS, [(c.answer.upper(), c.check, c.message) for c in ordered_checks], headers=True, flex=True)
+        if hints := dict.fromkeys(f"{c.check}: {c.hint}" for c in ordered_checks if c.hint):
             io.out("\nWhat to do")
-            for words in todo:
-                for line in hang("  ", io.printable(words), "    ", io.width()):
+            for hint in hints:
+                for line in hang("  ", io.printable(hint), "    ", io.width()):
                     io.out(line)
-        io.out(f"\n{io.printable(summary(place.cluster, checks))}")
+        io.out(f"\n{io.printable(summary(cluster_target.cluster, checks))}")
     else:
         from infctl.cli.output.data import print_json, print_yaml
 
-        (print_json if output == "json" else print_yaml)(document(place.cluster, checks))
+        (print_json if output == "json" else print_yaml)(document(cluster_target.cluster, checks))
     if worst(checks) == "bad":
-        raise typer.Exit(1 if found.answers else 3)
+        raise typer.Exit(1 if diagnosis.is_reachable else 3)

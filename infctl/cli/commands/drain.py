@@ -44,7 +44,7 @@ def command() -> Any:
 
 
 def drain(
-    what: Annotated[
+    addresses: Annotated[
         list[str] | None, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME...", show_default=False)
     ] = None,
     labels: Labels = "",
@@ -67,47 +67,47 @@ def drain(
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
 
-    targets = targets_of(what or [], "group", "node", "gateway")
-    seconds = seconds_of(deadline) if deadline else 0.0
+    targets = targets_of(addresses or [], "group", "node", "gateway")
+    seconds = parse_duration(deadline) if deadline else 0.0
     if monitor:
         run_async(_monitor(targets, labels, endpoints, context, cluster))
         return
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_drain(targets, labels, seconds, given, below_min, wait, dry_run, endpoints, context, cluster))
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(_drain(targets, labels, seconds, confirm_flags, below_min, wait, dry_run, endpoints, context, cluster))
 
 
 async def _monitor(targets: list[str], labels: str, endpoints: str, context: str, cluster: str) -> None:
-    from infctl.cli.multi_target import chosen
+    from infctl.cli.multi_target import select_targets
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.intents import find_open
     from infctl.domain.operations.intents import IntentKind
 
     async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-        targets = await chosen(store, keys, targets, labels)
+        targets = await select_targets(store, keys, targets, labels)
         await _watch(store, keys, [await find_open(store, keys, IntentKind.DRAIN, target) for target in targets])
 
 
 async def _watch(store: Store, keys: Keys, drains: list[WrittenIntent]) -> None:
-    from infctl.cli.multi_target import at_once
-    from infctl.cli.progress import watch_it
+    from infctl.cli.multi_target import run_concurrently
+    from infctl.cli.progress import watch_intent
 
-    def one(n: int, written: WrittenIntent) -> Awaitable[None]:
+    def watch_drain(index: int, written: WrittenIntent) -> Awaitable[None]:
         deadline = float(written.intent.parameters.get("deadline_s", 0.0))
-        return watch_it(
-            store, keys, written, deadline, "drain", f"infctl undrain {written.intent.target}", others=n > 0
+        return watch_intent(
+            store, keys, written, deadline, "drain", f"infctl undrain {written.intent.target}", omit_notice=index > 0
         )
 
-    await at_once({written.intent.target: one(n, written) for n, written in enumerate(drains)})
+    await run_concurrently({written.intent.target: watch_drain(index, written) for index, written in enumerate(drains)})
 
 
 async def _drain(
     targets: list[str],
     labels: str,
     deadline: float,
-    given: ConfirmFlags,
+    confirm_flags: ConfirmFlags,
     below_min: bool,
     wait: bool,
     dry_run: bool,
@@ -117,7 +117,7 @@ async def _drain(
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.multi_target import chosen, run_each, together
+    from infctl.cli.multi_target import confirmation_word, run_each, select_targets
     from infctl.cli.progress import show_gateway_plan, show_plan
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.drain_plan import make_plan
@@ -127,12 +127,17 @@ async def _drain(
     from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        targets = await chosen(store, keys, targets, labels)
-        gateways = {one: await plan_gateway_drain(store, keys, one, targets) for one in targets if is_gateway(one)}
-        others = [one for one in targets if one not in gateways]
-        plans = {one: await make_plan(store, keys, one, deadline, below_min=below_min, beside=others) for one in others}
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        targets = await select_targets(store, keys, targets, labels)
+        gateways = {
+            target: await plan_gateway_drain(store, keys, target, targets) for target in targets if is_gateway(target)
+        }
+        groups_and_nodes = [target for target in targets if target not in gateways]
+        plans = {
+            target: await make_plan(store, keys, target, deadline, below_min=below_min, beside=groups_and_nodes)
+            for target in groups_and_nodes
+        }
         gateway_deadline = deadline or Limits().drain_deadline
         for target, counts in gateways.items():
             show_gateway_plan(target, gateway_deadline, *counts)
@@ -140,10 +145,12 @@ async def _drain(
             show_plan(plan, "drain")
         if dry_run:
             return
-        reason = confirm_change(f"Drain {', '.join(targets)}?", Risk.MEDIUM, together(targets), given, place)
+        reason = confirm_change(
+            f"Drain {', '.join(targets)}?", Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target
+        )
         drains: list[WrittenIntent] = []
 
-        async def begin(target: str) -> None:
+        async def request_drain(target: str) -> None:
             if target in gateways:
                 written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
             else:
@@ -156,7 +163,7 @@ async def _drain(
                 io.out(f"{target} drain requested (intent {drains[-1].intent.intent})")
 
         try:
-            await run_each(targets, begin)
+            await run_each(targets, request_drain)
         except InfctlError:
             for written in drains if wait else ():
                 io.err(f"the drain continues: infctl drain {written.intent.target} --monitor")

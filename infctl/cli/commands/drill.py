@@ -70,9 +70,9 @@ Examples:
   infctl drill abort
 """
 
-ABORT_S = 90.0
-INTERRUPTED = 130
-AGAIN = 2  # retries: on a busy machine the streams may finish before the fault hits them
+ABORT_TIMEOUT_S = 90.0
+EXIT_INTERRUPTED = 130
+MAX_RETRIES = 2  # retries: on a busy machine the streams may finish before the fault hits them
 
 
 def command() -> Any:
@@ -111,15 +111,22 @@ def ls(
         return
     now = datetime.now().astimezone()
     rows = []
-    for item in documents["items"]:
-        last = item["status"]
-        rows.append((item["metadata"]["name"], last["verdict"] or "-", age(last["at"], now), item["spec"]["title"]))
+    for document in documents["items"]:
+        last_run = document["status"]
+        rows.append(
+            (
+                document["metadata"]["name"],
+                last_run["verdict"] or "-",
+                age(last_run["at"], now),
+                document["spec"]["title"],
+            )
+        )
     print_cells(("NAME", "LAST", "AGE", "TITLE"), rows, headers=not no_headers, flex=True)
 
 
 def run(
     names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", show_default=False)] = None,
-    every: Annotated[bool, typer.Option("--all", help="Run every drill in turn.")] = False,
+    run_all: Annotated[bool, typer.Option("--all", help="Run every drill in turn.")] = False,
     fresh: Annotated[bool, typer.Option("--fresh", help="Use a temporary cluster.")] = False,
     engine: Engine = "sim",
     untimed: Annotated[bool, typer.Option("--untimed", help="Skip timing checks, for busy machines.")] = False,
@@ -136,8 +143,8 @@ def run(
     cluster: Cluster = "",
 ) -> None:
     check_output(output, "text", "json")
-    if bool(names) == every:
-        raise UsageError("name the drills to run or pass --all" + (", not both" if every else ""))
+    if bool(names) == run_all:
+        raise UsageError("name the drills to run or pass --all" + (", not both" if run_all else ""))
     if dry_run and fresh:
         raise UsageError("--dry-run needs an existing cluster and cannot be combined with --fresh")
     from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
@@ -146,14 +153,14 @@ def run(
     from infctl.domain.drill.model import for_live, for_slow_engine
     from infctl.domain.drill.model import untimed as without_times
 
-    drills = list(shipped().values()) if every else [find(name) for name in names or ()]
-    chosen = parse_engine(engine)
+    drills = list(shipped().values()) if run_all else [find(name) for name in names or ()]
+    engine_kind = parse_engine(engine)
     if untimed:
         drills = [without_times(drill) for drill in drills]
-    if chosen.value != "sim":
+    if engine_kind.value != "sim":
         drills = [for_slow_engine(drill) for drill in drills]
 
-    async def play() -> int:
+    async def run_on_cluster() -> int:
         from dataclasses import replace
 
         from infctl.client.connect import find_cluster
@@ -165,53 +172,57 @@ def run(
                 code = 0
                 # the relays that simulate network faults would disturb the other drills, and so would a controller
                 kinds = ("request_store", "paired", "kv_store", "replicated", "wired", "single")
-                needs = [{kind: getattr(one, kind) for kind in kinds} for one in drills]
+                needs = [{kind: getattr(drill, kind) for kind in kinds} for drill in drills]
                 for options in sorted({tuple(need.items()) for need in needs}):
-                    some = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
-                    if code != INTERRUPTED:
-                        async with fresh_ground(chosen, _note, **dict(options)) as ground:
-                            code = max(code, await _each(some, ground, seed, output == "json"))
+                    batch = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
+                    if code != EXIT_INTERRUPTED:
+                        async with fresh_ground(engine_kind, _print_note, **dict(options)) as target:
+                            code = max(code, await _run_drills(batch, target, seed, output == "json"))
                 return code
-            place = find_cluster(endpoints, context, cluster)
-            live = not is_dev(place)
+            cluster_target = find_cluster(endpoints, context, cluster)
+            live = not is_dev(cluster_target)
             harmless = all(drill.parity for drill in drills)
-            async with live_ground(place, pool, harmless=harmless) if live else dev_ground(place) as ground:
+            async with (
+                live_ground(cluster_target, pool, harmless=harmless) if live else dev_ground(cluster_target) as target
+            ):
                 if live or dry_run:
-                    await _show_targets(drills, ground, seed or 0)
+                    await _show_targets(drills, target, seed or 0)
                 if dry_run:
                     return 0
                 if harmless:
-                    ground = replace(ground, reason=reason or ground.reason)
+                    target = replace(target, reason=reason or target.reason)
                 elif live:
-                    question = f"Inject this fault in {ground.where}, alongside real traffic?"
-                    why = confirm_change(question, Risk.MEDIUM, ground.pool, ConfirmFlags(reason, yes), place)
-                    ground = replace(ground, reason=why or ground.reason)
-                some = [for_live(drill, exact=ground.exact) for drill in drills] if live else drills
-                return await _each(some, ground, seed, output == "json")
+                    question = f"Inject this fault in {target.where}, alongside real traffic?"
+                    confirmed_reason = confirm_change(
+                        question, Risk.MEDIUM, target.pool, ConfirmFlags(reason, yes), cluster_target
+                    )
+                    target = replace(target, reason=confirmed_reason or target.reason)
+                batch = [for_live(drill, exact=target.exact) for drill in drills] if live else drills
+                return await _run_drills(batch, target, seed, output == "json")
 
-    raise typer.Exit(run_async(play()))
+    raise typer.Exit(run_async(run_on_cluster()))
 
 
-async def _show_targets(drills: list[Drill], ground: DrillTarget, seed: int) -> None:
+async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> None:
     """Print what each fault would hit now. Raises Conflict if a fault cannot be injected."""
     from infctl.cli import io
     from infctl.client.drill.inventory import read_inventory
     from infctl.domain.drill.plan import PlanRefusal, aim, drawn
     from infctl.domain.errors import Conflict
 
-    scene = await read_inventory(ground)
+    inventory = await read_inventory(target)
     for drill in drills:
         for fault in drawn(drill, seed):
-            hit = aim(fault, scene, drill.limits.groups)
+            hit = aim(fault, inventory, drill.limits.groups)
             if isinstance(hit, PlanRefusal):
                 raise Conflict(f"drill {drill.name}: {hit.why}", reason="DrillRefused", hint=hit.hint)
-            then = (
+            alternative = (
                 f", or of whichever group is {'busiest' if hit.moves else 'least busy'} by then" if hit.groups else ""
             )
-            io.err(f"{drill.name}: {fault.act} {io.printable(hit.what)}{then}")
+            io.err(f"{drill.name}: {fault.act} {io.printable(hit.what)}{alternative}")
 
 
-async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_json: bool) -> int:
+async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None, as_json: bool) -> int:
     """Run the drills in turn and return the exit code."""
     import secrets
 
@@ -221,63 +232,63 @@ async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_j
     from infctl.client.drill.parity import ParityRun
     from infctl.client.drill.run import DrillRun
     from infctl.view.documents.build import as_document
-    from infctl.view.drill.report import report as made
+    from infctl.view.drill.report import report as build_report
 
-    async def play(drill: Drill, seed: int) -> Outcome:
+    async def run_drill(drill: Drill, seed: int) -> Outcome:
         if drill.parity:
-            return await ParityRun(drill, ground, _note).play()
-        return await DrillRun(drill, ground, _note, seed).play()
+            return await ParityRun(drill, target, _print_note).play()
+        return await DrillRun(drill, target, _print_note, seed).play()
 
     code = 0
     for drill in drills:
-        chosen = secrets.randbelow(10_000) if seed is None else seed
-        _note(f"drill {drill.name}: {drill.title}" + (f" (--seed {chosen})" if drill.draw else ""))
+        run_seed = secrets.randbelow(10_000) if seed is None else seed
+        _print_note(f"drill {drill.name}: {drill.title}" + (f" (--seed {run_seed})" if drill.draw else ""))
         try:
-            outcome = await play(drill, chosen)
-            for _ in range(AGAIN if not drill.promise.timed else 0):
+            outcome = await run_drill(drill, run_seed)
+            for _ in range(MAX_RETRIES if not drill.promise.timed else 0):
                 if outcome.proves or outcome.interrupted:
                     break
-                _note("inconclusive; running it again")
-                outcome = await play(drill, chosen)
+                _print_note("inconclusive; running it again")
+                outcome = await run_drill(drill, run_seed)
         except InfctlError as error:
             if len(drills) == 1:
                 raise
             io.err(f"error: {error.message}")
             code = 1
             continue
-        found = made(outcome)
-        save(found)
+        drill_report = build_report(outcome)
+        save(drill_report)
         if as_json:
-            print_lines([as_document(found)])
+            print_lines([as_document(drill_report)])
         else:
-            show(found)
+            show(drill_report)
         io.flush()
-        code = code or int(found.status.verdict != "passed")
+        code = code or int(drill_report.status.verdict != "passed")
         if outcome.interrupted:
-            return INTERRUPTED
+            return EXIT_INTERRUPTED
     return code
 
 
-def show(found: DrillReportView) -> None:
+def show(drill_report: DrillReportView) -> None:
     """Print the checks and the verdict."""
     from infctl.cli import io
 
-    status = found.status
+    status = drill_report.status
     for check in status.checks:
-        word = io.paint("ok  ", "green") if check.holds else io.paint("FAIL", "red")
+        label = io.paint("ok  ", "green") if check.holds else io.paint("FAIL", "red")
         if check.skipped:
-            word = io.paint("skip", "yellow")
-        io.out(f"  {word} {io.printable(check.name)}: {io.printable(check.seen)}")
+            label = io.paint("skip", "yellow")
+        io.out(f"  {label} {io.printable(check.name)}: {io.printable(check.seen)}")
         for line in check.detail:
             io.out(f"         {io.printable(line)}")
     style = "green" if status.verdict == "passed" else "red"
-    verdict = f"{status.verdict.upper()} {found.spec.drill} in {status.seconds:.0f} s"
+    verdict = f"{status.verdict.upper()} {drill_report.spec.drill} in {status.seconds:.0f} s"
     if skipped := [check.name for check in status.checks if check.skipped]:
         verdict += f"; skipped: {io.printable(', '.join(skipped))}"
     io.out(io.paint(verdict, style))
 
 
-def _note(line: str) -> None:
+def _print_note(line: str) -> None:
     from infctl.cli import io
 
     io.err(io.paint(f"· {io.printable(line)}", "dim", io.stderr()))
@@ -295,32 +306,37 @@ def report(
     from infctl.client.drill.history import last_of_each, load_all, one
     from infctl.view.documents.build import as_document, as_list
 
-    every = load_all()
-    found = [one(every, name)] if name else last_of_each(every)
+    all_reports = load_all()
+    reports = [one(all_reports, name)] if name else last_of_each(all_reports)
     if output == "json":
-        print_json(as_list(None, [as_document(each) for each in found], None) | {"kind": "DrillReportList"})
-    elif not found:
+        print_json(
+            as_list(None, [as_document(drill_report) for drill_report in reports], None) | {"kind": "DrillReportList"}
+        )
+    elif not reports:
         io.err("no drill has run on this machine yet: infctl drill run kill-rank")
     elif output == "junit":
         from infctl.view.drill.junit import junit
 
-        io.out(junit(found), end="")
+        io.out(junit(reports), end="")
     elif output == "html":
         from infctl.view.drill.html import page
 
-        io.out(page(found, every), end="")
+        io.out(page(reports, all_reports), end="")
     elif name:
-        io.out(f"{found[0].metadata.name}: {found[0].spec.title}")
-        show(found[0])
+        io.out(f"{reports[0].metadata.name}: {reports[0].spec.title}")
+        show(reports[0])
     else:
-        _trend(every)
+        _print_trends(all_reports)
 
 
-def _trend(found: list[DrillReportView]) -> None:
+def _print_trends(reports: list[DrillReportView]) -> None:
     from infctl.cli.output.table import print_cells
     from infctl.view.drill.trend import trends
 
-    rows = [(t.drill, t.last, f"{t.passed}/{t.runs}", t.pause, t.ready, t.course) for t in trends(found)]
+    rows = [
+        (trend.drill, trend.last, f"{trend.passed}/{trend.runs}", trend.pause, trend.ready, trend.course)
+        for trend in trends(reports)
+    ]
     heads = ("NAME", "LAST", "PASSED", "PAUSE", "READY", "PAUSES, OLDEST FIRST")
     print_cells(heads, rows, headers=True, right=(2, 3, 4))
 
@@ -334,15 +350,15 @@ def abort() -> None:
     from infctl.client.local.processes import send
     from infctl.domain.errors import DeadlineExceeded
 
-    found = running()
-    if found is None:
+    runner = running()
+    if runner is None:
         io.out("no drill is running")
         return
-    send(found.process, signal.SIGTERM)
-    io.err(f"stopping drill {found.drill} and reverting its fault")
-    until = time.monotonic() + ABORT_S
+    send(runner.process, signal.SIGTERM)
+    io.err(f"stopping drill {runner.drill} and reverting its fault")
+    deadline = time.monotonic() + ABORT_TIMEOUT_S
     while running() is not None:
-        if time.monotonic() > until:
-            raise DeadlineExceeded(f"drill {found.drill} did not stop within {ABORT_S:g} s")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(f"drill {runner.drill} did not stop within {ABORT_TIMEOUT_S:g} s")
         time.sleep(0.1)
-    io.out(f"drill {found.drill} stopped")
+    io.out(f"drill {runner.drill} stopped")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import subject_of
+from infctl.cli.arguments import parse_subject
 from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
@@ -50,27 +50,29 @@ def events(
 ) -> None:
     if audit and (watch or fault):
         raise UsageError(f"--audit cannot be combined with {'-w' if watch else '--fault'}")
-    about = subject_of(subject) if subject else ""
-    from infctl.cli.progress import seconds_of
+    address = parse_subject(subject) if subject else ""
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.store.stamp import now_ms, text_of
 
-    oldest = text_of(now_ms() - seconds_of(since, "--since") * 1000.0) if since else ""
-    place = (endpoints, context, cluster)
+    oldest = text_of(now_ms() - parse_duration(since, "--since") * 1000.0) if since else ""
+    find_by = (endpoints, context, cluster)
     if audit:
-        run_async(_audit(about, oldest, output, no_headers, *place))
+        run_async(_show_audit_log(address, oldest, output, no_headers, *find_by))
         return
     from infctl.cli.commands.get import show_kinds
     from infctl.cli.watch import watch_kinds
 
     fault = fault.removeprefix("fault/")
     # the chain of related events is computed once, so a watch cannot use it
-    chain = run_async(_chain(fault, *place)) if fault and not watch else frozenset()
+    related_events = run_async(_read_related_events(fault, *find_by)) if fault and not watch else frozenset()
     show = watch_kinds if watch else show_kinds
-    run_async(show({Kind.EVENT: []}, output, no_headers, _filter(about, fault, chain, oldest), *place))
+    run_async(
+        show({Kind.EVENT: []}, output, no_headers, _build_filter(address, fault, related_events, oldest), *find_by)
+    )
 
 
-async def _chain(fault: str, *find_by: str) -> frozenset[str]:
+async def _read_related_events(fault: str, *find_by: str) -> frozenset[str]:
     """Return the names of the events that `infctl explain` attributes to the fault."""
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.state.read import read_prefixes
@@ -82,29 +84,29 @@ async def _chain(fault: str, *find_by: str) -> frozenset[str]:
     return frozenset(event["metadata"]["name"] for event in led_to(snapshot, related(snapshot, fault)))
 
 
-SUMMED = 3600.0  # seconds
+IMPACT_MAX_AGE_S = 3600.0  # seconds
 
 
-def _filter(about: str, fault: str, chain: frozenset[str], oldest: str) -> Callable[[Doc], bool]:
+def _build_filter(address: str, fault: str, related_events: frozenset[str], oldest: str) -> Callable[[Doc], bool]:
     from infctl.store.fault_impact import KIND
     from infctl.store.stamp import now_ms, text_of
 
     # Fault impact summaries are kept for days, for `infctl slo`. Show old ones only when a filter asks for them.
-    summed = oldest if about or fault or oldest else text_of(now_ms() - SUMMED * 1000.0)
+    oldest_impact = oldest if address or fault or oldest else text_of(now_ms() - IMPACT_MAX_AGE_S * 1000.0)
 
     def matches(event: Doc) -> bool:
-        said = event["status"]
-        carries = fault in (said["faultId"], said["fields"].get("caused_by"))
+        status = event["status"]
+        has_fault_id = fault in (status["faultId"], status["fields"].get("caused_by"))
         return (
-            (not about or about in (said["subject"], said["actor"]))
-            and (not fault or carries or event["metadata"]["name"] in chain)
-            and (event["metadata"]["createdAt"] or "") >= (summed if said["type"] == KIND else oldest)
+            (not address or address in (status["subject"], status["actor"]))
+            and (not fault or has_fault_id or event["metadata"]["name"] in related_events)
+            and (event["metadata"]["createdAt"] or "") >= (oldest_impact if status["type"] == KIND else oldest)
         )
 
     return matches
 
 
-async def _audit(about: str, oldest: str, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _show_audit_log(address: str, oldest: str, output: Output, no_headers: bool, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -115,25 +117,25 @@ async def _audit(about: str, oldest: str, output: Output, no_headers: bool, *fin
     from infctl.view.documents.build import as_document, as_list
     from infctl.view.reports.audit import HEADS, deeds, row
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("intents", "events"))
-    found = [
-        deed
-        for deed in deeds(snapshot)
-        if (not about or deed.status.target == about) and (deed.metadata.created_at or "") >= oldest
+    actions = [
+        action
+        for action in deeds(snapshot)
+        if (not address or action.status.target == address) and (action.metadata.created_at or "") >= oldest
     ]
-    documents = [as_document(deed) for deed in found]
+    documents = [as_document(action) for action in actions]
     if output is Output.JSONL:
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        whole = as_list(None, documents, snapshot.revision) | {"kind": "AuditList"}
-        (print_json if output is Output.JSON else print_yaml)(whole)
+        listing = as_list(None, documents, snapshot.revision) | {"kind": "AuditList"}
+        (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
-        for deed in found:
-            io.out(deed.metadata.name)
-    elif found:
+        for action in actions:
+            io.out(action.metadata.name)
+    elif actions:
         now = datetime.now().astimezone()
-        print_cells(HEADS, [row(deed, now) for deed in found], headers=not no_headers, flex=True)
+        print_cells(HEADS, [row(action, now) for action in actions], headers=not no_headers, flex=True)
     else:
-        io.err(f"no operator actions on {about or 'the cluster'} in the audit log ({place.origin})")
+        io.err(f"no operator actions on {address or 'the cluster'} in the audit log ({cluster_target.origin})")

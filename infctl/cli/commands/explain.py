@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import wanted
+from infctl.cli.arguments import parse_objects
 from infctl.cli.options import Cluster, ContextName, Endpoints, TextFormat, check_output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
@@ -33,7 +33,7 @@ def command() -> Any:
 
 
 def explain(
-    what: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
+    addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
     output: TextFormat = "text",
     endpoints: Endpoints = "",
     context: ContextName = "",
@@ -43,40 +43,40 @@ def explain(
     from infctl.cli.runner import run_async
     from infctl.client.query.explain import check
 
-    faults = [word.partition("/")[2] for word in what if word.startswith("fault/")]
-    if faults and len(faults) < len(what):
+    faults = [word.partition("/")[2] for word in addresses if word.startswith("fault/")]
+    if faults and len(faults) < len(addresses):
         raise UsageError("cannot combine a fault with other objects", hint=f"infctl explain fault/{faults[0]}")
-    asked = []
-    for kind, names in (wanted(what) if not faults else {}).items():
+    objects = []
+    for kind, names in (parse_objects(addresses) if not faults else {}).items():
         check(kind)
         if not names:
             raise UsageError(f"a name is required: {kind.value}/NAME", hint=f"infctl get {kind.plural}")
-        asked += [(kind, name) for name in names]
-    run_async(_explain(asked, faults, output, endpoints, context, cluster))
+        objects += [(kind, name) for name in names]
+    run_async(_explain(objects, faults, output, endpoints, context, cluster))
 
 
-async def _explain(asked: list[tuple[Kind, str]], faults: list[str], output: str, *find_by: str) -> None:
+async def _explain(objects: list[tuple[Kind, str]], faults: list[str], output: str, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.explain import explain as explained
+    from infctl.client.query.explain import explain as explain_objects
     from infctl.client.query.explain import explain_faults
     from infctl.view.documents.build import as_document, as_list
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         now = datetime.now().astimezone()
-        found, revision = await (
-            explain_faults(store, keys, faults, now) if faults else explained(store, keys, asked, now)
+        explanations, revision = await (
+            explain_faults(store, keys, faults, now) if faults else explain_objects(store, keys, objects, now)
         )
     if output != "text":
-        documents = [as_document(one.document()) for one in found]
-        whole = as_list(None, documents, revision) | {"kind": "ExplanationList"}
-        (print_json if output == "json" else print_yaml)(whole)
+        documents = [as_document(explanation.document()) for explanation in explanations]
+        listing = as_list(None, documents, revision) | {"kind": "ExplanationList"}
+        (print_json if output == "json" else print_yaml)(listing)
         return
-    for n, one in enumerate(found):
-        if n:
+    for index, explanation in enumerate(explanations):
+        if index:
             io.out("\n")
-        print_page(one.page)
+        print_page(explanation.page)

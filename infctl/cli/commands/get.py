@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import subject_of, wanted
+from infctl.cli.arguments import parse_objects, parse_subject
 from infctl.cli.options import Cluster, ContextName, Endpoints, Format, Labels, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
@@ -41,7 +41,7 @@ def command() -> Any:
 
 
 def get(
-    what: Annotated[
+    addresses: Annotated[
         list[str], typer.Argument(metavar="KIND[,KIND...] | KIND NAME... | KIND/NAME...", show_default=False)
     ],
     output: Format = Output.TABLE,
@@ -53,22 +53,22 @@ def get(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    kinds = wanted(what)
-    about = ""
+    kinds = parse_objects(addresses)
+    subject_address = ""
     if subject:
         if list(kinds) != [Kind.EVENT]:
             raise UsageError("--for applies only to events", hint=f"infctl get events --for {subject}")
-        about = subject_of(subject)
+        subject_address = parse_subject(subject)
     if labels and list(kinds) != [Kind.NODE]:
         raise UsageError("-l applies only to nodes", hint=f"infctl get nodes -l {labels}")
     from infctl.cli.runner import run_async
 
-    keep = (lambda document: document["status"]["subject"] == about) if about else None
+    keep = (lambda document: document["status"]["subject"] == subject_address) if subject_address else None
     if labels:
         from infctl.view.state.labels import carries, labels_of
 
-        chosen = labels_of(labels)
-        keep = lambda document: carries(document["status"]["labels"], chosen)  # noqa: E731
+        selector = labels_of(labels)
+        keep = lambda document: carries(document["status"]["labels"], selector)  # noqa: E731
     if watch:
         from infctl.cli.watch import watch_kinds
 
@@ -96,46 +96,46 @@ async def show_kinds(
     from infctl.view.documents.build import as_list, documents
 
     gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_snapshot(store, keys, [*kinds, Kind.GATEWAY] if Kind.STREAM in kinds else kinds)
-    for note in await update_positions(snapshot, place, kinds.get(Kind.STREAM, ())):
+    for note in await update_positions(snapshot, cluster_target, kinds.get(Kind.STREAM, ())):
         io.err(io.printable(note))
     picked = {kind: pick(documents(snapshot, kind), kind, names) for kind, names in kinds.items()}
-    found = {kind: there for kind, (there, _) in picked.items()}
+    by_kind = {kind: of_kind for kind, (of_kind, _) in picked.items()}
     missing = first_of(error for _, error in picked.values())
     if keep is not None:
-        found = {kind: [document for document in there if keep(document)] for kind, there in found.items()}
+        by_kind = {kind: [document for document in of_kind if keep(document)] for kind, of_kind in by_kind.items()}
     for key in snapshot.unreadable:
         io.err(unreadable_warning(key))
-    if missing and not any(found.values()):
+    if missing and not any(by_kind.values()):
         raise missing
     if output is Output.JSON or output is Output.YAML:
         from infctl.cli.output.data import print_json, print_yaml
 
-        items = [document for of_kind in found.values() for document in of_kind]
+        items = [document for of_kind in by_kind.values() for document in of_kind]
         document = as_list(next(iter(kinds)) if len(kinds) == 1 else None, items, snapshot.revision)
         (print_json if output is Output.JSON else print_yaml)(document)
     elif output is Output.JSONL:
         from infctl.cli.output.data import print_lines
 
-        print_lines([document for of_kind in found.values() for document in of_kind])
+        print_lines([document for of_kind in by_kind.values() for document in of_kind])
     elif output is Output.NAME:
         from infctl.cli.output.data import print_names
 
-        for kind, of_kind in found.items():
+        for kind, of_kind in by_kind.items():
             print_names(kind, of_kind)
     else:
-        nothing = [kind.plural for kind, of_kind in found.items() if not of_kind]
-        _tables({k: d for k, d in found.items() if d}, headers=not no_headers, wide=output is Output.WIDE)
-        if nothing and not missing:
-            io.err(f"no {' and no '.join(nothing)} in cluster {place.cluster} ({place.origin})")
+        empty_kinds = [kind.plural for kind, of_kind in by_kind.items() if not of_kind]
+        _print_tables({k: d for k, d in by_kind.items() if d}, headers=not no_headers, wide=output is Output.WIDE)
+        if empty_kinds and not missing:
+            io.err(f"no {' and no '.join(empty_kinds)} in cluster {cluster_target.cluster} ({cluster_target.origin})")
     if missing:
         io.flush()
         raise missing
 
 
-def _tables(found: dict[Kind, list[Doc]], *, headers: bool, wide: bool) -> None:
+def _print_tables(by_kind: dict[Kind, list[Doc]], *, headers: bool, wide: bool) -> None:
     """Print one table per kind. With several kinds, names get their kind as a prefix."""
     from datetime import datetime
 
@@ -144,12 +144,16 @@ def _tables(found: dict[Kind, list[Doc]], *, headers: bool, wide: bool) -> None:
     from infctl.view.documents.columns import rows
 
     now = datetime.now().astimezone()
-    for n, (kind, documents) in enumerate(found.items()):
+    for index, (kind, documents) in enumerate(by_kind.items()):
         columns, cells = rows(kind, documents, now, wide=wide)
-        if len(found) > 1:
-            at = next((i for i, column in enumerate(columns) if column.title == "NAME"), 0)
-            cells = [[*row[:at], f"{kind.value}/{d['metadata']['name']}", *row[at + 1:]] if kind is not Kind.EVENT
-                     else row for d, row in zip(documents, cells, strict=True)]  # fmt: skip
-        if n and headers:
+        if len(by_kind) > 1:
+            name_column = next((i for i, column in enumerate(columns) if column.title == "NAME"), 0)
+            cells = [
+                [*row[:name_column], f"{kind.value}/{d['metadata']['name']}", *row[name_column + 1 :]]
+                if kind is not Kind.EVENT
+                else row
+                for d, row in zip(documents, cells, strict=True)
+            ]
+        if index and headers:
             io.out()
         print_table(columns, cells, headers=headers)

@@ -30,7 +30,7 @@ HELP = """Inspect the cluster's GPUs and clear their findings.
 Identify a GPU by its name (gpu/...), its UUID or a prefix of it, NODE/INDEX, or its PCI address.
 """
 SYNONYMS = {"list": "ls", "get": "ls", "describe": "show", "log": "events", "timeline": "events", "reset": "clear"}
-CLEARED_WITHIN = 60.0
+CLEAR_TIMEOUT_S = 60.0
 
 LS = """List GPUs with their location, health and the groups that use them.
 
@@ -69,7 +69,7 @@ Examples:
   infctl gpu clear gpu-07/3 --finding gpu-07-f12 --reason "known, see ticket 4711"
 """
 
-Word = Annotated[str, typer.Argument(metavar="GPU", show_default=False)]
+GpuName = Annotated[str, typer.Argument(metavar="GPU", show_default=False)]
 
 
 def command() -> Any:
@@ -100,18 +100,18 @@ def ls(
     from infctl.cli.runner import run_async
     from infctl.view.kinds import Kind
 
-    here = node.removeprefix("node/")
-    keep = (lambda document: document["status"]["node"] == here) if here else None
+    node_name = node.removeprefix("node/")
+    keep = (lambda document: document["status"]["node"] == node_name) if node_name else None
     run_async(show_kinds({Kind.GPU: []}, output, no_headers, keep, endpoints, context, cluster))
 
 
-def show(gpu: Word, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = "") -> None:
+def show(gpu: GpuName, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = "") -> None:
     from infctl.cli.runner import run_async
 
     run_async(_show(gpu, endpoints, context, cluster))
 
 
-async def _show(word: str, *find_by: str) -> None:
+async def _show(gpu_name: str, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -124,11 +124,11 @@ async def _show(word: str, *find_by: str) -> None:
     from infctl.view.describe.gpu import describe_gpu
     from infctl.view.gpu.sample import add_sample
 
-    place = find_cluster(*find_by)
-    snapshot, gpu = await _find(word, EVERYTHING, *find_by)
+    cluster_target = find_cluster(*find_by)
+    snapshot, gpu = await _read_gpu(gpu_name, EVERYTHING, *find_by)
     page = describe_gpu(PageContext(snapshot, datetime.now().astimezone()), gpu)
     try:
-        add_sample(page, *await live_sample(snapshot, gpu, place))
+        add_sample(page, *await live_sample(snapshot, gpu, cluster_target))
     except InfctlError as error:
         hint = f" ({error.hint})" if error.hint else ""
         io.err(io.printable(f"note: no sample: {error.message}{hint}"))
@@ -136,7 +136,7 @@ async def _show(word: str, *find_by: str) -> None:
 
 
 def events(
-    gpu: Word,
+    gpu: GpuName,
     fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only events caused by this finding.")] = "",
     output: TableFormat = "table",
     no_headers: NoHeaders = False,
@@ -150,7 +150,7 @@ def events(
     run_async(_events(gpu, fault, output, no_headers, endpoints, context, cluster))
 
 
-async def _events(word: str, fault: str, output: str, no_headers: bool, *find_by: str) -> None:
+async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -159,21 +159,21 @@ async def _events(word: str, fault: str, output: str, no_headers: bool, *find_by
     from infctl.view.humanize import clock, reason_and_message
     from infctl.view.kinds import Kind
 
-    snapshot, gpu = await _find(word, ("nodes", "events"), *find_by)
-    found = timeline(snapshot, gpu, fault)
+    snapshot, gpu = await _read_gpu(gpu_name, ("nodes", "events"), *find_by)
+    gpu_events = timeline(snapshot, gpu, fault)
     if output != "table":
         from infctl.cli.output.data import print_json, print_yaml
 
-        (print_json if output == "json" else print_yaml)(as_list(Kind.EVENT, found, snapshot.revision))
+        (print_json if output == "json" else print_yaml)(as_list(Kind.EVENT, gpu_events, snapshot.revision))
         return
     from infctl.cli.output.table import print_cells
 
     now = datetime.now().astimezone()
     rows = []
-    for event in found:
-        said = event["status"]
-        text = reason_and_message(said["reason"] or "", said["message"] or "") or "-"
-        rows.append((clock(event["metadata"]["createdAt"] or "-", now), said["type"], said["subject"], text))
+    for event in gpu_events:
+        status = event["status"]
+        text = reason_and_message(status["reason"] or "", status["message"] or "") or "-"
+        rows.append((clock(event["metadata"]["createdAt"] or "-", now), status["type"], status["subject"], text))
     if rows:
         print_cells(("AT", "KIND", "SUBJECT", "MESSAGE"), rows, headers=not no_headers, flex=True)
     else:
@@ -183,7 +183,7 @@ async def _events(word: str, fault: str, output: str, no_headers: bool, *find_by
 
 
 def clear(
-    gpu: Word,
+    gpu: GpuName,
     reason: Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")],
     finding: Annotated[str, typer.Option("--finding", metavar="ID", help="Close only this finding.")] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until it finishes.")] = True,
@@ -200,40 +200,40 @@ def clear(
     run_async(_clear(gpu, finding, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
 
 
-async def _clear(word: str, finding: str, given: ConfirmFlags, wait: bool, *find_by: str) -> None:
+async def _clear(gpu_name: str, finding: str, confirm_flags: ConfirmFlags, wait: bool, *find_by: str) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.progress import warn_unresponsive, watch_it
+    from infctl.cli.progress import warn_unresponsive, watch_intent
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.gpus import write_clear
-    from infctl.client.ops.intents import unheard
+    from infctl.client.ops.intents import find_unresponsive
     from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_available(store, keys, ("nodes",))
-        gpu = find_gpu(snapshot, word)
-        reason = confirm_change(f"Clear gpu/{gpu.name}?", Risk.LOW, f"gpu/{gpu.name}", given, place)
+        gpu = find_gpu(snapshot, gpu_name)
+        reason = confirm_change(f"Clear gpu/{gpu.name}?", Risk.LOW, f"gpu/{gpu.name}", confirm_flags, cluster_target)
         status = snapshot.node_status.get(gpu.node)
-        whole = [one.id for one in status.gpu_findings] if status else []
-        written = await write_clear(store, keys, gpu, finding, reason, whole)
-        warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
+        node_findings = [node_finding.id for node_finding in status.gpu_findings] if status else []
+        written = await write_clear(store, keys, gpu, finding, reason, node_findings)
+        warn_unresponsive(await find_unresponsive(store, keys, written.executors), written.executors)
         if not wait:
             io.out(f"{written.intent.target} clear requested (intent {written.intent.intent})")
             return
-        await watch_it(store, keys, written, CLEARED_WITHIN, "clear", "")
+        await watch_intent(store, keys, written, CLEAR_TIMEOUT_S, "clear", "")
 
 
-async def _find(word: str, names: tuple[str, ...], *find_by: str) -> tuple[Snapshot, Gpu]:
-    """Read the prefixes `names` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
+async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], *find_by: str) -> tuple[Snapshot, Gpu]:
+    """Read the prefixes `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
-        snapshot = await read_available(store, keys, names)
+        snapshot = await read_available(store, keys, prefixes)
     for key in snapshot.unreadable:
         io.err(f"warning: skipped unreadable record {key}")
-    return snapshot, find_gpu(snapshot, word)
+    return snapshot, find_gpu(snapshot, gpu_name)

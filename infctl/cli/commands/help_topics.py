@@ -105,5 +105,7 @@ def topic(
     elif (text := page([*(words or []), "--help"])) is not None:
         io.out(text, end="")
     else:
-        near = nearest(name, list(TOPICS))
-        raise UsageError(f"unknown topic or command {name!r}", hint=f"did you mean {near}?" if near else "infctl help")
+        suggestion = nearest(name, list(TOPICS))
+        raise UsageError(
+            f"unknown topic or command {name!r}", hint=f"did you mean {suggestion}?" if suggestion else "infctl help"
+        )

@@ -92,24 +92,24 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
     from infctl.view.humanize import age, size
     from infctl.view.state.gpus import short_name
 
-    answers, _, place = await _fetch(node, *find_by)
+    listing, _, cluster_target = await _fetch(node, *find_by)
     now = datetime.now().astimezone()
     if output != "table":
-        (print_json if output == "json" else print_yaml)(as_documents(answers.incidents))
-    elif answers.incidents:
+        (print_json if output == "json" else print_yaml)(as_documents(listing.incidents))
+    elif listing.incidents:
         rows = [
-            (told.id, told.node, short_name(str(told.gpu.get("name") or told.finding.pci or "-")), told.finding.key,
-             told.finding.fault_class, ",".join(told.groups) or "-", age(told.saved_at, now), size(told.bytes))
-            for told in answers.incidents
+            (info.id, info.node, short_name(str(info.gpu.get("name") or info.finding.pci or "-")), info.finding.key,
+             info.finding.fault_class, ",".join(info.groups) or "-", age(info.saved_at, now), size(info.bytes))
+            for info in listing.incidents
         ]  # fmt: skip
         heads = ("ID", "NODE", "GPU", "FINDING", "CLASS", "GROUPS", "AGE", "SIZE")
         print_cells(heads, rows, headers=not no_headers, right=(7,))
-    elif not answers.silent:
-        io.err(f"no incidents in cluster {place.cluster} ({place.origin})")
-    if answers.silent:
+    elif not listing.silent:
+        io.err(f"no incidents in cluster {cluster_target.cluster} ({cluster_target.origin})")
+    if listing.silent:
         io.flush()
         raise PartialFailure(
-            f"no response from {len(answers.silent)} of the nodes: {', '.join(sorted(answers.silent))}",
+            f"no response from {len(listing.silent)} of the nodes: {', '.join(sorted(listing.silent))}",
             reason="NodesSilent",
             hint="their incidents are not shown",
         )
@@ -127,11 +127,11 @@ async def _show(incident: str, node: str, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli.output.page import print_page
-    from infctl.client.diagnose.incidents import one_of
+    from infctl.client.diagnose.incidents import find_incident
     from infctl.view.gpu.incidents import describe
 
-    answers, _, _ = await _fetch(node, *find_by)
-    print_page(describe(one_of(answers, incident), datetime.now().astimezone()))
+    listing, _, _ = await _fetch(node, *find_by)
+    print_page(describe(find_incident(listing, incident), datetime.now().astimezone()))
 
 
 def export(
@@ -155,7 +155,7 @@ async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster
-    from infctl.client.diagnose.incidents import fetch, one_of, written_aside
+    from infctl.client.diagnose.incidents import fetch, find_incident, write_atomically
     from infctl.view.humanize import size
 
     if file == "-" and io.is_tty(sys.stdout):
@@ -163,39 +163,39 @@ async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
     if incident.startswith("fault/"):
         await _export_fault(incident[6:], file, find_cluster(*find_by))
         return
-    answers, leases, place = await _fetch(node, *find_by)
-    if not node and all(told.id != incident for told in answers.incidents):
+    listing, leases, cluster_target = await _fetch(node, *find_by)
+    if not node and all(info.id != incident for info in listing.incidents):
         # Try the ID as a fault. If that fails too, `one_of` reports the missing incident.
         with suppress(NotFound):
-            await _export_fault(incident, file, place)
+            await _export_fault(incident, file, cluster_target)
             return
-    told = one_of(answers, incident)
-    lease = leases[told.node]
+    info = find_incident(listing, incident)
+    lease = leases[info.node]
     if file == "-":
-        await fetch(lease, place, told.id, sys.stdout.buffer)
+        await fetch(lease, cluster_target, info.id, sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
-    path = Path(file or f"{told.id}.tar.gz")
+    path = Path(file or f"{info.id}.tar.gz")
     try:
-        async with written_aside(path) as into:
-            written = await fetch(lease, place, told.id, into)
+        async with write_atomically(path) as archive:
+            written = await fetch(lease, cluster_target, info.id, archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
     io.out(f"{path}  {size(written)}")
 
 
-async def _export_fault(name: str, file: str, place: ClusterTarget) -> None:
+async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> None:
     """Build and write the bundle of a fault. Raises NotFound, StoreError."""
     import sys
     from pathlib import Path
 
     from infctl.cli import io
     from infctl.client.diagnose.fault_bundle import collect_fault
-    from infctl.client.diagnose.incidents import written_aside
+    from infctl.client.diagnose.incidents import write_atomically
     from infctl.client.diagnose.support_bundle import write
     from infctl.view.humanize import size
 
-    files = await collect_fault(place, name)
+    files = await collect_fault(cluster_target, name)
     for missing in files["about.json"]["missing"]:
         io.err(f"warning: missing from the bundle: {io.printable(missing)}")
     if file == "-":
@@ -204,8 +204,8 @@ async def _export_fault(name: str, file: str, place: ClusterTarget) -> None:
         return
     path = Path(file or f"fault-{name}.tar.gz")
     try:
-        async with written_aside(path) as into:
-            write(files, f"fault-{name}", into)
+        async with write_atomically(path) as archive:
+            write(files, f"fault-{name}", archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
     io.out(f"{path}  {size(path.stat().st_size)}")
@@ -218,21 +218,21 @@ async def _fetch(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, N
     from infctl.client.diagnose.incidents import fetch_all
     from infctl.client.state.read import read_prefixes
 
-    place = find_cluster(*find_by)
-    here = node.removeprefix("node/")
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    node_name = node.removeprefix("node/")
+    async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes",))
     leases = snapshot.node_leases
-    if here:
-        if here not in leases and here not in {*snapshot.node_status, *snapshot.node_specs}:
-            raise NotFound(f"node/{here} not found", hint="infctl get nodes")
-        if here not in leases:
+    if node_name:
+        if node_name not in leases and node_name not in {*snapshot.node_status, *snapshot.node_specs}:
+            raise NotFound(f"node/{node_name} not found", hint="infctl get nodes")
+        if node_name not in leases:
             raise NodeUnreachable(
-                f"the daemon on node/{here} is not responding",
+                f"the daemon on node/{node_name} is not responding",
                 hint="its bundles are in incidents/ under the stateDir of infctl-noded on that host",
             )
-        leases = {here: leases[here]}
-    answers = await fetch_all(list(leases.values()), place)
-    for _, error in sorted(answers.silent.items()):
+        leases = {node_name: leases[node_name]}
+    listing = await fetch_all(list(leases.values()), cluster_target)
+    for _, error in sorted(listing.silent.items()):
         io.err(io.printable(f"warning: {error.message}"))
-    return answers, leases, place
+    return listing, leases, cluster_target

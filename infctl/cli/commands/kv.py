@@ -106,13 +106,18 @@ def gc(
         raise UsageError("--path needs --all")
     if launch and not re.fullmatch(r"[-a-z0-9.]+-[a-z2-7]{8}", launch):
         raise UsageError(f"{launch!r} is not a launch", hint="infctl describe group/NAME lists a group's launches")
-    given = ConfirmFlags(yes=yes, confirm=confirm) if everything else None
+    confirm_flags = ConfirmFlags(yes=yes, confirm=confirm) if everything else None
     drop = ["*"] if everything else [launch] if launch else []
-    _run(pool, output, (endpoints, context, cluster), path, given, clean=True, verify=verify, drop=drop)
+    _run(pool, output, (endpoints, context, cluster), path, confirm_flags, clean=True, verify=verify, drop=drop)
 
 
 def _run(
-    pool: str, output: str, find_by: tuple[str, ...], path: str = "", given: ConfirmFlags | None = None, **order: Any
+    pool: str,
+    output: str,
+    find_by: tuple[str, ...],
+    path: str = "",
+    confirm_flags: ConfirmFlags | None = None,
+    **sweep_options: Any,
 ) -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli import io
@@ -121,20 +126,20 @@ def _run(
     from infctl.cli.runner import run_async
     from infctl.view.reports.kv_store import as_documents, describe
 
-    reports = run_async(_examine(pool.removeprefix("pool/"), find_by, path, given, order))
+    reports = run_async(_examine(pool.removeprefix("pool/"), find_by, path, confirm_flags, sweep_options))
     if output != "text":
         (print_json if output == "json" else print_yaml)(as_documents(reports))
     else:
         for number, report in enumerate(reports):
             if number:
                 io.out()
-            print_page(describe(report, verified=order.get("verify", False), cleaned="clean" in order))
-    if any(one.status.contents is None or one.status.contents.corrupt for one in reports):
+            print_page(describe(report, verified=sweep_options.get("verify", False), cleaned="clean" in sweep_options))
+    if any(report.status.contents is None or report.status.contents.corrupt for report in reports):
         raise typer.Exit(1)
 
 
 async def _examine(
-    pool: str, find_by: tuple[str, ...], path: str, given: ConfirmFlags | None, order: dict[str, Any]
+    pool: str, find_by: tuple[str, ...], path: str, confirm_flags: ConfirmFlags | None, sweep_options: dict[str, Any]
 ) -> list[Any]:
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import find_cluster, open_cluster
@@ -142,12 +147,15 @@ async def _examine(
     from infctl.client.state.read import read_prefixes
     from infctl.store.kv_store import KvStore
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        s = await read_prefixes(store, keys, PREFIXES)
-    stores = {pool: KvStore(path=os.path.abspath(path))} if path else stores_of(s, pool)
-    if given is not None:
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        snapshot = await read_prefixes(store, keys, PREFIXES)
+    stores = {pool: KvStore(path=os.path.abspath(path))} if path else stores_of(snapshot, pool)
+    if confirm_flags is not None:
         question = f"Delete all shared KV of pool/{pool}? Prompts will be computed again."
-        confirm_change(question, Risk.MEDIUM, f"pool/{pool}", given, place, why=False)
-    seconds = VERIFY_SECONDS if order.get("verify") else LIST_SECONDS
-    return [await examine(s, keys.cluster, name, one, seconds, **order) for name, one in stores.items()]
+        confirm_change(question, Risk.MEDIUM, f"pool/{pool}", confirm_flags, cluster_target, ask_reason=False)
+    seconds = VERIFY_SECONDS if sweep_options.get("verify") else LIST_SECONDS
+    return [
+        await examine(snapshot, keys.cluster, name, kv_store, seconds, **sweep_options)
+        for name, kv_store in stores.items()
+    ]

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import wanted
+from infctl.cli.arguments import parse_objects
 from infctl.cli.options import Cluster, ContextName, Endpoints
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
@@ -49,7 +49,7 @@ def logs(
 ) -> None:
     if "/" not in group:
         raise UsageError(f"{group!r} is not an address", hint=f"infctl logs group/{group}")
-    ((kind, names),) = wanted([group]).items()
+    ((kind, names),) = parse_objects([group]).items()
     if kind is not Kind.GROUP:
         raise UsageError(f"{group} has no engine log", hint="infctl logs group/NAME")
     if previous and launch:
@@ -67,26 +67,26 @@ async def _logs(
     from infctl.cli import io
     from infctl.client.api.daemon import open_daemon
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.logs import choose, find_source, sentence
+    from infctl.client.query.logs import choose_launch, find_source, sentence
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
         source = await find_source(store, keys, group, host)
     if source.lease is None:
-        raise source.away()
-    async with open_daemon(source.lease, place) as api:
-        told = await choose(api, source, previous=previous, launch=launch)
-        lies = f"{told.log} on node/{source.node}" if told.log else "no output"
-        io.err(io.printable(f"{sentence(told)}; {lies}"))
-        said = False
-        async for text, cut in api.log(group, told.launch, lines, follow=follow):
-            if cut and not said:
-                said = True
+        raise source.unreachable_error()
+    async with open_daemon(source.lease, cluster_target) as api:
+        launch_info = await choose_launch(api, source, previous=previous, launch=launch)
+        location = f"{launch_info.log} on node/{source.node}" if launch_info.log else "no output"
+        io.err(io.printable(f"{sentence(launch_info)}; {location}"))
+        warned = False
+        async for text, cut in api.log(group, launch_info.launch, lines, follow=follow):
+            if cut and not warned:
+                warned = True
                 io.err("earlier lines omitted: a response is limited to 1 MiB")
             io.out(io.printable(text), end="")
             if follow:
                 io.flush()
         if follow:
-            again = await choose(api, source, launch=told.launch)
-            if again.state == "ended" and again != told:
-                io.err(io.printable(sentence(again)))
+            final_info = await choose_launch(api, source, launch=launch_info.launch)
+            if final_info.state == "ended" and final_info != launch_info:
+                io.err(io.printable(sentence(final_info)))

@@ -17,8 +17,8 @@ from infctl.cli.stream_options import (
     StateFilter,
     TextOrJson,
     Younger,
-    at_once_of,
-    chosen_by,
+    build_stream_filter,
+    check_max_concurrent,
 )
 from infctl.cli.tree import leaf
 
@@ -47,7 +47,7 @@ def command() -> Any:
 
 
 def migrate(
-    what: Annotated[
+    addresses: Annotated[
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
     ] = None,
@@ -59,7 +59,7 @@ def migrate(
     client: ClientFilter = "",
     older: Older = "",
     younger: Younger = "",
-    at_once: MaxConcurrent = 8,
+    max_concurrent: MaxConcurrent = 8,
     dry_run: DryRun = False,
     output: TextOrJson = "text",
     reason: Reason = "",
@@ -70,22 +70,42 @@ def migrate(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
-    from infctl.cli.stream_batch import meant_by
+    from infctl.cli.stream_batch import add_addresses
 
-    meant = meant_by(what or [], chosen_by(group, node, state, contract, client, older, younger))
-    into = target_of(to, "group").partition("/")[2] if to else ""
+    stream_filter = add_addresses(
+        addresses or [], build_stream_filter(group, node, state, contract, client, older, younger)
+    )
+    destination = parse_target(to, "group").partition("/")[2] if to else ""
     check_output(output, "text", "json")
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_migrate(meant, into, at_once_of(at_once), dry_run, output, given, endpoints, context, cluster))
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(
+        _migrate(
+            stream_filter,
+            destination,
+            check_max_concurrent(max_concurrent),
+            dry_run,
+            output,
+            confirm_flags,
+            endpoints,
+            context,
+            cluster,
+        )
+    )
 
 
 async def _migrate(
-    meant: StreamFilter, to: str, at_once: int, dry_run: bool, output: str, given: ConfirmFlags, *find_by: str
+    stream_filter: StreamFilter,
+    to: str,
+    max_concurrent: int,
+    dry_run: bool,
+    output: str,
+    confirm_flags: ConfirmFlags,
+    *find_by: str,
 ) -> None:
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.stream_batch import find, run, show_plan, to_confirm
+    from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.stream_batch import BatchRequest
     from infctl.client.state.read import read_prefixes
@@ -94,34 +114,43 @@ async def _migrate(
     from infctl.domain.operations.intents import IntentKind
     from infctl.view.streams.migration import seats
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes", "groups", "endpoints", "gateways", "streams"))
         if to and to not in snapshot.groups:
             raise NotFound(f"group/{to} not found", hint="infctl get groups")
-        streams = find(snapshot, meant)
-        found = seats(snapshot, streams, to)
-        _show(snapshot, found)
+        streams = find_streams(snapshot, stream_filter)
+        migrations = seats(snapshot, streams, to)
+        _show_cost(snapshot, migrations)
         if dry_run or not streams:
-            plan = [Outcome(seat.stream.stream, Fate.PLANNED if seat.groups else Fate.REFUSED,
-                            f"to group/{' or group/'.join(seat.groups)}" if seat.groups else seat.stays)
-                    for seat in found]  # fmt: skip
+            plan = [
+                Outcome(
+                    migration.stream.stream,
+                    Fate.PLANNED if migration.groups else Fate.REFUSED,
+                    f"to group/{' or group/'.join(migration.groups)}" if migration.groups else migration.stays,
+                )
+                for migration in migrations
+            ]
             show_plan(plan, IntentKind.MIGRATE, output)
             return
         count = f"{len(streams)} stream{'' if len(streams) == 1 else 's'}"
-        why = confirm_change(f"Migrate {count}?", Risk.MEDIUM, to_confirm(meant), given, place)
-        wish = BatchRequest(IntentKind.MIGRATE, at_once, why, {"to": to} if to else {})
-        await run(store, keys, streams, wish, output, named=bool(meant.names))
+        reason = confirm_change(
+            f"Migrate {count}?", Risk.MEDIUM, confirmation_word(stream_filter), confirm_flags, cluster_target
+        )
+        batch = BatchRequest(IntentKind.MIGRATE, max_concurrent, reason, {"to": to} if to else {})
+        await run_batch(store, keys, streams, batch, output, named=bool(stream_filter.names))
 
 
-def _show(snapshot: Snapshot, found: list[MigrationOptions]) -> None:
+def _show_cost(snapshot: Snapshot, migrations: list[MigrationOptions]) -> None:
     """Print the cost of the migration and the capacity of each target group."""
     from infctl.cli import io
     from infctl.view.streams.migration import places
 
-    going = [seat for seat in found if seat.groups]
-    again = sum(seat.stream.prompt_tokens + seat.stream.committed for seat in going)
-    io.err(f"migrate {len(found)} stream{'' if len(found) == 1 else 's'}: {len(going)} can move, at least {again} "
-           f"tokens to recompute; {len(found) - len(going)} will stay")  # fmt: skip
-    for group in sorted({group for seat in going for group in seat.groups}):
+    movable = [migration for migration in migrations if migration.groups]
+    recomputed = sum(migration.stream.prompt_tokens + migration.stream.committed for migration in movable)
+    io.err(
+        f"migrate {len(migrations)} stream{'' if len(migrations) == 1 else 's'}: {len(movable)} can move, "
+        f"at least {recomputed} tokens to recompute; {len(migrations) - len(movable)} will stay"
+    )
+    for group in sorted({group for migration in movable for group in migration.groups}):
         io.err(f"  group/{group}: capacity for {places(snapshot, group)} more")

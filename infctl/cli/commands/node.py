@@ -32,7 +32,7 @@ Examples:
 """
 
 SYNONYMS = {"check": "doctor", "diag": "doctor", "diagnose": "doctor", "health": "doctor"}
-_AFTER = 1.0  # seconds before a slow step is reported
+_SLOW_STEP_S = 1.0  # seconds before a slow step is reported
 
 
 def command() -> Any:
@@ -71,7 +71,7 @@ def doctor(
         str, typer.Option("--report", metavar="FILE", help="Also save everything as JSON, to attach to a bug report.")
     ] = "",
 ) -> None:
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.client.diagnose.host_doctor import DoctorOptions
 
     check_output(output, "table", "json", "yaml")
@@ -79,16 +79,16 @@ def doctor(
         raise UsageError(f"--canary: invalid level {canary}", hint="2 tests each GPU; 3 also tests all GPUs together")
     if not all(pair.partition("=")[0] and "=" in pair for pair in env or ()):
         raise UsageError("--env: expected NAME=VALUE", hint="--env NCCL_P2P_DISABLE=1")
-    request = DoctorOptions(
-        deadline=seconds_of(deadline),
+    options = DoctorOptions(
+        deadline=parse_duration(deadline),
         canary=canary,
-        canary_deadline=seconds_of(canary_deadline),
+        canary_deadline=parse_duration(canary_deadline),
         python=python,
         kernel_log=kernel_log,
         library=library,
         more=[f"--env={pair}" for pair in env or ()],
     )
-    view = _examine(request)
+    view = _examine(options)
     if output == "table":
         _show(view)
     else:
@@ -116,26 +116,26 @@ def _save(view: HostReportView, file: str) -> None:
     io.err(f"saved {file}; it has the host's name, the GPUs' UUIDs and the driver's log lines")
 
 
-def _examine(request: DoctorOptions) -> HostReportView:
+def _examine(options: DoctorOptions) -> HostReportView:
     from infctl.cli import io
     from infctl.cli.runner import run_async
     from infctl.client.diagnose.host_doctor import examine
     from infctl.view.doctor.host_report import HostCheckView, host_report
 
-    def show_progress(words: str) -> None:
+    def show_progress(step: str) -> None:
         if io.is_tty(io.stderr()):
-            io.err(io.paint(f"· {io.printable(words)}", "dim", io.stderr()))
+            io.err(io.paint(f"· {io.printable(step)}", "dim", io.stderr()))
 
-    report = run_async(examine(request, show_progress, _AFTER))
+    report = run_async(examine(options, show_progress, _SLOW_STEP_S))
     checks = [
         HostCheckView(
-            check=told.check,
-            answer=told.answer,  # type: ignore[arg-type]
-            gpu=told.gpu or None,
-            message=told.message,
-            hint=told.hint or None,
+            check=check.check,
+            answer=check.answer,  # type: ignore[arg-type]
+            gpu=check.gpu or None,
+            message=check.message,
+            hint=check.hint or None,
         )
-        for told in report.checks
+        for check in report.checks
     ]
     return host_report(report.host, report.took_ms, checks, report.raw)
 
@@ -150,9 +150,9 @@ def _show(view: HostReportView) -> None:
         print_cells(PROBE_HEADS, probes, headers=True, flex=True)
         io.out()
     print_cells(HEADS, rows(view), headers=True, flex=True)
-    if todo := hints(view):
+    if advice := hints(view):
         io.out("\nWhat to do")
-        for words in todo:
-            for line in hang("  ", io.printable(words), "    ", io.width()):
+        for hint in advice:
+            for line in hang("  ", io.printable(hint), "    ", io.width()):
                 io.out(line)
     io.out(f"\n{io.printable(summary(view))}")

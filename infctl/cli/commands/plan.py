@@ -31,7 +31,7 @@ Examples:
   infctl plan --watch
 """
 
-EVERY = 5.0
+REFRESH_INTERVAL_S = 5.0
 
 
 def command() -> Any:
@@ -45,7 +45,7 @@ def plan(
             "--lose", metavar="ADDRESS,...", help="Simultaneous losses: group/NAME, node/NAME or LABEL=VALUE."
         ),
     ] = "",
-    each: Annotated[
+    each_label: Annotated[
         str, typer.Option("--each", metavar="LABEL", help="Also evaluate each set of nodes that share this label.")
     ] = "",
     within: Annotated[str, typer.Option("--within", metavar="TIME", help="Recovery time target.")] = "10s",
@@ -56,22 +56,22 @@ def plan(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.progress import seconds_of, target_of
+    from infctl.cli.progress import parse_duration, parse_target
     from infctl.cli.runner import run_async
 
     if watch and output in (Output.YAML, Output.NAME):
         raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
-    if lose and each:
+    if lose and each_label:
         raise UsageError("--lose cannot be combined with --each")
     words = [word.strip() for word in lose.split(",") if word.strip()]
-    targets = [word if "=" in word else target_of(word, "group", "node") for word in words]
-    seconds = seconds_of(within, "--within")
-    code = run_async(_plan(targets, each, seconds, watch, output, not no_headers, endpoints, context, cluster))
+    targets = [word if "=" in word else parse_target(word, "group", "node") for word in words]
+    seconds = parse_duration(within, "--within")
+    code = run_async(_plan(targets, each_label, seconds, watch, output, not no_headers, endpoints, context, cluster))
     raise typer.Exit(code)
 
 
 async def _plan(
-    targets: list[str], each: str, within: float, watch: bool, output: Output, headers: bool, *find_by: str
+    targets: list[str], each_label: str, within: float, watch: bool, output: Output, headers: bool, *find_by: str
 ) -> int:
     """Print the plan and return the exit code."""
     import asyncio
@@ -81,21 +81,21 @@ async def _plan(
     from infctl.client.state.read import read_prefixes
     from infctl.view.reports.capacity import each_loss, plan, worst_first
 
-    needed = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
+    prefixes = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         while True:
-            snapshot = await read_prefixes(store, keys, needed)
-            losses = [_loss(snapshot, targets)] if targets else list(each_loss(snapshot, each))
-            found = worst_first(plan(snapshot, losses, within))
-            _show(found, snapshot.revision, output, watch=watch, headers=headers)
+            snapshot = await read_prefixes(store, keys, prefixes)
+            losses = [_resolve_loss(snapshot, targets)] if targets else list(each_loss(snapshot, each_label))
+            documents = worst_first(plan(snapshot, losses, within))
+            _show(documents, snapshot.revision, output, watch=watch, headers=headers)
             io.flush()
             if not watch:
-                answers = {one["status"]["survives"] for one in found}
-                return 1 if False in answers else 4 if None in answers else 0
-            await asyncio.sleep(EVERY)
+                verdicts = {document["status"]["survives"] for document in documents}
+                return 1 if False in verdicts else 4 if None in verdicts else 0
+            await asyncio.sleep(REFRESH_INTERVAL_S)
 
 
-def _loss(s: Snapshot, targets: list[str]) -> Loss:
+def _resolve_loss(snapshot: Snapshot, targets: list[str]) -> Loss:
     """Resolve addresses and labels to the groups that would be lost. Raises NotFound."""
     from infctl.view.explain.wait_condition import exists
     from infctl.view.kinds import Kind
@@ -106,18 +106,18 @@ def _loss(s: Snapshot, targets: list[str]) -> Loss:
     groups: set[str] = set()
     for target in targets:
         if "=" in target:
-            if not (nodes := nodes_with(s, labels_of(target))):
+            if not (nodes := nodes_with(snapshot, labels_of(target))):
                 raise NotFound(f"no node has the label {target}", hint="infctl get nodes -o wide")
-            groups |= {group for node in nodes for group in groups_on(s, node)}
+            groups |= {group for node in nodes for group in groups_on(snapshot, node)}
             continue
         kind, _, name = target.partition("/")
-        if not exists(s, Kind(kind), name):
+        if not exists(snapshot, Kind(kind), name):
             raise NotFound(f"{target} not found", hint=f"infctl get {kind}s")
-        groups |= {name} if kind == "group" else set(groups_on(s, name))
+        groups |= {name} if kind == "group" else set(groups_on(snapshot, name))
     return Loss(",".join(targets), frozenset(groups))
 
 
-def _show(found: list[dict[str, Any]], revision: int, output: Output, *, watch: bool, headers: bool) -> None:
+def _show(documents: list[dict[str, Any]], revision: int, output: Output, *, watch: bool, headers: bool) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -127,17 +127,19 @@ def _show(found: list[dict[str, Any]], revision: int, output: Output, *, watch: 
     from infctl.view.reports.capacity import COLUMNS
 
     if output is Output.JSONL or (watch and output is Output.JSON):
-        print_lines(found)
+        print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        whole = as_list(None, found, revision) | {"kind": "LossList"}
-        (print_json if output is Output.JSON else print_yaml)(whole)
+        listing = as_list(None, documents, revision) | {"kind": "LossList"}
+        (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
-        for one in found:
-            io.out(one["metadata"]["name"])
-    elif not found:
+        for document in documents:
+            io.out(document["metadata"]["name"])
+    elif not documents:
         io.err("no group is serving, so there is nothing to evaluate")
     else:
         now = datetime.now().astimezone()
         if watch:
             io.out(f"{now:%H:%M:%S}")
-        print_table(COLUMNS, [[column.cell(one, now) for column in COLUMNS] for one in found], headers=headers)
+        print_table(
+            COLUMNS, [[column.cell(document, now) for column in COLUMNS] for document in documents], headers=headers
+        )

@@ -64,9 +64,9 @@ def get(
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.client.connect import find_cluster
 
-    shown = _read(find_cluster(endpoints, context, cluster))
-    (print_json if output == "json" else print_yaml)(shown.document())
-    if shown.stored is None:
+    current = _read(find_cluster(endpoints, context, cluster))
+    (print_json if output == "json" else print_yaml)(current.document())
+    if current.stored is None:
         io.err("no policy is set; showing the defaults")
 
 
@@ -84,26 +84,26 @@ def edit(
 
     if not io.can_prompt():
         raise UsageError("editing requires a terminal", hint="infctl policy get > FILE; infctl apply -f FILE")
-    place = find_cluster(endpoints, context, cluster)
-    _edit(_read(place), ConfirmFlags(reason, yes, confirm), place)
+    cluster_target = find_cluster(endpoints, context, cluster)
+    _edit(_read(cluster_target), ConfirmFlags(reason, yes, confirm), cluster_target)
 
 
-def _read(place: ClusterTarget) -> CurrentPolicy:
+def _read(cluster_target: ClusterTarget) -> CurrentPolicy:
     from infctl.cli.runner import run_async
     from infctl.client.connect import open_cluster
     from infctl.client.ops.policy import read_policy
 
     async def read() -> CurrentPolicy:
-        async with open_cluster(place) as (store, keys):
+        async with open_cluster(cluster_target) as (store, keys):
             return await read_policy(store, keys)
 
     return run_async(read())
 
 
-def _edit(shown: CurrentPolicy, given: ConfirmFlags, place: ClusterTarget) -> None:
+def _edit(current: CurrentPolicy, confirm_flags: ConfirmFlags, cluster_target: ClusterTarget) -> None:
     """Edit and write the policy. The editor runs outside the event loop, so it owns the terminal and its signals.
 
-    It writes to `place`, where the policy was read, even if the current context has changed since.
+    It writes to `cluster_target`, where the policy was read, even if the current context has changed since.
     """
     from pathlib import Path
 
@@ -116,21 +116,21 @@ def _edit(shown: CurrentPolicy, given: ConfirmFlags, place: ClusterTarget) -> No
     from infctl.client.ops.policy import parse_policy, write_policy
     from infctl.config.validation.yaml_source import read_file
 
-    file = edit_document(shown.document(), "infctl-policy-")
+    file = edit_document(current.document(), "infctl-policy-")
     try:
-        wanted = parse_policy(read_file(Path(file)), file)
-        lines = shown.diff(wanted)
+        edited = parse_policy(read_file(Path(file)), file)
+        lines = current.diff(edited)
         if not lines:
             Path(file).unlink()
             io.out("policy/default unchanged")
             return
         print_diff(lines)
         io.flush()
-        reason = confirm_change("Save these changes?", Risk.MEDIUM, "policy/default", given, place)
+        reason = confirm_change("Save these changes?", Risk.MEDIUM, "policy/default", confirm_flags, cluster_target)
 
         async def write() -> None:
-            async with open_cluster(place) as (store, keys):
-                await write_policy(store, keys, shown, wanted, reason=reason)
+            async with open_cluster(cluster_target) as (store, keys):
+                await write_policy(store, keys, current, edited, reason=reason)
 
         run_async(write())
     except (InfctlError, typer.Abort, typer.Exit, KeyboardInterrupt):

@@ -54,19 +54,19 @@ def restart(
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
 
     targets = targets_of(target, "group")
-    seconds = seconds_of(deadline) if deadline else 0.0
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_restart(targets, seconds, given, now, below_min, wait, endpoints, context, cluster))
+    seconds = parse_duration(deadline) if deadline else 0.0
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(_restart(targets, seconds, confirm_flags, now, below_min, wait, endpoints, context, cluster))
 
 
 async def _restart(
     targets: list[str],
     deadline: float,
-    given: ConfirmFlags,
+    confirm_flags: ConfirmFlags,
     now: bool,
     below_min: bool,
     wait: bool,
@@ -75,14 +75,14 @@ async def _restart(
     cluster: str,
 ) -> None:
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.multi_target import together
+    from infctl.cli.multi_target import confirmation_word
     from infctl.client.connect import find_cluster, open_cluster
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
         plans = await plan_restarts(store, keys, targets, deadline, below_min=below_min, wait=wait, now=now)
         question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
-        reason = confirm_change(question, Risk.MEDIUM, together(targets), given, place)
+        reason = confirm_change(question, Risk.MEDIUM, confirmation_word(targets), confirm_flags, cluster_target)
         await run_restarts(store, keys, plans, reason, below_min=below_min, wait=wait, now=now)
 
 
@@ -102,8 +102,8 @@ async def plan_restarts(
     from infctl.client.ops.drain_plan import make_plan
 
     plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
-    for n, plan in enumerate(plans.values()):
-        show_plan(plan, "restart", at_once=now, later=wait and (later or n > 0))
+    for index, plan in enumerate(plans.values()):
+        show_plan(plan, "restart", at_once=now, later=wait and (later or index > 0))
     return plans
 
 
@@ -120,7 +120,7 @@ async def run_restarts(
     """Restart the groups in order. Raises the error that matches the exit code."""
     from infctl.cli import io
     from infctl.cli.multi_target import run_each
-    from infctl.cli.progress import watch_it
+    from infctl.cli.progress import watch_intent
     from infctl.client.ops.intents import write_intent
     from infctl.domain.operations.intents import IntentKind
     from infctl.store.codec import decode
@@ -129,16 +129,16 @@ async def run_restarts(
     if wait and len(plans) > 1:
         io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
 
-    async def one(target: str) -> None:
-        stop = plans[target].instants.kill
-        parameters = {"deadline_s": stop, "below_min": below_min, "now": now}
+    async def restart_group(target: str) -> None:
+        stop_deadline = plans[target].instants.kill
+        parameters = {"deadline_s": stop_deadline, "below_min": below_min, "now": now}
         written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
         if not wait:
             io.out(f"{target} restart requested (intent {written.intent.intent})")
             return
         kv = await store.get(keys.group_spec(target.partition("/")[2]))
-        start = decode(GroupSpec, kv.value).restart if kv else None
-        load = start.longest_load + start.canary_deadline if start else 0.0
-        await watch_it(store, keys, written, stop + load, "restart", f"infctl undrain {target}")
+        timers = decode(GroupSpec, kv.value).restart if kv else None
+        start_deadline = timers.longest_load + timers.canary_deadline if timers else 0.0
+        await watch_intent(store, keys, written, stop_deadline + start_deadline, "restart", f"infctl undrain {target}")
 
-    await run_each(list(plans), one, stop_on=InfctlError)
+    await run_each(list(plans), restart_group, stop_on=InfctlError)

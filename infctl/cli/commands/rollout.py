@@ -94,15 +94,15 @@ Examples:
 
 
 def command() -> Any:
-    def entry(name: str, short: str, callback: Callable[..., None], help: str) -> tuple[str, Entry]:
-        return name, (short, lambda: leaf(name, callback, help))
+    def entry(name: str, summary: str, callback: Callable[..., None], help: str) -> tuple[str, Entry]:
+        return name, (summary, lambda: leaf(name, callback, help))
 
     commands = [
         entry("status", "Follow a rollout; exit with 0 once it is complete.", status, STATUS),
         entry("history", "List a pool's revisions.", history, HISTORY),
-        entry("pause", "Stop replacing old groups.", _control("pause"), PAUSE),
-        entry("resume", "Continue a paused rollout, or retry a failed one.", _control("resume"), RESUME),
-        entry("promote", "Accept the canary groups.", _control("promote"), PROMOTE),
+        entry("pause", "Stop replacing old groups.", _build_control("pause"), PAUSE),
+        entry("resume", "Continue a paused rollout, or retry a failed one.", _build_control("resume"), RESUME),
+        entry("promote", "Accept the canary groups.", _build_control("promote"), PROMOTE),
         entry("undo", "Go back to an earlier template.", undo, UNDO),
         entry("restart", "Restart all groups of a pool, while it keeps serving.", restart, RESTART),
     ]
@@ -120,11 +120,11 @@ def status(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.view.state.rollout import templated
 
-    seconds = seconds_of(timeout, "--timeout")
+    seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
         async with open_pool(target, output, endpoints, context, cluster) as pool:
@@ -158,20 +158,24 @@ def history(
 
     async def run() -> None:
         async with open_pool(target, "text", endpoints, context, cluster) as pool:
-            found = revisions(pool.snapshot, pool.name)
+            pool_revisions = revisions(pool.snapshot, pool.name)
             if output != "table":
-                whole = as_list(None, msgspec.to_builtins(found), pool.snapshot.revision) | {"kind": "RevisionList"}
-                (print_json if output == "json" else print_yaml)(whole)
-            elif found:
+                listing = as_list(None, msgspec.to_builtins(pool_revisions), pool.snapshot.revision) | {
+                    "kind": "RevisionList"
+                }
+                (print_json if output == "json" else print_yaml)(listing)
+            elif pool_revisions:
                 now = datetime.now().astimezone()
-                print_cells(HEADS, [row(one, now) for one in found], headers=not no_headers, flex=True)
+                print_cells(
+                    HEADS, [row(revision, now) for revision in pool_revisions], headers=not no_headers, flex=True
+                )
             else:
                 io.err(f"{pool.address} has no revisions yet")
 
     run_async(run())
 
 
-def _control(verb: str) -> Callable[..., None]:
+def _build_control(verb: str) -> Callable[..., None]:
     """Build `pause`, `resume` or `promote`, which change only the pool's rollout record."""
 
     def control(
@@ -219,18 +223,18 @@ def undo(
     from infctl.cli import io
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.client.ops import pool_changes
     from infctl.client.ops.diff import changes
 
-    seconds = seconds_of(timeout, "--timeout")
+    seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
         async with open_pool(target, output, endpoints, context, cluster) as pool:
             change = pool_changes.undo(pool.snapshot, pool.name, revision or 0)
-            for one in changes(pool.pool, change.spec) if change.spec else ():
-                io.err(io.printable(f"{one.field}: {one.before} -> {one.after}"))
+            for field_change in changes(pool.pool, change.spec) if change.spec else ():
+                io.err(io.printable(f"{field_change.field}: {field_change.before} -> {field_change.after}"))
             question = f"{pool.address} will be {change.outcome}. Continue?"
             await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
             if wait and not dry_run:
@@ -260,35 +264,35 @@ def restart(
     from infctl.cli.commands.restart import plan_restarts, run_restarts
     from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
     from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.client.ops import pool_changes
 
-    seconds = seconds_of(timeout, "--timeout")
+    seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
         async with open_pool(target, output, endpoints, context, cluster) as pool:
-            s = pool.snapshot
+            snapshot = pool.snapshot
             store = pool.store
             keys = pool.keys
-            why = ""
-            change = pool_changes.restart(s, pool.name) if pool.pool.roles and not outdated else None
-            groups = pool_changes.restarted_in_place(s, pool.name, outdated=outdated)
+            confirmed_reason = ""
+            change = pool_changes.restart(snapshot, pool.name) if pool.pool.roles and not outdated else None
+            groups = pool_changes.restarted_in_place(snapshot, pool.name, outdated=outdated)
             plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait, later=bool(change))
             if not (change or plans):
                 return io.out(f"{pool.address} has no {'outdated ' if outdated else ''}groups to restart")
             if not dry_run:
                 question = f"Restart {'these' if outdated else 'all'} groups of {pool.address}?"
-                why = confirm_change(
+                confirmed_reason = confirm_change(
                     question, Risk.MEDIUM, pool.address, ConfirmFlags(reason, yes, confirm), pool.place
                 )
             if change:
-                await pool.write(change, why, dry_run=dry_run)
+                await pool.write(change, confirmed_reason, dry_run=dry_run)
                 if wait and not dry_run:
                     if plans:
                         io.err("Keep this command running: it restarts the hand-written groups after the replicas.")
                     await pool.follow(seconds)
             if not dry_run:
-                await run_restarts(store, keys, plans, why, below_min=below_min, wait=wait)
+                await run_restarts(store, keys, plans, confirmed_reason, below_min=below_min, wait=wait)
 
     run_async(run())

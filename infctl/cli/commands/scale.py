@@ -43,8 +43,8 @@ def command() -> Any:
 def scale(
     target: Pool,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=0, help="Number of groups.")] = None,
-    least: Annotated[int | None, typer.Option("--min", metavar="N", min=1, help="Autoscaling's minimum.")] = None,
-    most: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
+    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=1, help="Autoscaling's minimum.")] = None,
+    maximum: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
     role: Annotated[
         str, typer.Option("--role", metavar="unified|prefill|decode", help="Role to scale. Default: unified.")
     ] = "",
@@ -60,19 +60,19 @@ def scale(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if (replicas is None) == (least is None and most is None):
+    if (replicas is None) == (minimum is None and maximum is None):
         raise UsageError("pass either --replicas, or --min and --max")
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.pool_session import open_pool
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.client.ops import pool_changes
 
-    seconds = seconds_of(timeout, "--timeout")
+    seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
         async with open_pool(target, output, endpoints, context, cluster) as pool:
-            change = pool_changes.scale(pool.snapshot, pool.name, role, replicas, least, most, below_min=below_min)
+            change = pool_changes.scale(pool.snapshot, pool.name, role, replicas, minimum, maximum, below_min=below_min)
             question = f"{pool.address} will be {change.outcome}. Continue?"
             await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
             if wait and not dry_run:

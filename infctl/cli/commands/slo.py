@@ -38,11 +38,11 @@ def slo(
 ) -> None:
     from infctl.cli.runner import run_async
 
-    found = run_async(_read(endpoints, context, cluster))
-    _show(found, output, headers=not no_headers)
-    if found.since_ms is None:
+    measurement = run_async(_read(endpoints, context, cluster))
+    _show(measurement, output, headers=not no_headers)
+    if measurement.since_ms is None:
         raise typer.Exit(4)
-    raise typer.Exit(0 if all(one.kept for one in found.standings) else 1)
+    raise typer.Exit(0 if all(standing.kept for standing in measurement.standings) else 1)
 
 
 async def _read(*find_by: str) -> SloMeasurement:
@@ -53,7 +53,7 @@ async def _read(*find_by: str) -> SloMeasurement:
         return await read_slo(store, keys)
 
 
-def _show(found: SloMeasurement, output: Output, *, headers: bool) -> None:
+def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -62,27 +62,36 @@ def _show(found: SloMeasurement, output: Output, *, headers: bool) -> None:
     from infctl.view.documents.build import as_list
     from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, objectives, spenders
 
-    documents = objectives(found.standings, found.since_ms, found.now_ms)
+    documents = objectives(measurement.standings, measurement.since_ms, measurement.now_ms)
     if output is Output.JSONL:
         print_lines(documents)
     elif output in (Output.JSON, Output.YAML):
-        whole = as_list(None, documents, found.revision) | {"kind": "ObjectiveList"}
-        (print_json if output is Output.JSON else print_yaml)(whole)
+        listing = as_list(None, documents, measurement.revision) | {"kind": "ObjectiveList"}
+        (print_json if output is Output.JSON else print_yaml)(listing)
     elif output is Output.NAME:
-        for one in documents:
-            io.out(one["metadata"]["name"])
+        for document in documents:
+            io.out(document["metadata"]["name"])
     else:
         now = datetime.now().astimezone()
-        print_table(COLUMNS, [[column.cell(one, now) for column in COLUMNS] for one in documents], headers=headers)
+        print_table(
+            COLUMNS, [[column.cell(document, now) for column in COLUMNS] for document in documents], headers=headers
+        )
         if rows := spenders(documents, now):
             io.out("")
             print_cells(SPENDERS, rows, headers=headers, flex=True)
-            if named := explained(documents):
+            if fault_id := explained(documents):
                 io.out("")
-                io.out(f"Details of a fault: infctl explain fault/{named}")
+                io.out(f"Details of a fault: infctl explain fault/{fault_id}")
         io.flush()
-        bound = sum(one.bound for one in found.damages)
-        if bound:
-            io.err(f"not counted: {bound} failed streams whose clients had been told that they were not recoverable")
-        if said := covered(found.since_ms, found.now_ms, max(one.objective.window for one in found.standings)):
-            io.err(said)
+        unrecoverable = sum(impact.bound for impact in measurement.damages)
+        if unrecoverable:
+            io.err(
+                f"not counted: {unrecoverable} failed streams "
+                "whose clients had been told that they were not recoverable"
+            )
+        if coverage := covered(
+            measurement.since_ms,
+            measurement.now_ms,
+            max(standing.objective.window for standing in measurement.standings),
+        ):
+            io.err(coverage)

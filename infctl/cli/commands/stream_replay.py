@@ -37,10 +37,10 @@ def export(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.arguments import id_of
+    from infctl.cli.arguments import parse_stream_id
     from infctl.cli.runner import run_async
 
-    run_async(_export(id_of(stream), file, endpoints, context, cluster))
+    run_async(_export(parse_stream_id(stream), file, endpoints, context, cluster))
 
 
 async def _export(stream: str, file: str, *find_by: str) -> None:
@@ -48,25 +48,25 @@ async def _export(stream: str, file: str, *find_by: str) -> None:
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.diagnose.incidents import written_aside
-    from infctl.client.diagnose.replay import saved, text_of
+    from infctl.client.diagnose.incidents import write_atomically
+    from infctl.client.diagnose.replay import build_export, text_of
     from infctl.client.query.streams import fetch_details
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        told, *others = await fetch_details(store, keys, place, stream, content=True)
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        details, *others = await fetch_details(store, keys, cluster_target, stream, content=True)
     if others:
-        names = ", ".join(one.record.stream for one in (told, *others))
+        names = ", ".join(choice.record.stream for choice in (details, *others))
         raise UsageError(f"stream/{stream} has several choices", reason="Ambiguous", hint=f"name one: {names}")
-    assert told.word is not None
-    what = saved(told.record, told.word)
-    path = Path(file or f"{told.record.stream}.json")
+    assert details.info is not None
+    stream_export = build_export(details.record, details.info)
+    path = Path(file or f"{details.record.stream}.json")
     try:
-        async with written_aside(path) as into:
-            into.write(text_of(what).encode())
+        async with write_atomically(path) as output:
+            output.write(text_of(stream_export).encode())
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
-    io.out(f"{path}  {len(what.status.token_ids)} tokens, {what.status.phase}")
+    io.out(f"{path}  {len(stream_export.status.token_ids)} tokens, {stream_export.status.phase}")
 
 
 def replay(
@@ -80,10 +80,10 @@ def replay(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    group = target_of(on, "group").partition("/")[2]
+    group = parse_target(on, "group").partition("/")[2]
     run_async(_replay(file, group, None if at == -1 else at, key_file, endpoints, context, cluster))
 
 
@@ -92,21 +92,21 @@ async def _replay(file: str, group: str, at: int | None, key_file: str, *find_by
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.diagnose.replay import read_saved
+    from infctl.client.diagnose.replay import read_export
     from infctl.client.diagnose.replay import replay as run
     from infctl.config.security.read_api import read_token
 
-    what = read_saved(Path(file))
+    stream_export = read_export(Path(file))
     key = read_token(Path(key_file)).decode() if key_file else ""
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        found = await run(store, keys, place, what, group, at, key)
-    if found.differs is None:
-        io.out(f"all {found.tokens} tokens after token {found.at} match on group/{group}")
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        comparison = await run(store, keys, cluster_target, stream_export, group, at, key)
+    if comparison.differs is None:
+        io.out(f"all {comparison.tokens} tokens after token {comparison.at} match on group/{group}")
         return
-    expected, said = ("end of stream" if one is None else f"id {one}" for one in found.differs)
+    expected, actual = ("end of stream" if token is None else f"id {token}" for token in comparison.differs)
     raise InfctlError(
-        f"group/{group} produced {said} at token {found.at + found.tokens}, expected {expected}",
+        f"group/{group} produced {actual} at token {comparison.at + comparison.tokens}, expected {expected}",
         reason="Differs",
-        hint=f"the stream's recovery contract was {what.spec.contract}",
+        hint=f"the stream's recovery contract was {stream_export.spec.contract}",
     )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import id_of
+from infctl.cli.arguments import parse_stream_id
 from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output, TextFormat, check_output
 from infctl.cli.stream_options import (
     ClientFilter,
@@ -16,7 +16,7 @@ from infctl.cli.stream_options import (
     Older,
     StateFilter,
     Younger,
-    chosen_by,
+    build_stream_filter,
 )
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
@@ -63,8 +63,8 @@ Examples:
 
 Id = Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)]
 Tokens = Annotated[bool, typer.Option("--tokens", help="Include the output; the access is recorded.")]
-LOOK_AGAIN = 1.0  # seconds between re-evaluations of --older and --younger
-SORTS = ("age", "tokens", "moves", "group", "state", "client")
+REFILTER_INTERVAL_S = 1.0  # seconds between re-evaluations of --older and --younger
+SORT_KEYS = ("age", "tokens", "moves", "group", "state", "client")
 
 
 def command() -> Any:
@@ -95,28 +95,28 @@ def ls(
     older: Older = "",
     younger: Younger = "",
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing changes.")] = False,
-    sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORTS), help="Sort key.")] = "age",
+    sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORT_KEYS), help="Sort key.")] = "age",
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if sort_by not in SORTS:
-        raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORTS)}")
-    chosen = chosen_by(group, node, state, contract, client, older, younger)
+    if sort_by not in SORT_KEYS:
+        raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORT_KEYS)}")
+    stream_filter = build_stream_filter(group, node, state, contract, client, older, younger)
     if watch and sort_by != "age":
         raise UsageError("--sort-by cannot be combined with -w",
                          hint="infctl dashboard can sort a live list")  # fmt: skip
     from infctl.cli.runner import run_async
 
     if watch:
-        run_async(_watch(chosen, output, no_headers, endpoints, context, cluster))
+        run_async(_watch(stream_filter, output, no_headers, endpoints, context, cluster))
         return
-    run_async(_ls(chosen, sort_by, output, no_headers, endpoints, context, cluster))
+    run_async(_ls(stream_filter, sort_by, output, no_headers, endpoints, context, cluster))
 
 
-async def _watch(chosen: StreamFilter, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli.watch import watch_kinds
@@ -126,19 +126,19 @@ async def _watch(chosen: StreamFilter, output: Output, no_headers: bool, *find_b
     from infctl.view.state.snapshot import Snapshot
 
     snapshot = Snapshot()
-    if chosen.nodes:
+    if stream_filter.nodes:
         async with open_cluster(find_cluster(*find_by)) as (store, keys):
             snapshot = await read_prefixes(store, keys, ("groups",))
-    groups = chosen.places(snapshot)
+    groups = stream_filter.places(snapshot)
 
     def matches(document: Doc) -> bool:
-        return chosen.keeps(document, groups, datetime.now().astimezone())
+        return stream_filter.keeps(document, groups, datetime.now().astimezone())
 
-    again = LOOK_AGAIN if chosen.older or chosen.younger else 0.0
-    await watch_kinds({Kind.STREAM: []}, output, no_headers, matches, *find_by, again=again)
+    refilter_interval = REFILTER_INTERVAL_S if stream_filter.older or stream_filter.younger else 0.0
+    await watch_kinds({Kind.STREAM: []}, output, no_headers, matches, *find_by, refilter_interval=refilter_interval)
 
 
-async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _ls(stream_filter: StreamFilter, sort_by: str, output: Output, no_headers: bool, *find_by: str) -> None:
     import gc
     from datetime import datetime
 
@@ -153,18 +153,20 @@ async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bo
     from infctl.view.kinds import Kind
 
     gc.disable()  # as in `get`
-    place = find_cluster(*find_by)
+    cluster_target = find_cluster(*find_by)
     now = datetime.now().astimezone()
-    async with open_cluster(place) as (store, keys):
-        snapshot = await read_prefixes(store, keys, ("streams", "gateways", *(("groups",) if chosen.nodes else ())))
-    for note in await update_positions(snapshot, place):
+    async with open_cluster(cluster_target) as (store, keys):
+        snapshot = await read_prefixes(
+            store, keys, ("streams", "gateways", *(("groups",) if stream_filter.nodes else ()))
+        )
+    for note in await update_positions(snapshot, cluster_target):
         io.err(io.printable(note))
-    found = chosen.chosen(snapshot, now)
+    records = stream_filter.chosen(snapshot, now)
     if sort_by in ("tokens", "moves"):
-        found.sort(key=lambda r: -(r.committed if sort_by == "tokens" else r.migrations))
+        records.sort(key=lambda r: -(r.committed if sort_by == "tokens" else r.migrations))
     elif sort_by != "age":
-        found.sort(key=lambda r: {"group": r.group, "state": r.state, "client": r.principal}[sort_by])
-    documents = [as_document(stream_view(r.stream, r)) for r in found]
+        records.sort(key=lambda r: {"group": r.group, "state": r.state, "client": r.principal}[sort_by])
+    documents = [as_document(stream_view(r.stream, r)) for r in records]
     if output in (Output.JSON, Output.YAML):
         (print_json if output is Output.JSON else print_yaml)(as_list(Kind.STREAM, documents, snapshot.revision))
     elif output is Output.JSONL:
@@ -175,7 +177,7 @@ async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bo
         columns, cells = rows(Kind.STREAM, documents, now, wide=output is Output.WIDE)
         print_table(columns, cells, headers=not no_headers)
     else:
-        io.err(f"no matching streams in cluster {place.cluster} ({place.origin})")
+        io.err(f"no matching streams in cluster {cluster_target.cluster} ({cluster_target.origin})")
 
 
 def show(
@@ -189,7 +191,7 @@ def show(
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_show(id_of(stream), tokens, output, endpoints, context, cluster))
+    run_async(_show(parse_stream_id(stream), tokens, output, endpoints, context, cluster))
 
 
 async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
@@ -205,23 +207,28 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
     from infctl.view.models.resources import API_VERSION
     from infctl.view.streams.report import as_document, page_of
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        found = await fetch_details(store, keys, place, stream, content=tokens)
-        look = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
-    for told in found:
-        if told.silent is not None:
-            io.err(io.printable(f"note: showing data from etcd only: {told.silent.message}"))
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
+        choices = await fetch_details(store, keys, cluster_target, stream, content=tokens)
+        page_context = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
+    for details in choices:
+        if details.error is not None:
+            io.err(io.printable(f"note: showing data from etcd only: {details.error.message}"))
     if output != "text":
-        items = [as_document(told.record, told.word) for told in found]
-        listed = {"apiVersion": API_VERSION, "kind": "StreamReportList", "metadata": {"revision": None}, "items": items}
-        (print_json if output == "json" else print_yaml)(listed)
+        items = [as_document(details.record, details.info) for details in choices]
+        listing = {
+            "apiVersion": API_VERSION,
+            "kind": "StreamReportList",
+            "metadata": {"revision": None},
+            "items": items,
+        }
+        (print_json if output == "json" else print_yaml)(listing)
         return
-    for n, told in enumerate(found):
-        if n:
+    for index, details in enumerate(choices):
+        if index:
             io.out("\n")
-        print_page(page_of(look, told.record, told.word))
-        if told.word is not None and (content := told.word.content) is not None:
+        print_page(page_of(page_context, details.record, details.info))
+        if details.info is not None and (content := details.info.content) is not None:
             io.out(f"\n{io.paint('Tokens', 'bold')}\n  {' '.join(map(str, content.token_ids))}")
             io.out(f"\n{io.paint('Text', 'bold')}\n{io.printable(content.text)}")
 
@@ -231,7 +238,7 @@ def tail(
 ) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_tail(id_of(stream), tokens, endpoints, context, cluster))
+    run_async(_tail(parse_stream_id(stream), tokens, endpoints, context, cluster))
 
 
 async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
@@ -243,21 +250,27 @@ async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.query.streams import follow
 
-    place = find_cluster(*find_by)
-    before = ""
+    cluster_target = find_cluster(*find_by)
+    previous_line = ""
     write = io.err if tokens else io.out
     async with (
-        open_cluster(place) as (store, keys),
-        aclosing(follow(store, keys, place, stream, content=tokens)) as changes,
+        open_cluster(cluster_target) as (store, keys),
+        aclosing(follow(store, keys, cluster_target, stream, content=tokens)) as changes,
     ):
-        async for record, now in changes:
-            where = f" on group/{now.group}" if now.group else f": {now.lost}" if now.state == "MIGRATING" else ""
-            line = f"{now.state}{where}, epoch {now.term}.{now.attempt} at gateway/{record.owner}"
-            if now.text:
-                io.out(io.printable(now.text), end="")
+        async for record, update in changes:
+            location = (
+                f" on group/{update.group}"
+                if update.group
+                else f": {update.lost}"
+                if update.state == "MIGRATING"
+                else ""
+            )
+            line = f"{update.state}{location}, epoch {update.term}.{update.attempt} at gateway/{record.owner}"
+            if update.text:
+                io.out(io.printable(update.text), end="")
                 io.flush()
-            if line != before or not tokens:
-                write(io.printable(f"{datetime.now():%H:%M:%S} {now.committed} tokens  {line}"))
+            if line != previous_line or not tokens:
+                write(io.printable(f"{datetime.now():%H:%M:%S} {update.committed} tokens  {line}"))
                 io.flush()
-            before = line
-    write(io.printable(f"ended: {now.error or now.finish_reason}"))
+            previous_line = line
+    write(io.printable(f"ended: {update.error or update.finish_reason}"))

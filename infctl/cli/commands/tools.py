@@ -26,7 +26,7 @@ from infctl.domain.tools.execution import State
 if TYPE_CHECKING:
     from infctl.cli.confirmation import ConfirmFlags
 
-MAX_RESULT = 64 << 10  # bytes
+MAX_RESULT_BYTES = 64 << 10  # bytes
 
 HELP = """Inspect the tool calls that clients have claimed, and resolve those whose outcome is unknown.
 
@@ -104,23 +104,24 @@ async def _ls(state: State | None, client: str, output: str, no_headers: bool, *
     from infctl.view.humanize import age
     from infctl.view.reports.tools import as_documents
 
-    place = find_cluster(*find_by)
+    cluster_target = find_cluster(*find_by)
     now = datetime.now().astimezone()
-    async with open_cluster(place) as (store, keys):
+    async with open_cluster(cluster_target) as (store, keys):
         entries, revision = await list_calls(store, keys, lambda key: io.err(unreadable_warning(key)))
-    entries = [one for one in entries if state in (None, one.state) and client in ("", one.principal)]
+    entries = [entry for entry in entries if state in (None, entry.state) and client in ("", entry.principal)]
     if output != "table":
         (print_json if output == "json" else print_yaml)(as_documents(entries, revision))
     elif entries:
         rows = [
-            (str(one.key), one.state.value, one.record.execution.name, one.principal,
-             str(one.record.execution.attempts), age(one.record.created_at, now))
-            for one in entries
+            (str(entry.key), entry.state.value, entry.record.execution.name, entry.principal,
+             str(entry.record.execution.attempts), age(entry.record.created_at, now))
+            for entry in entries
         ]  # fmt: skip
         print_cells(("KEY", "STATE", "TOOL", "CLIENT", "ATTEMPTS", "AGE"), rows, headers=not no_headers, right=(4,))
     else:
         io.err(
-            f"no {'matching ' if state or client else ''}tool executions in cluster {place.cluster} ({place.origin})"
+            f"no {'matching ' if state or client else ''}tool executions "
+            f"in cluster {cluster_target.cluster} ({cluster_target.origin})"
         )
 
 
@@ -178,42 +179,44 @@ def resolve(
     from infctl.cli.runner import run_async
 
     outcome = State.SUCCEEDED if succeeded else State.FAILED if failed else State.RELEASED
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_resolve(key, client, outcome, _result(result), given, endpoints, context, cluster))
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(_resolve(key, client, outcome, _parse_result(result), confirm_flags, endpoints, context, cluster))
 
 
-def _result(text: str) -> Any:
+def _parse_result(text: str) -> Any:
     import msgspec
 
-    if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT:
-        raise UsageError(f"--result is larger than {MAX_RESULT} bytes")
+    if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT_BYTES:
+        raise UsageError(f"--result is larger than {MAX_RESULT_BYTES} bytes")
     try:
         return msgspec.json.decode(raw or b"null")
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise UsageError(f"--result: {error}", hint="""text needs double quotes: --result '"paid"'""") from None
 
 
-async def _resolve(key: str, client: str, outcome: State, result: Any, given: ConfirmFlags, *find_by: str) -> None:
+async def _resolve(
+    key: str, client: str, outcome: State, result: Any, confirm_flags: ConfirmFlags, *find_by: str
+) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.ops.tools import find_call, read_data, resolve_call, resolved
+    from infctl.client.ops.tools import encode_resolved, find_call, read_data, resolve_call
     from infctl.store.tool_records import ToolData
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = find_cluster(*find_by)
+    async with open_cluster(cluster_target) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = await read_data(store, keys, entry)
         if (entry.state, data.result) == (outcome, result):
             io.out(f"{entry.key} unchanged")
             return
-        resolved(entry, outcome)  # refuse before asking
+        encode_resolved(entry, outcome)  # refuse before asking
         question = f"Record {entry.key} as {outcome}?"
         risk = Risk.MEDIUM
         if outcome is State.RELEASED:
             question = f"Let {entry.key} run again? If it took effect, it does so twice."
             risk = Risk.HIGH
-        reason = confirm_change(question, risk, str(entry.key), given, place)
+        reason = confirm_change(question, risk, str(entry.key), confirm_flags, cluster_target)
         error = (reason or "an operator recorded it as failed") if outcome is State.FAILED else ""
         data = ToolData(arguments=data.arguments, result=result, error=error)
         await resolve_call(store, keys, entry, outcome, data, reason)

@@ -28,8 +28,8 @@ Examples:
   infctl top nodes -o json | jq '.items[].status.gpuMemoryUsedBytes'
 """
 
-EVERY = 2.0
-WHAT = ("nodes", "groups", "gpus", "gateways", "keys")
+REFRESH_INTERVAL_S = 2.0
+TOP_KINDS = ("nodes", "groups", "gpus", "gateways", "keys")
 
 
 def command() -> Any:
@@ -37,7 +37,7 @@ def command() -> Any:
 
 
 def top(
-    what: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways|keys", show_default=False)],
+    kind_name: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways|keys", show_default=False)],
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every two seconds.")] = False,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
@@ -48,47 +48,51 @@ def top(
     from infctl.cli.runner import run_async
     from infctl.view.kinds import WORDS, nearest
 
-    plural = kind.plural if (kind := WORDS.get(what)) else what
-    if plural not in WHAT:
-        near = nearest(what, list(WHAT))
+    plural = kind.plural if (kind := WORDS.get(kind_name)) else kind_name
+    if plural not in TOP_KINDS:
+        suggestion = nearest(kind_name, list(TOP_KINDS))
         raise UsageError(
-            f"top does not support {what!r}", hint=f"did you mean {near}?" if near else f"one of: {', '.join(WHAT)}"
+            f"top does not support {kind_name!r}",
+            hint=f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(TOP_KINDS)}",
         )
     if watch and output in (Output.YAML, Output.NAME):
         raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
     run_async(_top(plural, watch, output, no_headers, endpoints, context, cluster))
 
 
-async def _top(word: str, watch: bool, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _top(plural: str, watch: bool, output: Output, no_headers: bool, *find_by: str) -> None:
     import sys
     from contextlib import aclosing
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.top import rounds
+    from infctl.client.query.top import sample_loads
     from infctl.view.top.loads import TopKind
 
-    place = find_cluster(*find_by)
-    what = TopKind(word)
-    said: set[str] = set()
+    cluster_target = find_cluster(*find_by)
+    kind = TopKind(plural)
+    reported_nodes: set[str] = set()
     in_place = watch and io.is_tty(sys.stdout) and output in (Output.TABLE, Output.WIDE)
-    async with open_cluster(place) as (store, keys), aclosing(rounds(store, keys, place, what, EVERY)) as found:
-        async for one in found:
+    async with (
+        open_cluster(cluster_target) as (store, keys),
+        aclosing(sample_loads(store, keys, cluster_target, kind, REFRESH_INTERVAL_S)) as samples,
+    ):
+        async for sample in samples:
             if in_place:
                 io.out("\x1b[H\x1b[J", end="")
-            _show(one, what, output, watch=watch, headers=not no_headers)
-            for node, why in sorted(one.silent.items()):
-                if node not in said:
-                    io.err(io.printable(f"note: no sample from node/{node}: {why}"))
-            said |= set(one.silent)
-            if one.away:
-                io.err(f"etcd is unreachable ({one.away}); showing stale data")
+            _show(sample, kind, output, watch=watch, headers=not no_headers)
+            for node, problem in sorted(sample.silent.items()):
+                if node not in reported_nodes:
+                    io.err(io.printable(f"note: no sample from node/{node}: {problem}"))
+            reported_nodes |= set(sample.silent)
+            if sample.away:
+                io.err(f"etcd is unreachable ({sample.away}); showing stale data")
             io.flush()
             if not watch:
                 return
 
 
-def _show(one: TopSample, what: TopKind, output: Output, *, watch: bool, headers: bool) -> None:
+def _show(sample: TopSample, kind: TopKind, output: Output, *, watch: bool, headers: bool) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -98,21 +102,21 @@ def _show(one: TopSample, what: TopKind, output: Output, *, watch: bool, headers
     from infctl.view.top.columns import COLUMNS
 
     if output is Output.JSONL or (watch and output is Output.JSON):
-        print_lines(one.items)
+        print_lines(sample.items)
         return
     if output in (Output.JSON, Output.YAML):
-        whole = as_list(None, one.items, one.revision) | {"kind": f"{what.value[:-1].capitalize()}LoadList"}
-        (print_json if output is Output.JSON else print_yaml)(whole)
+        listing = as_list(None, sample.items, sample.revision) | {"kind": f"{kind.value[:-1].capitalize()}LoadList"}
+        (print_json if output is Output.JSON else print_yaml)(listing)
         return
     if output is Output.NAME:
-        for document in one.items:
-            io.out(f"{what.value[:-1]}/{document['metadata']['name']}")
+        for document in sample.items:
+            io.out(f"{kind.value[:-1]}/{document['metadata']['name']}")
         return
-    if not one.items:
-        io.err("no requests in the last minute" if what == "keys" else f"no {what}")
+    if not sample.items:
+        io.err("no requests in the last minute" if kind == "keys" else f"no {kind}")
         return
     now = datetime.now().astimezone()
-    columns = [column for column in COLUMNS[what] if output is Output.WIDE or not column.wide]
+    columns = [column for column in COLUMNS[kind] if output is Output.WIDE or not column.wide]
     if watch:
         io.out(f"{now:%H:%M:%S}")
-    print_table(columns, [[column.cell(d, now) for column in columns] for d in one.items], headers=headers)
+    print_table(columns, [[column.cell(d, now) for column in columns] for d in sample.items], headers=headers)

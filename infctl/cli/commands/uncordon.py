@@ -51,29 +51,43 @@ def uncordon(
 
 
 async def _uncordon(
-    nodes: list[str], labels: str, after_check: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str
+    nodes: list[str],
+    labels: str,
+    after_check: bool,
+    confirm_flags: ConfirmFlags,
+    endpoints: str,
+    context: str,
+    cluster: str,
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import confirm_change
-    from infctl.cli.multi_target import chosen, risk_of, run_each, together
+    from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.intents import set_cordon
     from infctl.client.state.read import read_prefixes
     from infctl.domain.errors import Conflict
     from infctl.view.state.node_readiness import unfit
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        nodes = await chosen(store, keys, nodes, labels)
-        reason = confirm_change(f"Uncordon {', '.join(nodes)}?", risk_of(nodes, labels), together(nodes), given, place)
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        nodes = await select_targets(store, keys, nodes, labels)
+        reason = confirm_change(
+            f"Uncordon {', '.join(nodes)}?",
+            risk_of(nodes, labels),
+            confirmation_word(nodes),
+            confirm_flags,
+            cluster_target,
+        )
 
-        async def one(node: str) -> None:
+        async def uncordon_node(node: str) -> None:
             name = node.partition("/")[2]
-            if after_check and (against := unfit(await read_prefixes(store, keys, ("nodes",)), name)):
-                raise Conflict(f"{node} stays cordoned: {'; '.join(against)}", reason="NodeUnfit", hint="infctl gpu ls")
-            done = await set_cordon(store, keys, name, cordoned=False, reason=reason)
-            io.out(f"{node} {'uncordoned' if done.changed else 'was not cordoned'}")
-            if done.drained:
+            if after_check and (problems := unfit(await read_prefixes(store, keys, ("nodes",)), name)):
+                raise Conflict(
+                    f"{node} stays cordoned: {'; '.join(problems)}", reason="NodeUnfit", hint="infctl gpu ls"
+                )
+            outcome = await set_cordon(store, keys, name, cordoned=False, reason=reason)
+            io.out(f"{node} {'uncordoned' if outcome.changed else 'was not cordoned'}")
+            if outcome.drained:
                 io.err(f"its groups stay drained: infctl undrain {node}")
 
-        await run_each(nodes, one)
+        await run_each(nodes, uncordon_node)

@@ -38,34 +38,36 @@ def undrain(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    target = target_of(target, "group", "node", "gateway")
+    target = parse_target(target, "group", "node", "gateway")
     run_async(_undrain(target, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
 
 
-async def _undrain(target: str, given: ConfirmFlags, wait: bool, endpoints: str, context: str, cluster: str) -> None:
+async def _undrain(
+    target: str, confirm_flags: ConfirmFlags, wait: bool, endpoints: str, context: str, cluster: str
+) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.progress import warn_unresponsive, watch_it
+    from infctl.cli.progress import warn_unresponsive, watch_intent
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
-    from infctl.client.ops.intents import unheard, write_intent
+    from infctl.client.ops.intents import find_unresponsive, write_intent
     from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, given, place)
+    cluster_target = find_cluster(endpoints, context, cluster)
+    async with open_cluster(cluster_target) as (store, keys):
+        reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, confirm_flags, cluster_target)
         if is_gateway(target):
             written = await write_gateway_intent(store, keys, IntentKind.UNDRAIN, target, reason)
         else:
             written = await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters={})
-            warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
+            warn_unresponsive(await find_unresponsive(store, keys, written.executors), written.executors)
         if not wait:
             io.out(f"{target} undrain requested (intent {written.intent.intent})")
             return
         # an engine that has already received SIGTERM must exit first
         limits = Limits()
-        await watch_it(store, keys, written, limits.drain_deadline, "undrain", "")
+        await watch_intent(store, keys, written, limits.drain_deadline, "undrain", "")

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import wanted
+from infctl.cli.arguments import parse_objects
 from infctl.cli.options import Cluster, ContextName, Endpoints
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
@@ -30,7 +30,7 @@ def command() -> Any:
 
 
 def wait(
-    what: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
+    addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
     condition: Annotated[
         str, typer.Option("--for", metavar="WHAT", help="ready, condition=NAME[=False], drained or deleted.")
     ] = "condition=Ready",
@@ -42,32 +42,32 @@ def wait(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    kinds = wanted(what)
+    kinds = parse_objects(addresses)
     for kind, names in kinds.items():
         if not names:
             raise UsageError(f"name the {kind.plural} to wait for", hint=f"use {kind.value}/NAME")
     from dataclasses import replace
 
-    from infctl.cli.progress import seconds_of
+    from infctl.cli.progress import parse_duration
     from infctl.cli.runner import run_async
     from infctl.view.explain.wait_condition import parse
 
-    seconds = seconds_of(timeout, "--timeout")
-    wants = {
+    seconds = parse_duration(timeout, "--timeout")
+    conditions = {
         (kind, name): replace(parse(condition, kind), generation=generation)
         for kind, names in kinds.items()
         for name in names
     }
 
-    async def waited() -> None:
+    async def run() -> None:
         from infctl.cli import io
         from infctl.cli.progress import print_progress
         from infctl.client.connect import find_cluster, open_cluster
         from infctl.client.query.wait import wait_for
 
         async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-            await wait_for(store, keys, wants, seconds, print_progress)
-        for (kind, name), want in wants.items():
-            io.out(f"{kind.value}/{name} {want}")
+            await wait_for(store, keys, conditions, seconds, print_progress)
+        for (kind, name), met_condition in conditions.items():
+            io.out(f"{kind.value}/{name} {met_condition}")
 
-    run_async(waited())
+    run_async(run())

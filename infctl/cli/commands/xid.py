@@ -70,7 +70,7 @@ def explain(
     catalogue, meaning = look_up(number, sxid=sxid)
     document = xid_document(catalogue, meaning)
     if output == "table":
-        _page(document)
+        _print_explanation(document)
         return
     from infctl.cli.output.data import print_json, print_yaml
 
@@ -91,10 +91,10 @@ def parse(
     try:
         with _open(file) as stream:
             log = SavedKernelLog(stream, name)
-            for seen in read_log(log):
-                summary.add(seen)
+            for entry in read_log(log):
+                summary.add(entry)
                 if output == "json":
-                    _print_line(seen)
+                    _print_line(entry)
     finally:  # what precedes the damage in a compressed file still counts
         if summary.rows and output == "table":
             _print_summary(summary)
@@ -132,18 +132,18 @@ def _open(file: str) -> AbstractContextManager[BinaryIO]:
         raise UsageError(f"cannot read {file}: {error.strerror}") from None
 
 
-def _print_line(seen: LogEntry) -> None:
+def _print_line(entry: LogEntry) -> None:
     """Print one document and flush it, because the log may still be growing."""
     import json
 
     from infctl.cli import io
     from infctl.view.gpu.xid import line_document
 
-    io.out(json.dumps(line_document(seen.number, seen.time, seen.line, seen.meaning), ensure_ascii=False))
+    io.out(json.dumps(line_document(entry.number, entry.time, entry.line, entry.meaning), ensure_ascii=False))
     io.flush()
 
 
-def _page(document: dict[str, Any]) -> None:
+def _print_explanation(document: dict[str, Any]) -> None:
     from infctl.cli import io
     from infctl.view.wrap import hang
 
@@ -166,8 +166,15 @@ def _page(document: dict[str, Any]) -> None:
 
         io.out()
         rows = [
-            ["/".join(e["units"]), str(e["subcode"]), e["status"], e["severity"], e["class"], e["advice"]]
-            for e in document["nvlinkEvents"]
+            [
+                "/".join(event["units"]),
+                str(event["subcode"]),
+                event["status"],
+                event["severity"],
+                event["class"],
+                event["advice"],
+            ]
+            for event in document["nvlinkEvents"]
         ]
         print_cells(["UNIT", "SUBCODE", "STATUS", "SEVERITY", "CLASS", "WHAT TO DO"], rows, headers=True, flex=True)
 
@@ -194,9 +201,9 @@ def _print_summary(summary: Summary) -> None:
     cells = [[*([row.first.time or "-"] if timed else []), *_cells(row)] for row in rows]
     print_cells(titles, cells, headers=True, right={titles.index("COUNT")}, flex=True)
     io.out()
-    many = f"{summary.lines} line{'s' if summary.lines != 1 else ''}"
+    lines = f"{summary.lines} line{'s' if summary.lines != 1 else ''}"
     gpus = f"{summary.gpus} GPU{'s' if summary.gpus != 1 else ''}"
-    io.out(f"{many} on {gpus}; the most severe class is {summary.worst}: {_CLASSES[summary.worst]}")
+    io.out(f"{lines} on {gpus}; the most severe class is {summary.worst}: {_CLASSES[summary.worst]}")
     if summary.left_out:
         io.err(f"{summary.left_out} lines omitted: the table is limited to {len(rows)} rows")
 
@@ -206,7 +213,13 @@ def _cells(row: SummaryRow) -> list[str]:
     meaning = row.first.meaning
     number = "-" if line.xid is None else f"{'SXid ' if meaning.switch else ''}{line.xid}"
     pids = ",".join(map(str, list(row.pids)[:_SHOWN_PIDS]))
-    more = len(row.pids) - _SHOWN_PIDS
+    omitted_pids = len(row.pids) - _SHOWN_PIDS
     gpu = line.pci or (f"GPU{line.instance}" if line.instance is not None else "-")
-    return [gpu, number, meaning.fault_class, str(row.count), f"{pids},+{more}" if more > 0 else pids or "-",
-            f"{meaning.name}; {meaning.advice}"]  # fmt: skip
+    return [
+        gpu,
+        number,
+        meaning.fault_class,
+        str(row.count),
+        f"{pids},+{omitted_pids}" if omitted_pids > 0 else pids or "-",
+        f"{meaning.name}; {meaning.advice}",
+    ]

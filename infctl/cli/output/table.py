@@ -37,31 +37,31 @@ def print_cells(
     `least` gives minimum widths, to line up with rows printed earlier.
     """
     rows = [[text if text.isprintable() else flat(text) for text in row] for row in rows]
-    shown = [titles, *rows] if headers else rows
-    if not shown:
+    printed_rows = [titles, *rows] if headers else rows
+    if not printed_rows:
         return list(least)
     width = io.width()
-    above = least or [0] * len(titles)
-    widths = [max(above[i], *(len(row[i]) for row in shown)) for i in range(len(titles))]
+    min_widths = least or [0] * len(titles)
+    widths = [max(min_widths[i], *(len(row[i]) for row in printed_rows)) for i in range(len(titles))]
     fixed = widths[:-1] if flex else widths
-    keep = _fitting(fixed, width)
-    sentences = flex and keep == len(fixed)
-    below = sentences and goes_below(sum(fixed) + len(_GAP) * keep, [row[-1] for row in rows], width)
+    column_count = _count_fitting_columns(fixed, width)
+    wraps_last = flex and column_count == len(fixed)
+    below = wraps_last and goes_below(sum(fixed) + len(_GAP) * column_count, [row[-1] for row in rows], width)
     colour = io.wants_colour(sys.stdout)
-    for n, row in enumerate(shown):
-        title = headers and n == 0
-        cells = [row[i].rjust(widths[i]) if i in right else row[i].ljust(widths[i]) for i in range(keep)]
+    for index, row in enumerate(printed_rows):
+        is_title = headers and index == 0
+        cells = [row[i].rjust(widths[i]) if i in right else row[i].ljust(widths[i]) for i in range(column_count)]
         lines = [_GAP.join(cells).rstrip()]
-        if sentences:
-            lines = wrap_beside(_GAP.join([*cells, ""]), row[-1], width, below=below and not title)
+        if wraps_last:
+            lines = wrap_beside(_GAP.join([*cells, ""]), row[-1], width, below=below and not is_title)
         for line in lines:
             if colour:
-                line = io.paint(line, "bold") if title else _coloured(line, row)
+                line = io.paint(line, "bold") if is_title else _colour_state(line, row)
             io.out(line)
     return widths
 
 
-def _fitting(widths: list[int], limit: int) -> int:
+def _count_fitting_columns(widths: list[int], limit: int) -> int:
     """Return how many columns fit into `limit`. 0 means unlimited."""
     if not limit:
         return len(widths)
@@ -73,10 +73,10 @@ def _fitting(widths: list[int], limit: int) -> int:
     return len(widths)
 
 
-def _coloured(line: str, row: Sequence[str]) -> str:
-    word = row[1] if len(row) > 1 else ""
-    style = _STYLE.get(tone_of(word), "")
+def _colour_state(line: str, row: Sequence[str]) -> str:
+    state = row[1] if len(row) > 1 else ""
+    style = _STYLE.get(tone_of(state), "")
     if not style:
         return line
-    at = line.find(word, len(row[0]))
-    return line if at < 0 else line[:at] + io.paint(word, style) + line[at + len(word) :]
+    start = line.find(state, len(row[0]))
+    return line if start < 0 else line[:start] + io.paint(state, style) + line[start + len(state) :]

@@ -21,8 +21,8 @@ from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import InfctlError, NotFound, PermissionDenied
 from infctl.domain.tls_failure import TlsFailure, explain
 
-CONNECT_S = 3.0
-ANSWER_S = 15.0
+CONNECT_TIMEOUT_S = 3.0
+RESPONSE_TIMEOUT_S = 15.0
 MAX_BYTES = 16 << 20
 
 T = TypeVar("T")
@@ -30,10 +30,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class ReadApi:
-    """The API of one process, whose responses must carry its `name` in the header `SIGNED`."""
+    """The API of one process, whose responses must carry its `name` in the header `NAME_HEADER`."""
 
     KIND: ClassVar[str]
-    SIGNED: ClassVar[str]
+    NAME_HEADER: ClassVar[str]
 
     name: str
     url: str
@@ -43,37 +43,43 @@ class ReadApi:
     def address(self) -> str:
         return f"{self.KIND}/{self.name}"
 
-    async def fetch(self, path: str, kind: type[T], *, most: int = MAX_BYTES) -> T:
+    async def fetch(self, path: str, kind: type[T], *, max_bytes: int = MAX_BYTES) -> T:
         """Fetch and decode JSON. Raises NotFound, PermissionDenied or the error from `unreachable`."""
-        async with self.get(path, ANSWER_S) as answer:
+        async with self.get(path, RESPONSE_TIMEOUT_S) as response:
             body = bytearray()
-            async for piece in answer.aiter_bytes():
+            async for piece in response.aiter_bytes():
                 body += piece
-                if len(body) > most:
-                    raise self.unreachable(f"returned more than {most >> 20} MiB")
+                if len(body) > max_bytes:
+                    raise self.unreachable(f"returned more than {max_bytes >> 20} MiB")
             try:
                 return msgspec.json.decode(body, type=kind)
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 raise self.unreachable(f"returned an invalid response: {error}") from None
 
     @asynccontextmanager
-    async def get(self, path: str, patience: float | None) -> AsyncIterator[httpx.Response]:
-        """Yield a 200 response from the expected process. `patience` is the read timeout; None disables it."""
-        limit = httpx.Timeout(ANSWER_S, connect=CONNECT_S, read=patience)
-        heard = False
+    async def get(self, path: str, read_timeout: float | None) -> AsyncIterator[httpx.Response]:
+        """Yield a 200 response from the expected process. `read_timeout` is the read timeout; None disables it."""
+        timeout = httpx.Timeout(RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S, read=read_timeout)
+        has_responded = False
         try:
-            async with self.http.stream("GET", self.url + path, timeout=limit) as answer:
-                heard = True
-                if (who := answer.headers.get(self.SIGNED, "")) != self.name:
-                    raise self.unreachable(f"is served by {f'{self.KIND}/{who}' if who else 'another program'}")
-                if answer.status_code != 200:
-                    raise self._refused(answer.status_code, await answer.aread())
-                yield answer
+            async with self.http.stream("GET", self.url + path, timeout=timeout) as response:
+                has_responded = True
+                if (responder := response.headers.get(self.NAME_HEADER, "")) != self.name:
+                    raise self.unreachable(
+                        f"is served by {f'{self.KIND}/{responder}' if responder else 'another program'}"
+                    )
+                if response.status_code != 200:
+                    raise self._error_for_status(response.status_code, await response.aread())
+                yield response
         except (httpx.HTTPError, httpx.InvalidURL, httpx.StreamError, OSError) as error:
-            if not heard and self.url.startswith("https://") and (known := self._tls_failure(error)) is not None:
-                problem = self.unreachable(f"cannot be queried: {known.message}")
-                problem.reason = known.reason
-                problem.hint = known.hint
+            if (
+                not has_responded
+                and self.url.startswith("https://")
+                and (tls_failure := self._tls_failure(error)) is not None
+            ):
+                problem = self.unreachable(f"cannot be queried: {tls_failure.message}")
+                problem.reason = tls_failure.reason
+                problem.hint = tls_failure.hint
                 raise problem from None
             raise self.unreachable(f"is not responding: {str(error) or type(error).__name__}") from None
 
@@ -82,25 +88,25 @@ class ReadApi:
         hung_up = isinstance(error, httpx.RemoteProtocolError | httpx.ReadError)
         return explain("tls alert" if hung_up else str(error), self.address)
 
-    def unreachable(self, why: str) -> InfctlError:
+    def unreachable(self, problem: str) -> InfctlError:
         """Build the error for a failed or invalid response."""
         raise NotImplementedError
 
-    def _refused(self, status: int, body: bytes) -> InfctlError:
+    def _error_for_status(self, status: int, body: bytes) -> InfctlError:
         try:
-            said = str(msgspec.json.decode(body)["error"]["message"])
+            message = str(msgspec.json.decode(body)["error"]["message"])
         except (msgspec.MsgspecError, KeyError, TypeError):
-            said = f"status {status}"
+            message = f"status {status}"
         if status == 401:
             return PermissionDenied(
-                f"the read API of {self.address} denied access: {said}",
+                f"the read API of {self.address} denied access: {message}",
                 hint="set INFCTL_READ_TOKEN_FILE, or read_token_file in the context, to a file with its token",
             )
         if status == 403:
-            return PermissionDenied(f"{self.address}: {said}")
+            return PermissionDenied(f"{self.address}: {message}")
         if status == 404:
-            return NotFound(said)
-        return InfctlError(f"the read API of {self.address}: {said}", reason="ReadApiError")
+            return NotFound(message)
+        return InfctlError(f"the read API of {self.address}: {message}", reason="ReadApiError")
 
     @property
     def is_local(self) -> bool:
@@ -110,26 +116,26 @@ class ReadApi:
 
 @asynccontextmanager
 async def open_http(
-    url: str, place: ClusterTarget, headers: Mapping[str, str] | None = None
+    url: str, cluster_target: ClusterTarget, headers: Mapping[str, str] | None = None
 ) -> AsyncIterator[httpx.AsyncClient]:
     """Yield an HTTP client with the cluster's token and certificates. Raises ConfigError."""
-    shown = dict(headers or {})
-    if place.read_token_file is not None:
-        shown["authorization"] = f"Bearer {read_token(place.read_token_file).decode()}"
-    verify = _certificates(place) if url.startswith("https://") else _no_authority()
-    async with httpx.AsyncClient(headers=shown, verify=verify, trust_env=False) as http:
+    all_headers = dict(headers or {})
+    if cluster_target.read_token_file is not None:
+        all_headers["authorization"] = f"Bearer {read_token(cluster_target.read_token_file).decode()}"
+    verify = _cluster_tls_context(cluster_target) if url.startswith("https://") else _empty_tls_context()
+    async with httpx.AsyncClient(headers=all_headers, verify=verify, trust_env=False) as http:
         yield http
 
 
 @cache
-def _no_authority() -> ssl.SSLContext:
+def _empty_tls_context() -> ssl.SSLContext:
     """Return an empty context for plain HTTP; otherwise httpx spends 30 ms per client loading the system CAs."""
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
-def _certificates(place: ClusterTarget) -> ssl.SSLContext:
+def _cluster_tls_context(cluster_target: ClusterTarget) -> ssl.SSLContext:
     """Reuse the etcd certificates, since a cluster usually has one CA."""
-    files = check_files(place.tls, place.origin)
+    files = check_files(cluster_target.tls, cluster_target.origin)
     context = ssl.create_default_context(cafile=str(files.ca) if files and files.ca else None)
     if files and files.cert and files.key:
         context.load_cert_chain(files.cert, files.key)

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from infctl.client.api.base import ANSWER_S, ReadApi, open_http
+from infctl.client.api.base import RESPONSE_TIMEOUT_S, ReadApi, open_http
 from infctl.client.connect import ClusterTarget
 from infctl.domain.errors import NodeUnreachable
 from infctl.store.records import NodeLease
@@ -54,7 +54,7 @@ class DaemonApi(ReadApi):
 
     __slots__ = ()
     KIND: ClassVar[str] = "node"
-    SIGNED: ClassVar[str] = "x-infctl-node"
+    NAME_HEADER: ClassVar[str] = "x-infctl-node"
 
     async def launches(self, group: str) -> list[LaunchInfo]:
         """Return the group's launches, newest first."""
@@ -70,8 +70,8 @@ class DaemonApi(ReadApi):
 
     async def bundle(self, incident: str) -> AsyncIterator[bytes]:
         """Yield an incident's tar.gz in chunks."""
-        async with self.get(f"/v1/incidents/{quote(incident, safe='')}/bundle", ANSWER_S) as answer:
-            async for piece in answer.aiter_raw():
+        async with self.get(f"/v1/incidents/{quote(incident, safe='')}/bundle", RESPONSE_TIMEOUT_S) as response:
+            async for piece in response.aiter_raw():
                 yield piece
 
     async def log(
@@ -79,14 +79,14 @@ class DaemonApi(ReadApi):
     ) -> AsyncIterator[tuple[str, bool]]:
         """Yield (chunk of whole lines, whether some of the requested earlier lines are missing)."""
         path = f"/v1/groups/{group}/launches/{launch}/log?lines={lines}{'&follow=1' if follow else ''}"
-        async with self.get(path, None if follow else ANSWER_S) as answer:
-            cut = answer.headers.get("x-infctl-cut") == "1"
-            async for text in answer.aiter_text():
+        async with self.get(path, None if follow else RESPONSE_TIMEOUT_S) as response:
+            cut = response.headers.get("x-infctl-cut") == "1"
+            async for text in response.aiter_text():
                 yield text, cut
 
-    def unreachable(self, why: str) -> NodeUnreachable:
+    def unreachable(self, problem: str) -> NodeUnreachable:
         return NodeUnreachable(
-            f"the read API of {self.address} at {self.url} {why}",
+            f"the read API of {self.address} at {self.url} {problem}",
             hint="it listens on loopback only; run infctl on that host, or set readApi.listen in its node.yaml"
             if self.is_local
             else "check that infctl-noded is running and reachable from here",
@@ -94,7 +94,7 @@ class DaemonApi(ReadApi):
 
 
 @asynccontextmanager
-async def open_daemon(lease: NodeLease, place: ClusterTarget) -> AsyncIterator[DaemonApi]:
+async def open_daemon(lease: NodeLease, cluster_target: ClusterTarget) -> AsyncIterator[DaemonApi]:
     """Connect to the daemon that holds this lease. Raises ConfigError or NodeUnreachable."""
     if not lease.address:
         raise NodeUnreachable(
@@ -103,5 +103,5 @@ async def open_daemon(lease: NodeLease, place: ClusterTarget) -> AsyncIterator[D
             hint=f"for the reason, run journalctl -u infctl-noded on {lease.node}",
         )
     url = lease.address if "://" in lease.address else f"http://{lease.address}"
-    async with open_http(url, place) as http:
+    async with open_http(url, cluster_target) as http:
         yield DaemonApi(lease.node, url, http)

@@ -22,8 +22,8 @@ from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.client.demo.fault import Fault, InjectedFault, Target
-from infctl.client.demo.report import Arrivals, DemoOutcome, first
-from infctl.client.demo.traffic import RequestCounts, dispatches, flush_cache, small_requests
+from infctl.client.demo.report import Arrivals, DemoOutcome, first_event
+from infctl.client.demo.traffic import RequestCounts, fetch_dispatches, flush_cache, send_small_requests
 from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
 from infctl.client.local.cluster import ClusterAddresses, LocalCluster, OnProgress
 from infctl.client.local.observer import Observer
@@ -64,21 +64,21 @@ class Options:
     @property
     def stream_deadline(self) -> float:
         """Timeout for stream and reference together; generous, so that a slow machine does not fail the demo."""
-        a_token = 0.05 if self.engine is Engine.SIM else 0.5
-        return 120.0 + 4 * self.tokens * a_token
+        seconds_per_token = 0.05 if self.engine is Engine.SIM else 0.5
+        return 120.0 + 4 * self.tokens * seconds_per_token
 
 
 class Demo:
     """One demo run. A leading newline in a progress message interrupts the model's output, which `text` receives."""
 
-    def __init__(self, options: Options, on_progress: OnProgress, text: Callable[[str], None]) -> None:
+    def __init__(self, options: Options, on_progress: OnProgress, on_text: Callable[[str], None]) -> None:
         options.check()
         self.options = options
         self._on_progress = on_progress
-        self._text = text
+        self._on_text = on_text
         self._arrivals = [Arrivals() for _ in range(options.streams)]
         self._verdict: list[dict[str, Any]] = []
-        self._reached = asyncio.Event()
+        self._fault_token_reached = asyncio.Event()
         self._opened = asyncio.Event()
         self._reference_done = asyncio.Event()
 
@@ -87,10 +87,10 @@ class Demo:
         root = Path(tempfile.mkdtemp(prefix="infctl-demo-"))
         cluster = LocalCluster(Layout(root), self._on_progress)
         try:
-            running = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
-            store = EtcdStore([running.endpoint])
+            addresses = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
+            store = EtcdStore([addresses.endpoint])
             try:
-                return await self._play(cluster, running, store)
+                return await self._run_scenario(cluster, addresses, store)
             finally:
                 await store.close()
         finally:
@@ -108,34 +108,34 @@ class Demo:
                 else:
                     await asyncio.to_thread(shutil.rmtree, root, True)
 
-    async def _play(self, cluster: LocalCluster, running: ClusterAddresses, store: EtcdStore) -> DemoOutcome:
+    async def _run_scenario(self, cluster: LocalCluster, addresses: ClusterAddresses, store: EtcdStore) -> DemoOutcome:
         observer = Observer(store, cluster.keys)
         await observer.start()
         group, other = GROUPS
-        tally = RequestCounts()
+        request_counts = RequestCounts()
         try:
             async with (
-                self._witness(running.gateway, group, other) as (reading, go),
+                self._run_witness(addresses.gateway, group, other) as (witness_task, start_streams),
                 asyncio.timeout(self.options.stream_deadline),
             ):
                 if self.options.reference_first:
-                    await self._wait(self._reference_done, reading)
+                    await self._wait(self._reference_done, witness_task)
                     await self._flush(store, cluster, other)
-                    go()
-                await self._wait(self._opened, reading)
-                record = await self._stream_record(store, cluster, reading)
+                    start_streams()
+                await self._wait(self._opened, witness_task)
+                record = await self._wait_for_stream_record(store, cluster, witness_task)
                 before = await self._current_launch(store, cluster, record.group)
-                struck = await self._inject(store, cluster, record.group, reading)
-                every = 0.025 if self.options.engine is Engine.SIM else 1.0 if self.options.model else 0.2
-                traffic = asyncio.create_task(small_requests(running.gateway, every, tally))
+                injected = await self._inject(store, cluster, record.group, witness_task)
+                interval = 0.025 if self.options.engine is Engine.SIM else 1.0 if self.options.model else 0.2
+                traffic = asyncio.create_task(send_small_requests(addresses.gateway, interval, request_counts))
                 try:
-                    seen = await self._after(observer, running, before, struck)
+                    observations = await self._observe_migration(observer, addresses, before, injected)
                 finally:
                     traffic.cancel()
                     await asyncio.gather(traffic, return_exceptions=True)
-                await reading
-            after = await self._relaunched(store, cluster, record.group, before, struck)
-            seen.after, seen.dispatched = after, await dispatches(running.admin)
+                await witness_task
+            after = await self._wait_for_relaunch(store, cluster, record.group, before, injected)
+            observations.after, observations.dispatched = after, await fetch_dispatches(addresses.admin)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"the streams did not finish within {self.options.stream_deadline:.0f} s",
@@ -143,13 +143,13 @@ class Demo:
             ) from None
         finally:
             await observer.stop()
-        seen.events = observer.events
-        seen.noticed = observer.noticed
-        seen.tally = tally
-        return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, seen)
+        observations.events = observer.events
+        observations.noticed = observer.noticed
+        observations.request_counts = request_counts
+        return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, observations)
 
     async def _inject(
-        self, store: EtcdStore, cluster: LocalCluster, group: str, reading: asyncio.Task[None]
+        self, store: EtcdStore, cluster: LocalCluster, group: str, witness_task: asyncio.Task[None]
     ) -> InjectedFault | None:
         if self.options.fault is Fault.NONE:
             return None
@@ -157,23 +157,23 @@ class Demo:
         if status is None:
             raise NotReady(f"group/{group} has no status")
         target = Target(decode(GroupStatus, status.value).pid)
-        await self._wait(self._reached, reading)
-        struck = target.strike(self.options.fault)
-        self._on_progress(f"\n{struck.what} of group/{group}")
-        return struck
+        await self._wait(self._fault_token_reached, witness_task)
+        injected = target.inject(self.options.fault)
+        self._on_progress(f"\n{injected.what} of group/{group}")
+        return injected
 
-    async def _after(
-        self, observer: Observer, running: ClusterAddresses, before: GroupLaunch, struck: InjectedFault | None
+    async def _observe_migration(
+        self, observer: Observer, addresses: ClusterAddresses, before: GroupLaunch, injected: InjectedFault | None
     ) -> Observations:
         """Wait until the first stream has migrated, and a second longer, while background requests run."""
-        seen = Observations(self._arrivals, self._verdict, before, struck)
-        if struck is not None:
+        observations = Observations(self._arrivals, self._verdict, before, injected)
+        if injected is not None:
             subject = f"stream/{self._arrivals[0].id}"
             await observer.until(lambda: before.launch in observer.noticed, 30.0)
-            seen.dispatched_at_notice = await dispatches(running.admin)
-            await observer.until(lambda: first(observer.events, "stream.resumed", subject) is not None, 30.0)
+            observations.dispatched_at_notice = await fetch_dispatches(addresses.admin)
+            await observer.until(lambda: first_event(observer.events, "stream.resumed", subject) is not None, 30.0)
             await asyncio.sleep(1.0)
-        return seen
+        return observations
 
     async def _flush(self, store: EtcdStore, cluster: LocalCluster, group: str) -> None:
         """Flush the group's KV cache, so that the replay does not benefit from the reference run."""
@@ -187,62 +187,62 @@ class Demo:
         self._on_progress(f"could not flush the cache of group/{group}: prefill_ms will be too low")
 
     async def _current_launch(self, store: EtcdStore, cluster: LocalCluster, group: str) -> GroupLaunch:
-        found = await store.get(cluster.keys.group_generation(group))
-        if found is None:
+        kv = await store.get(cluster.keys.group_generation(group))
+        if kv is None:
             raise NotReady(f"group/{group} has no generation")
-        generation = decode(Generation, found.value)
+        generation = decode(Generation, kv.value)
         return GroupLaunch(group, generation.launch, generation.generation)
 
-    async def _relaunched(
-        self, store: EtcdStore, cluster: LocalCluster, group: str, before: GroupLaunch, struck: InjectedFault | None
+    async def _wait_for_relaunch(
+        self, store: EtcdStore, cluster: LocalCluster, group: str, before: GroupLaunch, injected: InjectedFault | None
     ) -> GroupLaunch:
         """Return the group's registration, waiting for a new launch if a fault was injected."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + (30.0 if struck is not None else 0.0)
+        deadline = loop.time() + (30.0 if injected is not None else 0.0)
         while True:
             with contextlib.suppress(StoreError):
-                side = await self._current_launch(store, cluster, group)
-                if side.launch != before.launch or loop.time() >= until:
-                    return side
-            if loop.time() >= until:
+                current = await self._current_launch(store, cluster, group)
+                if current.launch != before.launch or loop.time() >= deadline:
+                    return current
+            if loop.time() >= deadline:
                 return before
             await asyncio.sleep(0.1)
 
-    async def _stream_record(
-        self, store: EtcdStore, cluster: LocalCluster, reading: asyncio.Task[None]
+    async def _wait_for_stream_record(
+        self, store: EtcdStore, cluster: LocalCluster, witness_task: asyncio.Task[None]
     ) -> StreamRecord:
         """Wait until the first stream's record names its group."""
         async with asyncio.timeout(10.0):
-            while not reading.done():
-                found = await store.get(cluster.keys.stream(self._arrivals[0].id))
-                if found is not None and (record := decode(StreamRecord, found.value)).group:
+            while not witness_task.done():
+                kv = await store.get(cluster.keys.stream(self._arrivals[0].id))
+                if kv is not None and (record := decode(StreamRecord, kv.value)).group:
                     return record
                 await asyncio.sleep(0.02)
         raise NotReady("the stream ended before it was recorded", hint=self._arrivals[0].error)
 
-    async def _wait(self, event: asyncio.Event, reading: asyncio.Task[None]) -> None:
+    async def _wait(self, event: asyncio.Event, witness_task: asyncio.Task[None]) -> None:
         """Wait for `event`; fail if the witness exits first."""
         waiting = asyncio.create_task(event.wait())
         try:
-            await asyncio.wait({waiting, reading}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({waiting, witness_task}, return_when=asyncio.FIRST_COMPLETED)
             if not event.is_set():
-                await reading  # raises the witness's own error, if any
-                why = next((a.error for a in self._arrivals if a.error), "the witness exited")
-                raise InfctlError(f"the stream ended before the fault: {why}", reason="StreamFailed")
+                await witness_task  # raises the witness's own error, if any
+                problem = next((a.error for a in self._arrivals if a.error), "the witness exited")
+                raise InfctlError(f"the stream ended before the fault: {problem}", reason="StreamFailed")
         finally:
             waiting.cancel()
 
     @asynccontextmanager
-    async def _witness(
+    async def _run_witness(
         self, url: str, group: str, other: str
     ) -> AsyncIterator[tuple[asyncio.Task[None], Callable[[], None]]]:
         """Run the witness; yield the task that reads its output and a function that starts its streams."""
-        o = self.options
+        options = self.options
         argv = [sys.executable, "-m", "infctl.client.demo.witness", "--url", url, "--model", MODEL]
-        argv += ["--chat", "--prompt", _QUESTION] if o.model else ["--prompt", _PROMPT]
-        argv += ["--tokens", str(o.tokens), "--streams", str(o.streams)]
+        argv += ["--chat", "--prompt", _QUESTION] if options.model else ["--prompt", _PROMPT]
+        argv += ["--tokens", str(options.tokens), "--streams", str(options.streams)]
         argv += ["--group", group, "--reference", other]
-        argv += ["--reference-first"] if o.reference_first else []
+        argv += ["--reference-first"] if options.reference_first else []
         process = await asyncio.create_subprocess_exec(
             *argv,
             stdin=subprocess.PIPE,
@@ -251,18 +251,18 @@ class Demo:
             limit=1 << 24,
             start_new_session=True,  # the driver handles Ctrl-C
         )
-        reading = asyncio.create_task(self._read(process))
+        witness_task = asyncio.create_task(self._read(process))
         assert process.stdin is not None
         stdin = process.stdin
         try:
-            yield reading, lambda: stdin.write(b"go\n")
+            yield witness_task, lambda: stdin.write(b"go\n")
         finally:
             if process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
-            await asyncio.wait({reading}, timeout=5.0)
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+            await asyncio.wait({witness_task}, timeout=5.0)
+            witness_task.cancel()
+            await asyncio.gather(witness_task, return_exceptions=True)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(process.wait(), 5.0)
 
@@ -277,21 +277,21 @@ class Demo:
 
     def _on_message(self, line: dict[str, Any]) -> None:
         match line:
-            case {"kind": "opened", "stream": n, "id": name}:
-                self._arrivals[n].id = name
-                if n == 0:
+            case {"kind": "opened", "stream": stream, "id": name}:
+                self._arrivals[stream].id = name
+                if stream == 0:
                     self._opened.set()
-            case {"kind": "frame", "stream": n, "n": count, "total": total, "text": text, "t": t}:
+            case {"kind": "frame", "stream": stream, "n": count, "total": total, "text": text, "t": arrived_at}:
                 if count:
-                    self._arrivals[n].frames.append((total, t))
-                if n == 0:
-                    self._text(text)
+                    self._arrivals[stream].frames.append((total, arrived_at))
+                if stream == 0:
+                    self._on_text(text)
                     if total >= self.options.at:
-                        self._reached.set()
-            case {"kind": "ended", "stream": n, "error": error}:
-                self._arrivals[n].error = error
-                if n == 0:
-                    self._text("\n")
+                        self._fault_token_reached.set()
+            case {"kind": "ended", "stream": stream, "error": error}:
+                self._arrivals[stream].error = error
+                if stream == 0:
+                    self._on_text("\n")
             case {"kind": "reference", "group": group}:
                 self._on_progress(f"the witness requests an uninterrupted reference run from group/{group}")
             case {"kind": "referred"}:
@@ -305,9 +305,9 @@ class Demo:
 @contextlib.contextmanager
 def _ignore_sigint() -> Any:
     """Ignore SIGINT, then restore the previous handler."""
-    before = signal.getsignal(signal.SIGINT)
+    previous_handler = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before if before is not None else signal.SIG_DFL)
+        signal.signal(signal.SIGINT, previous_handler if previous_handler is not None else signal.SIG_DFL)

@@ -35,7 +35,7 @@ class Target:
     def __init__(self, main_pid: int) -> None:
         self._tree = tree(main_pid)
 
-    def strike(self, fault: Fault) -> InjectedFault:
+    def inject(self, fault: Fault) -> InjectedFault:
         """Kill or freeze; psutil checks the start time, so no other process is hit."""
         rank, title = self._tree.ranks[-1]
         if fault is Fault.FREEZE_RANK:

@@ -45,7 +45,7 @@ class DemoOutcome:
     timeline: list[str] = field(default_factory=list)
 
     @property
-    def kept(self) -> bool:
+    def passed(self) -> bool:
         return not self.problems
 
 
@@ -75,11 +75,11 @@ class Arrivals:
         return max(0.0, (after[0] - before[-1] - self.spacing(fault_at)) * 1000.0)
 
 
-def first(events: Sequence[EventRecord], kind: str, subject: str) -> EventRecord | None:
+def first_event(events: Sequence[EventRecord], kind: str, subject: str) -> EventRecord | None:
     return next((e for e in events if e.kind == kind and e.subject == subject), None)
 
 
-def number(event: EventRecord | None, name: str) -> float | None:
+def numeric_field(event: EventRecord | None, name: str) -> float | None:
     """Return a numeric field of an event, or None."""
     value = event.fields.get(name) if event is not None else None
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None

@@ -18,26 +18,26 @@ class RequestCounts:
     served: int = 0
 
 
-async def small_requests(url: str, every: float, tally: RequestCounts) -> None:
-    """Send a one-token request every `every` seconds until cancelled, and count the responses."""
+async def send_small_requests(url: str, interval: float, counts: RequestCounts) -> None:
+    """Send a one-token request every `interval` seconds until cancelled, and count the responses."""
     body = {"model": MODEL, "prompt": "Say", "max_tokens": 1, "temperature": 0}
     async with httpx.AsyncClient(base_url=url, timeout=30.0, trust_env=False) as http:
 
-        async def one() -> None:
-            tally.sent += 1
+        async def send_request() -> None:
+            counts.sent += 1
             try:
                 response = await http.post("/v1/completions", json=body)
             except httpx.HTTPError:
                 return
-            tally.served += response.status_code == 200
+            counts.served += response.status_code == 200
 
         running: set[asyncio.Task[None]] = set()
         try:
             while True:
-                task = asyncio.create_task(one())
+                task = asyncio.create_task(send_request())
                 running.add(task)
                 task.add_done_callback(running.discard)
-                await asyncio.sleep(every)
+                await asyncio.sleep(interval)
         finally:
             if running:
                 await asyncio.wait(running, timeout=5.0)
@@ -59,11 +59,11 @@ async def flush_cache(url: str, api_key: str) -> bool:
     return False
 
 
-async def dispatches(admin: str) -> dict[str, tuple[int, float]]:
+async def fetch_dispatches(admin: str) -> dict[str, tuple[int, float]]:
     """Return (requests sent, epoch ms of the last) by launch; empty if the gateway does not respond."""
     try:
         async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
-            found = (await http.get(f"{admin}/v1/launches")).json()
-        return {k: (int(v["dispatched"]), float(v["last_dispatch_at_ms"])) for k, v in found.items()}
+            launches = (await http.get(f"{admin}/v1/launches")).json()
+        return {k: (int(v["dispatched"]), float(v["last_dispatch_at_ms"])) for k, v in launches.items()}
     except (httpx.HTTPError, ValueError, KeyError, TypeError):
         return {}

@@ -20,7 +20,7 @@ import httpx
 
 from infctl.client.token_check import Received, compare
 
-_READ_S = 120.0
+_READ_TIMEOUT_S = 120.0
 
 
 class Witness:
@@ -45,29 +45,29 @@ class Witness:
         }
 
     async def run(self) -> bool:
-        timeout = httpx.Timeout(10.0, read=_READ_S, pool=None)
+        timeout = httpx.Timeout(10.0, read=_READ_TIMEOUT_S, pool=None)
         limits = httpx.Limits(max_connections=None)
         async with httpx.AsyncClient(base_url=self._args.url, timeout=timeout, limits=limits, trust_env=False) as http:
             references = []
             if self._args.reference_first:
-                references = await self._references(http)
+                references = await self._fetch_references(http)
                 await asyncio.to_thread(sys.stdin.readline)
-            ended = await asyncio.gather(*(self._stream(http, i) for i in range(self._args.streams)))
+            errors = await asyncio.gather(*(self._read_stream(http, i) for i in range(self._args.streams)))
             if not self._args.reference_first:
-                references = await self._references(http)
-        counts = []
-        for received, reference, error in zip(self._received, references, ended, strict=True):
-            count = asdict(compare(received, reference or []))
+                references = await self._fetch_references(http)
+        verdicts = []
+        for received, reference, error in zip(self._received, references, errors, strict=True):
+            verdict = asdict(compare(received, reference or []))
             if error:
-                count["faults"] = [*count["faults"], error]
+                verdict["faults"] = [*verdict["faults"], error]
             if reference is None:
-                count["faults"] = [*count["faults"], "no reference run to compare with"]
-                count["exact"] = False
-            counts.append(count)
-        self._emit(kind="verdict", streams=counts)
-        return all(c["exact"] and not c["lost"] and not c["repeated"] and not c["faults"] for c in counts)
+                verdict["faults"] = [*verdict["faults"], "no reference run to compare with"]
+                verdict["exact"] = False
+            verdicts.append(verdict)
+        self._emit(kind="verdict", streams=verdicts)
+        return all(v["exact"] and not v["lost"] and not v["repeated"] and not v["faults"] for v in verdicts)
 
-    async def _stream(self, http: httpx.AsyncClient, stream: int) -> str:
+    async def _read_stream(self, http: httpx.AsyncClient, stream: int) -> str:
         """Read a stream to its end; return an error message, or "" on success."""
         body = {**self.body(stream), "stream": True}
         headers = {"x-infctl-group": self._args.group, "x-infctl-stream-ids": "on"}
@@ -96,7 +96,7 @@ class Witness:
                                 return self._end(stream, str(frame["error"].get("message", frame["error"])))
                             choice = (frame.get("choices") or [{}])[0]
                             finish = choice.get("finish_reason") or finish
-                            self._frame(stream, choice, event_id, now)
+                            self._on_frame(stream, choice, event_id, now)
                         data = ""
                         event_id = ""
         except (httpx.HTTPError, ValueError) as error:
@@ -107,7 +107,7 @@ class Witness:
             return self._end(stream, f"finish_reason is {finish!r}, expected 'length'")
         return self._end(stream, "")
 
-    def _frame(self, stream: int, choice: dict[str, Any], event_id: str, now: float) -> None:
+    def _on_frame(self, stream: int, choice: dict[str, Any], event_id: str, now: float) -> None:
         ids = choice.get("token_ids") or []
         received = self._received[stream]
         if ids:
@@ -122,13 +122,13 @@ class Witness:
         self._emit(kind="ended", stream=stream, error=error)
         return error
 
-    async def _references(self, http: httpx.AsyncClient) -> list[list[int] | None]:
+    async def _fetch_references(self, http: httpx.AsyncClient) -> list[list[int] | None]:
         self._emit(kind="reference", group=self._args.reference)
-        found = await asyncio.gather(*(self._reference(http, i) for i in range(self._args.streams)))
+        references = await asyncio.gather(*(self._fetch_reference(http, i) for i in range(self._args.streams)))
         self._emit(kind="referred")
-        return list(found)
+        return list(references)
 
-    async def _reference(self, http: httpx.AsyncClient, stream: int) -> list[int] | None:
+    async def _fetch_reference(self, http: httpx.AsyncClient, stream: int) -> list[int] | None:
         """Send the same request, without streaming, to the other group."""
         headers = {"x-infctl-group": self._args.reference}
         for _ in range(3):

@@ -18,7 +18,7 @@ from infctl.domain.errors import DeadlineExceeded, InfctlError
 
 MODULE = "infctl_daemon.gpu.doctor"
 ANSWERS = ("ok", "bad", "unknown")
-_SLACK = 60.0  # seconds for reading the kernel log, killing stuck checks and a slow start
+_SLACK_S = 60.0  # seconds for reading the kernel log, killing stuck checks and a slow start
 _MAX_BYTES = 4 * 2**20
 
 
@@ -56,9 +56,9 @@ class DoctorOptions:
     more: Sequence[str] = field(default=())
 
     def argv(self) -> list[str]:
-        words = [sys.executable, "-m", MODULE, "--json", "--deadline", f"{self.deadline:g}"]
+        argv = [sys.executable, "-m", MODULE, "--json", "--deadline", f"{self.deadline:g}"]
         if self.canary:
-            words += ["--canary", str(self.canary), "--canary-deadline", f"{self.canary_deadline:g}"]
+            argv += ["--canary", str(self.canary), "--canary-deadline", f"{self.canary_deadline:g}"]
         for flag, value in (
             ("--python", self.python),
             ("--kernel-log", self.kernel_log),
@@ -66,25 +66,25 @@ class DoctorOptions:
             ("--state-dir", self.state_dir),
         ):
             if value:
-                words.append(f"{flag}={value}")
-        return [*words, *self.more]
+                argv.append(f"{flag}={value}")
+        return [*argv, *self.more]
 
     @property
     def limit(self) -> float:
         """The overall timeout in seconds. A level may take two rounds, each with as long again for importing torch."""
-        return 2 * self.deadline + 4 * self.canary_deadline * max(0, self.canary - 1) + _SLACK
+        return 2 * self.deadline + 4 * self.canary_deadline * max(0, self.canary - 1) + _SLACK_S
 
 
 async def examine(
-    request: DoctorOptions, on_progress: Callable[[str], None] = lambda _: None, after: float = 0.0
+    options: DoctorOptions, on_progress: Callable[[str], None] = lambda _: None, slow_after: float = 0.0
 ) -> HostReport:
-    """Run the doctor; `on_progress` receives the name of each step that takes longer than `after` seconds.
+    """Run the doctor; `on_progress` receives the name of each step that takes longer than `slow_after` seconds.
 
     Raises DeadlineExceeded, or InfctlError if there is no report.
     """
     try:
         process = await asyncio.create_subprocess_exec(
-            *request.argv(),
+            *options.argv(),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
@@ -93,16 +93,16 @@ async def examine(
     except OSError as error:
         raise InfctlError(f"cannot start the doctor: {error.strerror or error}", reason="NoDoctor") from None
     assert process.stdout is not None and process.stderr is not None
-    last: list[str] = []
+    last_line: list[str] = []
     try:
-        async with asyncio.timeout(request.limit):
-            talk = asyncio.ensure_future(_report_progress(process.stderr, on_progress, after, last))
+        async with asyncio.timeout(options.limit):
+            progress_task = asyncio.ensure_future(_report_progress(process.stderr, on_progress, slow_after, last_line))
             out = await _read_all(process.stdout)
-            await talk
+            await progress_task
             code = await process.wait()
     except TimeoutError:
         raise DeadlineExceeded(
-            f"no report after {request.limit:.0f} s",
+            f"no report after {options.limit:.0f} s",
             hint="an uninterruptible call is hanging on this host; check /proc/driver/nvidia and the disks",
         ) from None
     finally:
@@ -114,7 +114,7 @@ async def examine(
                     await asyncio.wait_for(process.wait(), 10.0)
                 if process.returncode is None:
                     process.kill()
-    return read(out, code, last[-1] if last else "")
+    return read(out, code, last_line[-1] if last_line else "")
 
 
 async def _read_all(stdout: asyncio.StreamReader) -> bytes:
@@ -126,42 +126,42 @@ async def _read_all(stdout: asyncio.StreamReader) -> bytes:
 
 
 async def _report_progress(
-    stderr: asyncio.StreamReader, on_progress: Callable[[str], None], after: float, last: list[str]
+    stderr: asyncio.StreamReader, on_progress: Callable[[str], None], slow_after: float, last_line: list[str]
 ) -> None:
     loop = asyncio.get_running_loop()
-    waiting: asyncio.TimerHandle | None = None
+    timer: asyncio.TimerHandle | None = None
     try:
         while raw := await stderr.readline():
-            last[:] = [raw.decode(errors="replace").strip()[:300]]
-            if waiting is not None:
-                waiting.cancel()
-            waiting = loop.call_later(after, on_progress, last[0])
+            last_line[:] = [raw.decode(errors="replace").strip()[:300]]
+            if timer is not None:
+                timer.cancel()
+            timer = loop.call_later(slow_after, on_progress, last_line[0])
     finally:
-        if waiting is not None:
-            waiting.cancel()
+        if timer is not None:
+            timer.cancel()
 
 
-def read(out: bytes, code: int, last: str = "") -> HostReport:
+def read(out: bytes, code: int, last_line: str = "") -> HostReport:
     """Parse the doctor's output; unrecognised results become `unknown`."""
     try:
-        made: Any = json.loads(out)
+        report: Any = json.loads(out)
         checks = tuple(
             HostCheck(
-                str(each["check"]),
-                each["answer"] if each["answer"] in ANSWERS else "unknown",
-                str(each["message"]),
-                str(each.get("hint", "")),
-                str(each.get("gpu", "")),
+                str(check["check"]),
+                check["answer"] if check["answer"] in ANSWERS else "unknown",
+                str(check["message"]),
+                str(check.get("hint", "")),
+                str(check.get("gpu", "")),
             )
-            for each in made["checks"]
+            for check in report["checks"]
         )
         return HostReport(
-            str(made["host"]), str(made["answer"]), float(made["took_ms"]), checks, dict(made.get("raw", {}))
+            str(report["host"]), str(report["answer"]), float(report["took_ms"]), checks, dict(report.get("raw", {}))
         )
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        how = f"exit code {code}" if code >= 0 else f"signal {-code}"
+        exit_status = f"exit code {code}" if code >= 0 else f"signal {-code}"
         raise InfctlError(
-            f"the doctor produced no report ({how}){f': {last}' if last else ''}",
+            f"the doctor produced no report ({exit_status}){f': {last_line}' if last_line else ''}",
             reason="NoReport",
             hint=f"run {os.path.basename(sys.executable)} -m {MODULE} to see its output",
         ) from None

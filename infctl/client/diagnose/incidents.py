@@ -22,7 +22,7 @@ from infctl.store.records import NodeLease
 from infctl.view.gpu.incidents import IncidentInfo
 
 CONCURRENCY = 16
-TIMEOUT = 30.0
+FETCH_TIMEOUT_S = 30.0
 MAX_BYTES = 32 << 20
 
 
@@ -34,67 +34,67 @@ class IncidentResults:
     silent: dict[str, InfctlError]
 
 
-async def fetch_all(leases: Sequence[NodeLease], place: ClusterTarget) -> IncidentResults:
+async def fetch_all(leases: Sequence[NodeLease], cluster_target: ClusterTarget) -> IncidentResults:
     """Fetch these daemons' incidents; their errors are returned, not raised."""
-    gate = asyncio.Semaphore(CONCURRENCY)
-    silent: dict[str, InfctlError] = {}
+    semaphore = asyncio.Semaphore(CONCURRENCY)
+    errors: dict[str, InfctlError] = {}
 
     async def fetch_one(lease: NodeLease) -> list[IncidentInfo]:
-        async with gate:
+        async with semaphore:
             try:
-                async with asyncio.timeout(TIMEOUT), open_daemon(lease, place) as api:
+                async with asyncio.timeout(FETCH_TIMEOUT_S), open_daemon(lease, cluster_target) as api:
                     # trust the node that was queried, not the name in the bundle
-                    return [_of(lease.node, info) for info in await api.incidents()]
+                    return [_with_node(lease.node, info) for info in await api.incidents()]
             except TimeoutError:
-                silent[lease.node] = NodeUnreachable(f"the daemon on node/{lease.node} timed out")
+                errors[lease.node] = NodeUnreachable(f"the daemon on node/{lease.node} timed out")
             except InfctlError as error:
-                silent[lease.node] = error
+                errors[lease.node] = error
         return []
 
-    found = [info for answer in await asyncio.gather(*map(fetch_one, leases)) for info in answer]
-    found.sort(key=lambda info: (info.saved_at, info.node, info.id), reverse=True)
-    return IncidentResults(found, silent)
+    incidents = [info for of_node in await asyncio.gather(*map(fetch_one, leases)) for info in of_node]
+    incidents.sort(key=lambda info: (info.saved_at, info.node, info.id), reverse=True)
+    return IncidentResults(incidents, errors)
 
 
-def _of(node: str, info: IncidentInfo) -> IncidentInfo:
+def _with_node(node: str, info: IncidentInfo) -> IncidentInfo:
     return msgspec.structs.replace(info, node=node)
 
 
-def one_of(answers: IncidentResults, incident: str) -> IncidentInfo:
+def find_incident(listing: IncidentResults, incident: str) -> IncidentInfo:
     """Find an incident by id. Raises NotFound, UsageError if it is ambiguous, or a node's error if none was listed."""
-    found = [info for info in answers.incidents if info.id == incident]
-    if len(found) > 1:
-        nodes = ", ".join(sorted(info.node for info in found))
+    incidents = [info for info in listing.incidents if info.id == incident]
+    if len(incidents) > 1:
+        nodes = ", ".join(sorted(info.node for info in incidents))
         raise UsageError(f"several nodes have an incident {incident}: {nodes}", reason="Ambiguous", hint="pass --node")
-    if found:
-        return found[0]
-    if answers.silent and not answers.incidents:
-        raise next(iter(answers.silent.values()))
-    away = f"; unreachable: {', '.join(sorted(answers.silent))}" if answers.silent else ""
-    raise NotFound(f"no incident {incident}{away}", hint="infctl incident ls")
+    if incidents:
+        return incidents[0]
+    if listing.silent and not listing.incidents:
+        raise next(iter(listing.silent.values()))
+    unreachable = f"; unreachable: {', '.join(sorted(listing.silent))}" if listing.silent else ""
+    raise NotFound(f"no incident {incident}{unreachable}", hint="infctl incident ls")
 
 
-async def fetch(lease: NodeLease, place: ClusterTarget, incident: str, into: BinaryIO) -> int:
+async def fetch(lease: NodeLease, cluster_target: ClusterTarget, incident: str, output: BinaryIO) -> int:
     """Download a bundle and return its size. Raises NotFound, NodeUnreachable or PermissionDenied."""
     size = 0
-    async with open_daemon(lease, place) as api:
+    async with open_daemon(lease, cluster_target) as api:
         async for piece in api.bundle(incident):
             size += len(piece)
             if size > MAX_BYTES:
                 raise NodeUnreachable(f"the bundle of {incident} is larger than {MAX_BYTES >> 20} MiB")
-            into.write(piece)
+            output.write(piece)
     return size
 
 
 @asynccontextmanager
-async def written_aside(path: Path) -> AsyncIterator[BinaryIO]:
+async def write_atomically(path: Path) -> AsyncIterator[BinaryIO]:
     """Yield a private temporary file that atomically replaces `path` on success. Raises OSError."""
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
     try:
         with open(fd, "wb") as file:
             yield file
-        os.replace(aside, path)
+        os.replace(temporary, path)
     except BaseException:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise

@@ -70,7 +70,7 @@ class StreamExport(View, frozen=True, kw_only=True):
     status: ExportStatus
 
 
-def saved(record: StreamRecord, info: StreamInfo) -> StreamExport:
+def build_export(record: StreamRecord, info: StreamInfo) -> StreamExport:
     """Build an export; `info` must include the content."""
     content = info.content
     assert content is not None
@@ -98,7 +98,7 @@ def saved(record: StreamRecord, info: StreamInfo) -> StreamExport:
     )
 
 
-def read_saved(path: Path) -> StreamExport:
+def read_export(path: Path) -> StreamExport:
     """Read an export. Raises ConfigError, or NotFound if the file is missing."""
     try:
         with open(path, "rb") as file:
@@ -110,13 +110,13 @@ def read_saved(path: Path) -> StreamExport:
     try:
         if len(data) > MAX_BYTES:
             raise ValueError(f"larger than {MAX_BYTES >> 20} MiB")
-        found = msgspec.json.decode(data, type=StreamExport)
-        if found.kind != KIND or found.api_version != API_VERSION:
-            raise ValueError(f"it is a {found.kind} of {found.api_version}")
+        export = msgspec.json.decode(data, type=StreamExport)
+        if export.kind != KIND or export.api_version != API_VERSION:
+            raise ValueError(f"it is a {export.kind} of {export.api_version}")
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         hint = "create one with infctl streams export ID"
         raise ConfigError(f"{path} is not an exported stream: {error}", hint=hint) from None
-    return found
+    return export
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,28 +128,30 @@ class ReplayResult:
     differs: tuple[int | None, int | None] | None = None
 
 
-def compare(at: int, expected: Sequence[int], said: Sequence[int]) -> ReplayResult:
-    for n, (one, other) in enumerate(zip(expected, said, strict=False)):
-        if one != other:
-            return ReplayResult(at, n, (one, other))
-    n = min(len(expected), len(said))
-    if len(expected) == len(said):
-        return ReplayResult(at, n)
-    return ReplayResult(at, n, (expected[n] if n < len(expected) else None, said[n] if n < len(said) else None))
+def compare(at: int, expected: Sequence[int], actual: Sequence[int]) -> ReplayResult:
+    for index, (expected_id, actual_id) in enumerate(zip(expected, actual, strict=False)):
+        if expected_id != actual_id:
+            return ReplayResult(at, index, (expected_id, actual_id))
+    index = min(len(expected), len(actual))
+    if len(expected) == len(actual):
+        return ReplayResult(at, index)
+    return ReplayResult(
+        at, index, (expected[index] if index < len(expected) else None, actual[index] if index < len(actual) else None)
+    )
 
 
 async def replay(
     store: Store,
     keys: Keys,
-    place: ClusterTarget,
-    what: StreamExport,
+    cluster_target: ClusterTarget,
+    export: StreamExport,
     group: str,
     at: int | None = None,
     api_key: str = "",
 ) -> ReplayResult:
     """Replay on `group` from token `at` (default: half way). Raises NotFound, Conflict, UsageError or API errors."""
-    ids = what.status.token_ids
-    stateful = ", ".join(sorted(required(what.spec.limits)))
+    ids = export.status.token_ids
+    stateful = ", ".join(sorted(required(export.spec.limits)))
     if stateful and at:
         hint = "omit --at to replay the whole response"
         raise UsageError(f"--at {at}: only a gateway's own replay can restore this request's {stateful}", hint=hint)
@@ -159,68 +161,70 @@ async def replay(
         raise UsageError(
             f"--at {at}: the file has {len(ids)} tokens", hint="use a position below that; 0 replays the whole response"
         )
-    endpoint = await _endpoint(store, keys, what, group)
+    endpoint = await _find_matching_endpoint(store, keys, export, group)
     plan = plan_replay(
-        what.spec.limits,
-        prompt_tokens=len(what.spec.prompt_ids),
+        export.spec.limits,
+        prompt_tokens=len(export.spec.prompt_ids),
         committed=tuple(ids[:at]),
         eos_ids=frozenset(endpoint.eos_ids),
         context_length=endpoint.context_length,
     )
     if isinstance(plan, FinishHere):
         raise UsageError(f"--at {at}: no tokens would follow ({plan.reason})")
-    whole = what.status.phase == "COMPLETED"
-    max_new = plan.max_new if whole else len(ids) - at
-    sampling = {**what.spec.sampling, "max_new_tokens": max_new, "min_new_tokens": min(plan.min_new, max_new)}
+    is_complete = export.status.phase == "COMPLETED"
+    max_new = plan.max_new if is_complete else len(ids) - at
+    sampling = {**export.spec.sampling, "max_new_tokens": max_new, "min_new_tokens": min(plan.min_new, max_new)}
     if plan.logit_bias:
         sampling["logit_bias"] = {str(token): bias for token, bias in plan.logit_bias}
     body = {
-        **{name: value for name, value in what.spec.extra.items() if "logprob" not in name},
-        "model": what.spec.model,
-        "input_ids": [*what.spec.prompt_ids, *ids[:at]],
+        **{name: value for name, value in export.spec.extra.items() if "logprob" not in name},
+        "model": export.spec.model,
+        "input_ids": [*export.spec.prompt_ids, *ids[:at]],
         "sampling_params": sampling,
     }
-    said = await _generate(store, keys, place, body, group, api_key)
-    return compare(at, ids[at:], said)
+    actual = await _generate(store, keys, cluster_target, body, group, api_key)
+    return compare(at, ids[at:], actual)
 
 
-async def _endpoint(store: Store, keys: Keys, what: StreamExport, group: str) -> EndpointRecord:
+async def _find_matching_endpoint(store: Store, keys: Keys, export: StreamExport, group: str) -> EndpointRecord:
     kv = await store.get(keys.endpoint(group))
     if kv is None:
         raise NotFound(f"group/{group} has no endpoint", hint=f"infctl describe group/{group}")
     endpoint = decode(EndpointRecord, kv.value)
     # exports of release 0.1.0 name the same model files by their legacy revision
-    revision = what.spec.revision if what.spec.revision == endpoint.legacy_revision != "" else endpoint.revision
-    for name, ours, theirs in (
-        ("model", what.spec.model, endpoint.model),
-        ("weights", what.spec.revision, revision),
-        ("tokenizer", what.spec.tokenizer_digest, endpoint.tokenizer_digest),
+    revision = export.spec.revision if export.spec.revision == endpoint.legacy_revision != "" else endpoint.revision
+    for name, exported, served in (
+        ("model", export.spec.model, endpoint.model),
+        ("weights", export.spec.revision, revision),
+        ("tokenizer", export.spec.tokenizer_digest, endpoint.tokenizer_digest),
     ):
-        if ours != theirs:
-            raise Conflict(f"group/{group} differs in its {name}: {theirs[:16]}, not {ours[:16]}", reason="OtherModel")
+        if exported != served:
+            raise Conflict(
+                f"group/{group} differs in its {name}: {served[:16]}, not {exported[:16]}", reason="OtherModel"
+            )
     return endpoint
 
 
 async def _generate(
-    store: Store, keys: Keys, place: ClusterTarget, body: dict[str, Any], group: str, api_key: str
+    store: Store, keys: Keys, cluster_target: ClusterTarget, body: dict[str, Any], group: str, api_key: str
 ) -> list[int]:
     """Generate on the group through any gateway, and return the token ids."""
     gateways = [decode(GatewayRecord, kv.value) for kv in (await store.range(keys.gateways)).kvs]
     if not gateways:
         raise NotFound("no gateway is running", hint="infctl get gateways")
-    said: list[int] = []
-    ca = str(place.tls.ca) if place.tls and place.tls.ca else True
+    token_ids: list[int] = []
+    ca = str(cluster_target.tls.ca) if cluster_target.tls and cluster_target.tls.ca else True
     headers = {"x-infctl-group": group, "x-infctl-priority": "batch"}
-    async with AsyncClient([one.url for one in gateways], api_key=api_key, tls=ca) as client:
+    async with AsyncClient([gateway.url for gateway in gateways], api_key=api_key, tls=ca) as client:
         async with client.generate(**body, headers=headers) as stream:
             async for chunk in stream:
-                said += chunk.token_ids
+                token_ids += chunk.token_ids
         kv = await store.get(keys.stream(stream.id))
-    ran = decode(StreamRecord, kv.value) if kv else None
-    if ran is not None and (ran.group != group or ran.migrations):
-        raise InfctlError(f"group/{group} failed during the replay; group/{ran.group} finished it", reason="Moved")
-    return said
+    record = decode(StreamRecord, kv.value) if kv else None
+    if record is not None and (record.group != group or record.migrations):
+        raise InfctlError(f"group/{group} failed during the replay; group/{record.group} finished it", reason="Moved")
+    return token_ids
 
 
-def text_of(what: StreamExport) -> str:
-    return json.dumps(msgspec.to_builtins(what), indent=1) + "\n"
+def text_of(export: StreamExport) -> str:
+    return json.dumps(msgspec.to_builtins(export), indent=1) + "\n"

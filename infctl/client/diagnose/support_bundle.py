@@ -27,46 +27,64 @@ from infctl.view.redact import redacted
 from infctl.view.state.snapshot import Snapshot
 
 
-async def collect(place: ClusterTarget) -> dict[str, Any]:
+async def collect(cluster_target: ClusterTarget) -> dict[str, Any]:
     """Return documents by file name; `about.json` lists what is missing. Raises ConfigError."""
-    examined = await examine_cluster(place)
+    diagnosis = await examine_cluster(cluster_target)
     missing: list[str] = []
-    found: dict[str, Any] = {"doctor.json": document(place.cluster, examined.checks)}
-    if not examined.answers:
+    files: dict[str, Any] = {"doctor.json": document(cluster_target.cluster, diagnosis.checks)}
+    if not diagnosis.is_reachable:
         missing.append("all etcd data: etcd is not responding")
     else:
         try:
-            async with open_cluster(place) as (store, keys):
-                s = await read_snapshot(store, keys, Kind)
-                wanted = await read_available(store, keys, ("intents",))
+            async with open_cluster(cluster_target) as (store, keys):
+                snapshot = await read_snapshot(store, keys, Kind)
+                intents_snapshot = await read_available(store, keys, ("intents",))
         except StoreError as error:
             missing.append(f"all etcd data: {error.message}")
         else:
-            found |= {f"{kind.plural}.json": as_list(kind, documents(s, kind), s.revision) for kind in Kind}
-            found["intents.json"] = _intents(wanted)
-            found["controller.json"] = msgspec.to_builtins(
-                {"leader": s.leader, "pause": s.pause, "pools": [*s.pool_status.values()], "rollouts": s.rollouts}
+            files |= {
+                f"{kind.plural}.json": as_list(kind, documents(snapshot, kind), snapshot.revision) for kind in Kind
+            }
+            files["intents.json"] = _intents(intents_snapshot)
+            files["controller.json"] = msgspec.to_builtins(
+                {
+                    "leader": snapshot.leader,
+                    "pause": snapshot.pause,
+                    "pools": [*snapshot.pool_status.values()],
+                    "rollouts": snapshot.rollouts,
+                }
             )
-            answers = await fetch_all(list(s.node_leases.values()), place)
-            found["incidents.json"] = msgspec.to_builtins(answers.incidents)
-            missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(answers.silent.items())]
-            missing += [f"{key}: cannot be decoded" for key in s.unreadable]
-    about = {"infctl": __version__, "cluster": place.cluster, "origin": place.origin, "missing": missing}
-    return {"about.json": about, **{name: redacted(value) for name, value in found.items()}}
+            listing = await fetch_all(list(snapshot.node_leases.values()), cluster_target)
+            files["incidents.json"] = msgspec.to_builtins(listing.incidents)
+            missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.silent.items())]
+            missing += [f"{key}: cannot be decoded" for key in snapshot.unreadable]
+    about = {
+        "infctl": __version__,
+        "cluster": cluster_target.cluster,
+        "origin": cluster_target.origin,
+        "missing": missing,
+    }
+    return {"about.json": about, **{name: redacted(value) for name, value in files.items()}}
 
 
-def _intents(s: Snapshot) -> list[dict[str, Any]]:
+def _intents(snapshot: Snapshot) -> list[dict[str, Any]]:
     """Return each intent with its executors' statuses."""
     return [
         msgspec.to_builtins(intent)
-        | {"status": [msgspec.to_builtins(said) for (of, _), said in sorted(s.intent_status.items()) if of == name]}
-        for name, intent in sorted(s.intents.items())
+        | {
+            "status": [
+                msgspec.to_builtins(status)
+                for (intent_id, _), status in sorted(snapshot.intent_status.items())
+                if intent_id == name
+            ]
+        }
+        for name, intent in sorted(snapshot.intents.items())
     ]
 
 
-def write(files: Mapping[str, Any], folder: str, into: BinaryIO) -> None:
+def write(files: Mapping[str, Any], folder: str, output: BinaryIO) -> None:
     """Write a tar.gz with one folder. Text and bytes are stored as they are, anything else as JSON."""
-    with tarfile.open(fileobj=into, mode="w:gz") as tar:
+    with tarfile.open(fileobj=output, mode="w:gz") as tar:
         for name, value in files.items():
             if isinstance(value, bytes):
                 body = value

@@ -9,13 +9,13 @@ from infctl.domain.errors import UsageError
 from infctl.domain.gpu.xid.decode import Catalogue
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
-_WORD = re.compile(r"(?:(s?xid)[- ]?)?([0-9]{1,10})", re.IGNORECASE | re.ASCII)
+_XID = re.compile(r"(?:(s?xid)[- ]?)?([0-9]{1,10})", re.IGNORECASE | re.ASCII)
 
 
 def explain(word: str, *, sxid: bool = False) -> tuple[Catalogue, XidMeaning]:
     """Look up `79`, `xid-79` or `sxid-12028`. Raises UsageError for anything else."""
-    found = _WORD.fullmatch(word.strip())
-    if found is None:
+    match = _XID.fullmatch(word.strip())
+    if match is None:
         raise UsageError(f"{word!r} is not an Xid number", hint="infctl xid explain 79")
     catalogue = load()
-    return catalogue, catalogue.meaning(int(found[2]), switch=sxid or (found[1] or "").lower() == "sxid")
+    return catalogue, catalogue.meaning(int(match[2]), switch=sxid or (match[1] or "").lower() == "sxid")

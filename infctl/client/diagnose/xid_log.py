@@ -39,7 +39,7 @@ def read_log(log: SavedKernelLog) -> Iterator[LogEntry]:
     """Yield every line that concerns a GPU."""
     catalogue = load()
     for _, line in parse_stream(log):
-        yield LogEntry(log.number, _time(log.text.lstrip()), line, catalogue.of_line(line))
+        yield LogEntry(log.number, _parse_timestamp(log.text.lstrip()), line, catalogue.of_line(line))
 
 
 @dataclass(slots=True)
@@ -59,18 +59,18 @@ class Summary:
     lines: int = 0
     left_out: int = 0
 
-    def add(self, seen: LogEntry) -> None:
-        line = seen.line
+    def add(self, entry: LogEntry) -> None:
+        line = entry.line
         if line.kind is LineKind.UUID_MAP:
             return
         self.lines += 1
-        key = (line.pci, line.kind, line.xid, seen.meaning.name, seen.meaning.fault_class)
+        key = (line.pci, line.kind, line.xid, entry.meaning.name, entry.meaning.fault_class)
         row = self.rows.get(key)
         if row is None:
             if len(self.rows) >= _MAX_ROWS:
                 self.left_out += 1
                 return
-            row = self.rows[key] = SummaryRow(seen)
+            row = self.rows[key] = SummaryRow(entry)
         row.count += 1
         if line.pid is not None and len(row.pids) < _MAX_PIDS:
             row.pids[line.pid] = None
@@ -84,9 +84,9 @@ class Summary:
         return max((key[-1] for key in self.rows), key=lambda verdict: verdict.weight, default=FaultClass.IGNORE)
 
 
-def _time(text: str) -> str:
-    found = _TIME.match(text)
-    if found is None:
+def _parse_timestamp(text: str) -> str:
+    match = _TIME.match(text)
+    if match is None:
         return ""
-    inside, syslog, iso, usec = found.groups()
-    return inside or syslog or iso or f"{int(usec) / 1e6:.6f}"
+    bracketed, syslog, iso, usec = match.groups()
+    return bracketed or syslog or iso or f"{int(usec) / 1e6:.6f}"

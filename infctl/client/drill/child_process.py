@@ -22,7 +22,7 @@ class ChildProcess:
     def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
         self._name = name
         self._process = process
-        self._errors = b""
+        self._stderr = b""
         self.ended = asyncio.Event()
 
     def send(self, **fields: Any) -> None:
@@ -30,21 +30,21 @@ class ChildProcess:
         if not self._process.stdin.is_closing():
             self._process.stdin.write(json.dumps(fields).encode() + b"\n")
 
-    async def read_lines(self, take: Callable[[dict[str, Any]], None]) -> None:
-        """Pass each output line to `take` until the output closes."""
+    async def read_lines(self, on_message: Callable[[dict[str, Any]], None]) -> None:
+        """Pass each output line to `on_message` until the output closes."""
         assert self._process.stdout is not None and self._process.stderr is not None
-        complaints = asyncio.create_task(self._process.stderr.read())
+        stderr_task = asyncio.create_task(self._process.stderr.read())
         try:
             async for line in self._process.stdout:
-                take(json.loads(line))
-            self._errors = await complaints
+                on_message(json.loads(line))
+            self._stderr = await stderr_task
         finally:
-            complaints.cancel()
+            stderr_task.cancel()
             self.ended.set()
 
-    async def until(self, event: asyncio.Event, seconds: float, what: str) -> None:
+    async def until(self, event: asyncio.Event, seconds: float, failure: str) -> None:
         """Wait for `event`. Raises InfctlError if the child exits first or on a timeout."""
-        waiting = [asyncio.create_task(one.wait()) for one in (event, self.ended)]
+        waiting = [asyncio.create_task(awaited.wait()) for awaited in (event, self.ended)]
         try:
             await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -52,16 +52,18 @@ class ChildProcess:
                 task.cancel()
         if event.is_set():
             return
-        said = self._errors.decode(errors="replace").strip()[-1000:]
-        why = f"{self._name} exited: {said or 'no output'}" if self.ended.is_set() else f"timed out after {seconds:g} s"
-        raise InfctlError(f"{what}: {why}", reason="DrillFailed")
+        stderr = self._stderr.decode(errors="replace").strip()[-1000:]
+        cause = (
+            f"{self._name} exited: {stderr or 'no output'}" if self.ended.is_set() else f"timed out after {seconds:g} s"
+        )
+        raise InfctlError(f"{failure}: {cause}", reason="DrillFailed")
 
 
 @asynccontextmanager
 async def companion(
-    name: str, module: str, take: Callable[[dict[str, Any]], None], patience: float
+    name: str, module: str, on_message: Callable[[dict[str, Any]], None], exit_timeout: float
 ) -> AsyncIterator[ChildProcess]:
-    """Run a module as a child. On exit, close its stdin and kill it after `patience` seconds."""
+    """Run a module as a child. On exit, close its stdin and kill it after `exit_timeout` seconds."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", module),
         stdin=subprocess.PIPE,
@@ -70,18 +72,18 @@ async def companion(
         limit=MAX_LINE,
         start_new_session=True,  # the parent handles Ctrl-C
     )
-    made = ChildProcess(name, process)
-    hearing = asyncio.create_task(made.read_lines(take))
+    child = ChildProcess(name, process)
+    reader_task = asyncio.create_task(child.read_lines(on_message))
     try:
-        yield made
+        yield child
     finally:
         assert process.stdin is not None
         process.stdin.close()
         try:
-            await asyncio.wait({hearing}, timeout=patience)
+            await asyncio.wait({reader_task}, timeout=exit_timeout)
         finally:
-            hearing.cancel()
-            await asyncio.gather(hearing, return_exceptions=True)
+            reader_task.cancel()
+            await asyncio.gather(reader_task, return_exceptions=True)
             if process.returncode is None:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(process.wait(), 1.0)

@@ -25,10 +25,10 @@ class EndpointWatcher:
         self.written: dict[str, int] = {}
 
     async def start(self) -> None:
-        now = await self._store.range(self._keys.endpoints)
-        for kv in now.kvs:
-            self._take(kv.key, kv.value, kv.mod_revision)
-        self._task = asyncio.create_task(self._follow(now.revision + 1))
+        listing = await self._store.range(self._keys.endpoints)
+        for kv in listing.kvs:
+            self._update_group(kv.key, kv.value, kv.mod_revision)
+        self._task = asyncio.create_task(self._follow(listing.revision + 1))
 
     async def stop(self) -> None:
         if self._task is not None:
@@ -53,14 +53,14 @@ class EndpointWatcher:
                 if isinstance(item, Relist):
                     self.launches.clear()
                     for kv in item.kvs:
-                        self._take(kv.key, kv.value, kv.mod_revision)
+                        self._update_group(kv.key, kv.value, kv.mod_revision)
                 elif isinstance(item, Events):
                     for event in item.events:
-                        self._take(event.key, event.value, event.mod_revision)
+                        self._update_group(event.key, event.value, event.mod_revision)
                 self._changed.set()
                 self._changed = asyncio.Event()
 
-    def _take(self, key: str, value: bytes | None, revision: int) -> None:
+    def _update_group(self, key: str, value: bytes | None, revision: int) -> None:
         group = key.removeprefix(self._keys.endpoints)
         self.launches.pop(group, None)
         if value is not None:

@@ -52,31 +52,31 @@ class FaultContext:
     reason: str
 
 
-async def strike(hit: Hit, near: FaultContext) -> str:
+async def strike(hit: Hit, context: FaultContext) -> str:
     """Inject the fault and return evidence of it. Raises Conflict if the target is gone, or InfctlError."""
     if hit.order is not None:
-        return await by_daemon(near.store, near.keys, hit.order, near.reason)
-    if hit.source and near.folder:
-        return await _in_transfer(hit, near, Layout(near.folder))
-    silent = await cut(near.folder, hit.lines, hit.ways) if hit.lines and near.folder else 0
+        return await by_daemon(context.store, context.keys, hit.order, context.reason)
+    if hit.source and context.folder:
+        return await _inject_during_transfer(hit, context, Layout(context.folder))
+    blocked = await cut(context.folder, hit.lines, hit.ways) if hit.lines and context.folder else 0
     match hit.fault.act:
         case Act.RESTART if hit.pool:
-            return await roll_out(near.store, near.keys, hit.pool, near.reason)
+            return await roll_out(context.store, context.keys, hit.pool, context.reason)
         case Act.FREEZE if hit.pool:
-            return await pause(near.store, near.keys, hit.pool, hit.fault.lasts, near.reason)
+            return await pause(context.store, context.keys, hit.pool, hit.fault.lasts, context.reason)
         case Act.CUT if hit.processes:
             await _signal(hit, signal.SIGSTOP, "T", "stopped")
-            return f"{len(hit.processes)} processes stopped and {silent} connections blocked"
+            return f"{len(hit.processes)} processes stopped and {blocked} connections blocked"
         case Act.CUT:
-            return f"{silent} connection{'' if silent == 1 else 's'} blocked" if silent else ""
-        case Act.KILL if hit.fault.part is Part.KV_STORE and near.folder:
-            return await take_away(Layout(near.folder), near.keys.cluster)
+            return f"{blocked} connection{'' if blocked == 1 else 's'} blocked" if blocked else ""
+        case Act.KILL if hit.fault.part is Part.KV_STORE and context.folder:
+            return await take_away(Layout(context.folder), context.keys.cluster)
         case Act.KILL:
             return await _signal(hit, signal.SIGKILL, "ZX", "killed")
         case Act.FREEZE:
             return await _signal(hit, signal.SIGSTOP, "T", "stopped")
         case Act.LEAVE | Act.BURST:
-            near.crowd.send(do=str(hit.fault.act), count=hit.fault.count)
+            context.crowd.send(do=str(hit.fault.act), count=hit.fault.count)
         case Act.FULL_DISK:
             for process in hit.processes:
                 _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
@@ -84,13 +84,13 @@ async def strike(hit: Hit, near: FaultContext) -> str:
             return "its files cannot grow"
         case Act.RESTART:
             for group in hit.groups:
-                await _restart(group, near)
+                await _restart(group, context)
     return f"{hit.fault.act} done"
 
 
-async def _in_transfer(hit: Hit, near: FaultContext, layout: Layout) -> str:
+async def _inject_during_transfer(hit: Hit, context: FaultContext, layout: Layout) -> str:
     """Hold the source's transfers halfway. Then kill it, or wait for a request to leave it; "" if neither happened."""
-    earlier = await _left_source(near, hit.source)
+    earlier = await _streams_moved_from(context, hit.source)
     cut_transfers(layout, hit.source)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TRANSFER_S):
@@ -98,7 +98,7 @@ async def _in_transfer(hit: Hit, near: FaultContext, layout: Layout) -> str:
                 await asyncio.sleep(0.05)
             if hit.processes:
                 return f"{await _signal(hit, signal.SIGKILL, 'ZX', 'killed')} halfway through a transfer"
-            while not (moved := await _left_source(near, hit.source) - earlier):  # noqa: ASYNC110
+            while not (moved := await _streams_moved_from(context, hit.source) - earlier):  # noqa: ASYNC110
                 await asyncio.sleep(0.25)
             return f"stream/{min(moved)} stalled halfway and went on through another pair"
     if hit.processes:  # the drill waits for its replacement
@@ -106,27 +106,27 @@ async def _in_transfer(hit: Hit, near: FaultContext, layout: Layout) -> str:
     return ""
 
 
-async def _left_source(near: FaultContext, source: str) -> set[str]:
+async def _streams_moved_from(context: FaultContext, source: str) -> set[str]:
     """Return the streams that have migrated and got their KV from another prefill group."""
-    streams = (await read_prefixes(near.store, near.keys, ("streams",))).streams.values()
-    moved = (one for one in streams if one.state in ("DECODING", "COMPLETED") and one.migrations)
-    return {one.stream for one in moved if one.transfer and one.transfer.group != source}
+    streams = (await read_prefixes(context.store, context.keys, ("streams",))).streams.values()
+    moved = (record for record in streams if record.state in ("DECODING", "COMPLETED") and record.migrations)
+    return {record.stream for record in moved if record.transfer and record.transfer.group != source}
 
 
-async def _signal(hit: Hit, number: signal.Signals, states: str, word: str) -> str:
+async def _signal(hit: Hit, number: signal.Signals, states: str, outcome: str) -> str:
     """Send the signal and wait until all processes are in one of `states`."""
-    struck = [send(_recorded(process), number) for process in hit.processes]  # a list, so that all are signalled
-    if not any(struck):
+    signalled = [send(_to_record(process), number) for process in hit.processes]  # a list, so that all are signalled
+    if not any(signalled):
         raise Conflict(f"{hit.what} exited before the fault was injected", reason="DrillRefused", hint="run it again")
     for _ in range(100):
-        seen = sum(_state(process.pid) in states for process in hit.processes)
-        if seen == len(hit.processes):
-            return f"{seen} process{'' if seen == 1 else 'es'} {word}"
+        count = sum(_read_process_state(process.pid) in states for process in hit.processes)
+        if count == len(hit.processes):
+            return f"{count} process{'' if count == 1 else 'es'} {outcome}"
         await asyncio.sleep(0.05)
     raise InfctlError(f"{hit.what}: signal {number.name} had no effect", reason="DrillFailed")
 
 
-def _state(pid: int) -> str:
+def _read_process_state(pid: int) -> str:
     """Return the process's state letter, or X if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -134,22 +134,22 @@ def _state(pid: int) -> str:
         return "X"
 
 
-def _recorded(process: Process) -> ProcessRecord:
+def _to_record(process: Process) -> ProcessRecord:
     return ProcessRecord(process.title, process.pid, process.start, boot_id())
 
 
-async def _restart(group: str, near: FaultContext) -> None:
+async def _restart(group: str, context: FaultContext) -> None:
     """Restart the group as `infctl restart` does, and wait until it serves again."""
-    before = near.standing.launches.get(group, "")
+    old_launch = context.standing.launches.get(group, "")
     parameters = {"deadline_s": RESTART_S, "below_min": False, "now": False}
     written = await write_intent(
-        near.store, near.keys, IntentKind.RESTART, f"group/{group}", reason="drill", parameters=parameters
+        context.store, context.keys, IntentKind.RESTART, f"group/{group}", reason="drill", parameters=parameters
     )
     async with asyncio.timeout(2 * RESTART_S):
-        async for status in follow(near.store, near.keys, written):
+        async for status in follow(context.store, context.keys, written):
             if status.state in (State.FAILED, State.EXPIRED):
                 raise InfctlError(f"group/{group} was not restarted: {status.message}", reason="DrillFailed")
-        await near.standing.until(lambda: near.standing.launches.get(group, before) != before)
+        await context.standing.until(lambda: context.standing.launches.get(group, old_launch) != old_launch)
 
 
 async def by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -> str:
@@ -172,17 +172,19 @@ async def by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -
     )
     intent = await with_timer(store, intent, BEGIN_S)
     revision = await put_intent(store, keys, intent, [order.node])
-    over = asyncio.ensure_future(_over(store, keys, WrittenIntent(intent, (order.node,), revision), order.seconds))
+    reverted = asyncio.ensure_future(
+        _wait_until_reverted(store, keys, WrittenIntent(intent, (order.node,), revision), order.seconds)
+    )
     try:
-        return await asyncio.shield(over)
+        return await asyncio.shield(reverted)
     except asyncio.CancelledError:
-        await asyncio.wait({over})
+        await asyncio.wait({reverted})
         raise
 
 
-async def _over(store: Store, keys: Keys, written: WrittenIntent, lasts: float) -> str:
+async def _wait_until_reverted(store: Store, keys: Keys, written: WrittenIntent, duration: float) -> str:
     try:
-        async with asyncio.timeout(BEGIN_S + lasts + SLACK_S):
+        async with asyncio.timeout(BEGIN_S + duration + SLACK_S):
             async for status in follow(store, keys, written):
                 if status.state == State.DONE:
                     return status.message

@@ -1,6 +1,6 @@
 """Stores drill reports in the state folder, and locks it while a drill runs.
 
-Invariant: only the newest `KEPT` reports are retained. The lock is released when its process exits.
+Invariant: only the newest `MAX_REPORTS` reports are retained. The lock is released when its process exits.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from infctl.config.replace_file import replace_file
 from infctl.domain.errors import Conflict, NotFound
 from infctl.view.drill.report import DrillReportView
 
-KEPT = 200
+MAX_REPORTS = 200
 
 
 def folder() -> Path:
@@ -30,35 +30,35 @@ def folder() -> Path:
 
 
 def save(report: DrillReportView) -> Path:
-    """Write the report and delete the oldest beyond `KEPT`. Raises ConfigError."""
+    """Write the report and delete the oldest beyond `MAX_REPORTS`. Raises ConfigError."""
     path = folder() / f"{report.metadata.name}.json"
     replace_file(path, msgspec.json.encode(report).decode())
-    for old in sorted(folder().glob("*-*.json"), key=lambda one: one.stat().st_mtime)[:-KEPT]:
+    for old in sorted(folder().glob("*-*.json"), key=lambda file: file.stat().st_mtime)[:-MAX_REPORTS]:
         old.unlink(missing_ok=True)
     return path
 
 
 def load_all() -> list[DrillReportView]:
     """Return all readable reports, oldest first."""
-    found = []
+    reports = []
     for path in folder().glob("*-*.json"):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            found.append(msgspec.json.decode(path.read_bytes(), type=DrillReportView))
-    return sorted(found, key=lambda one: (one.metadata.created_at or "", one.metadata.name))
+            reports.append(msgspec.json.decode(path.read_bytes(), type=DrillReportView))
+    return sorted(reports, key=lambda report: (report.metadata.created_at or "", report.metadata.name))
 
 
 def last_of_each(reports: Iterable[DrillReportView]) -> list[DrillReportView]:
     """Return the latest run of each drill, oldest first."""
-    last = {report.spec.drill: report for report in reports}
-    return sorted(last.values(), key=lambda report: report.metadata.created_at or "")
+    latest = {report.spec.drill: report for report in reports}
+    return sorted(latest.values(), key=lambda report: report.metadata.created_at or "")
 
 
 def one(reports: Sequence[DrillReportView], name: str) -> DrillReportView:
     """Find a report by name, or the latest report of a drill. Raises NotFound."""
-    found = [r for r in reports if r.metadata.name == name] or [r for r in reports if r.spec.drill == name]
-    if not found:
+    matches = [r for r in reports if r.metadata.name == name] or [r for r in reports if r.spec.drill == name]
+    if not matches:
         raise NotFound(f"no report for {name!r}", hint="run infctl drill report to list them")
-    return found[-1]
+    return matches[-1]
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,18 +41,18 @@ class FaultInjector:
         self._drill_target = target
         self._mark = mark
         self._ready = asyncio.Event()
-        self._said: dict[tuple[str, int], asyncio.Event] = {}
+        self._keeper_events: dict[tuple[str, int], asyncio.Event] = {}
         self._held: set[int] = set()
-        moments = Counter(fault.after for fault in faults)
-        self._together = {after: asyncio.Barrier(count) for after, count in moments.items()}
+        faults_by_time = Counter(fault.after for fault in faults)
+        self._barriers = {after: asyncio.Barrier(count) for after, count in faults_by_time.items()}
         self.hits: list[Hit] = []
         self.expected: set[str] = set()
         self.felt: list[str] = []
         self.problems: list[str] = []
 
-    def aimed(self, fault: Fault, scene: ClusterLayout) -> Hit:
+    def aimed(self, fault: Fault, inventory: ClusterLayout) -> Hit:
         """Select the fault's target. Raises Conflict if there is none."""
-        return self._require_target(aim(fault, scene, self._drill.limits.groups))
+        return self._require_target(aim(fault, inventory, self._drill.limits.groups))
 
     def _require_target(self, hit: Hit | PlanRefusal) -> Hit:
         if isinstance(hit, PlanRefusal):
@@ -64,35 +64,41 @@ class FaultInjector:
         cluster = self._drill_target.cluster
         if cluster is None:
             return
-        has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways), "replicated": cluster.replicated}
-        has["request_store"] = cluster.request_store
-        keeper.send(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
+        settings = {
+            "etcd_members": cluster.etcd.size,
+            "gateways": len(cluster.gateways),
+            "replicated": cluster.replicated,
+        }
+        settings["request_store"] = cluster.request_store
+        keeper.send(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **settings)
         await keeper.until(self._ready, READY_S, "cannot start the drill")
 
-    async def make(self, number: int, fault: Fault, keeper: ChildProcess, near: FaultContext) -> None:
+    async def make(self, number: int, fault: Fault, keeper: ChildProcess, context: FaultContext) -> None:
         """Inject the fault at its scheduled time, and revert it after its duration."""
         await asyncio.sleep(fault.after)
         try:
             hit = await self._prepare(number, fault, keeper)
         except BaseException:
-            await self._together[fault.after].abort()
+            await self._barriers[fault.after].abort()
             raise
-        await self._together[fault.after].wait()
+        await self._barriers[fault.after].wait()
         self.expected.update(hit.launches)
         self._mark(f"{fault.act}: {hit.what}")
-        felt = await strike(hit, near)
-        at = len(self.hits)
+        evidence = await strike(hit, context)
+        index = len(self.hits)
         self.hits.append(hit)
-        self.felt.append(felt)
+        self.felt.append(evidence)
         if number in self._held and not (
             hit.launches and hit.undo is Undo.THAW
         ):  # a frozen launch is killed, not thawed
             if hit.unlisted:
-                self.felt[at] = ""  # the cut alone proves nothing
-                self.felt[at] = await _wait_for_expiry(frozenset(hit.unlisted), near.standing, fault.lasts)
+                self.felt[index] = ""  # the cut alone proves nothing
+                self.felt[index] = await _wait_for_expiry(frozenset(hit.unlisted), context.standing, fault.lasts)
             elif hit.pool:
-                self.felt[at] = ""
-                self.felt[at] = await wait_for_replacement(near.store, near.keys, hit.pool, hit.launches, fault.lasts)
+                self.felt[index] = ""
+                self.felt[index] = await wait_for_replacement(
+                    context.store, context.keys, hit.pool, hit.launches, fault.lasts
+                )
             else:
                 await asyncio.sleep(fault.lasts)
             await self._undo(number, keeper)
@@ -100,12 +106,12 @@ class FaultInjector:
 
     async def _prepare(self, number: int, fault: Fault, keeper: ChildProcess) -> Hit:
         """Select the target and register the undo action with the keeper."""
-        hit = await self._target(fault)
+        hit = await self._select_target(fault)
         if hit.undo not in (Undo.NOTHING, Undo.BY_ITSELF):
-            processes = [(one.title, one.pid, one.start) for one in hit.processes]
-            what = {"undo": hit.undo, "processes": processes, "lines": hit.lines}
+            processes = [(process.title, process.pid, process.start) for process in hit.processes]
+            undo_action = {"undo": hit.undo, "processes": processes, "lines": hit.lines}
             seconds = fault.lasts + HOLD_S + (TRANSFER_S if hit.source else 0.0)
-            keeper.send(do="hold", id=number, seconds=seconds, **what)
+            keeper.send(do="hold", id=number, seconds=seconds, **undo_action)
             await keeper.until(self._event("held", number), 10.0, "cannot register the fault's undo action")
             self._held.add(number)
         return hit
@@ -127,7 +133,7 @@ class FaultInjector:
             self.problems.append(line["problem"])
         self._event(line["kind"], line["id"]).set()
 
-    async def _target(self, fault: Fault) -> Hit:
+    async def _select_target(self, fault: Fault) -> Hit:
         """Select a target, waiting for it to have streams if the fault should migrate them. Raises Conflict."""
         began = time.monotonic()
         while True:
@@ -145,17 +151,17 @@ class FaultInjector:
         await keeper.until(self._event("undone", number), UNDO_S, "cannot revert a fault")
         self._held.discard(number)
 
-    def _event(self, word: str, number: int) -> asyncio.Event:
-        return self._said.setdefault((word, number), asyncio.Event())
+    def _event(self, kind: str, number: int) -> asyncio.Event:
+        return self._keeper_events.setdefault((kind, number), asyncio.Event())
 
 
-async def _wait_for_expiry(groups: frozenset[str], standing: EndpointWatcher, seconds: float) -> str:
+async def _wait_for_expiry(groups: frozenset[str], endpoints: EndpointWatcher, seconds: float) -> str:
     """Wait at least `seconds` and until the groups' endpoints expire; describe the delay, or "" on a timeout."""
     began = time.monotonic()
     took = None
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds + LEASE_SLACK_S):
-            await standing.until(lambda: not standing.launches.keys() & groups)
+            await endpoints.until(lambda: not endpoints.launches.keys() & groups)
             took = time.monotonic() - began
     await asyncio.sleep(max(0.0, began + seconds - time.monotonic()))
     return "" if took is None else f"{len(groups)} endpoint{'s' * (len(groups) > 1)} gone after {took:.1f} s"

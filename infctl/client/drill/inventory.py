@@ -31,27 +31,31 @@ REMOTE = Process("", 0, 0)  # placeholder for a remote process
 
 async def read_inventory(target: DrillTarget) -> ClusterLayout:
     """Read the current inventory. Raises StoreError."""
-    s = await read_available(
+    snapshot = await read_available(
         target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes", "pools")
     )
-    running = [record for record in s.streams.values() if record.state not in TERMINAL]
-    on = Counter(record.launch for record in running)
+    running = [record for record in snapshot.streams.values() if record.state not in TERMINAL]
+    streams_by_launch = Counter(record.launch for record in running)
     policy = (await read_policy(target.store, target.keys)).policy
     if (cluster := target.cluster) is None:
         return ClusterLayout(
-            groups=tuple(_group(s, name, on) for name, spec in sorted(s.groups.items()) if spec.pool == target.pool),
-            gateways=tuple(Gateway(name, REMOTE) for name in group_workers(s.gateways)),
+            groups=tuple(
+                _group(snapshot, name, streams_by_launch)
+                for name, spec in sorted(snapshot.groups.items())
+                if spec.pool == target.pool
+            ),
+            gateways=tuple(Gateway(name, REMOTE) for name in group_workers(snapshot.gateways)),
             allows=policy.drills.enabled,
             live=True,
-            pool=_pool(s, target.pool),
-            waits_for_launch=target.pool in s.pools and s.pools[target.pool].launch_wait > 0,
+            pool=_pool(snapshot, target.pool),
+            waits_for_launch=target.pool in snapshot.pools and snapshot.pools[target.pool].launch_wait > 0,
         )
-    by = Counter(record.owner for record in running)
+    streams_by_gateway = Counter(record.owner for record in running)
     lines = lines_of(cluster.layout.root) if cluster.wired else {}
     gateways = [
-        Gateway(name, _process(f"gateway/{name}", record), by[name], lines.get(process, ()))
+        Gateway(name, _process(f"gateway/{name}", record), streams_by_gateway[name], lines.get(process, ()))
         for process, name in cluster.gateways.items()
-        if name in s.gateways and (record := cluster.book.alive(process)) is not None
+        if name in snapshot.gateways and (record := cluster.book.alive(process)) is not None
     ]
     daemon = cluster.book.alive(NODED)
     valkey = cluster.book.alive(VALKEY)
@@ -61,51 +65,67 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
         if (record := cluster.book.alive(process)) is not None
     ]
     return ClusterLayout(
-        groups=tuple(_with_processes(s, _group(s, name, on), lines.get(name, ())) for name in sorted(s.groups)),
+        groups=tuple(
+            _with_processes(snapshot, _group(snapshot, name, streams_by_launch), lines.get(name, ()))
+            for name in sorted(snapshot.groups)
+        ),
         gateways=tuple(gateways),
-        etcd=tuple(Process(n, one.pid, one.start_ticks) for n, one in sorted(cluster.etcd.running.items())),
+        etcd=tuple(
+            Process(name, member.pid, member.start_ticks) for name, member in sorted(cluster.etcd.running.items())
+        ),
         daemon=_process("the node daemon", daemon) if daemon else None,
         nodes=tuple(nodes),
         allows=policy.drills.enabled,
-        pool=_pool(s, POOL),
-        waits_for_launch=POOL in s.pools and s.pools[POOL].launch_wait > 0,
+        pool=_pool(snapshot, POOL),
+        waits_for_launch=POOL in snapshot.pools and snapshot.pools[POOL].launch_wait > 0,
         paired=cluster.paired,
         request_store=_process(VALKEY, valkey) if valkey else None,
-        kv_store=cluster.kv_store and all(one.kv_identity for one in s.endpoints.values()),
+        kv_store=cluster.kv_store and all(endpoint.kv_identity for endpoint in snapshot.endpoints.values()),
     )
 
 
-def _pool(s: Snapshot, name: str) -> Pool | None:
-    if (spec := s.pools.get(name)) is None or not spec.roles:
+def _pool(snapshot: Snapshot, name: str) -> Pool | None:
+    if (spec := snapshot.pools.get(name)) is None or not spec.roles:
         return None
-    paused = s.pause is not None or (name in s.rollouts and s.rollouts[name].paused)
-    return Pool(name, is_settled(s, name), paused or bool(spec.rollout.canary and not spec.rollout.auto_promote))
+    paused = snapshot.pause is not None or (name in snapshot.rollouts and snapshot.rollouts[name].paused)
+    return Pool(name, is_settled(snapshot, name), paused or bool(spec.rollout.canary and not spec.rollout.auto_promote))
 
 
-def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
-    status = s.group_status.get(name)
-    endpoint = s.endpoints.get(name)
+def _group(snapshot: Snapshot, name: str, streams_by_launch: Counter[str]) -> Group:
+    status = snapshot.group_status.get(name)
+    endpoint = snapshot.endpoints.get(name)
     launch = status.launch if status else ""
     ready = endpoint is not None and endpoint.state == "ready" and endpoint.launch == launch
-    gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(s) if name in gpu.record.groups]
-    spec = s.groups[name]
+    gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(snapshot) if name in gpu.record.groups]
+    spec = snapshot.groups[name]
     replica = bool(spec.template_hash)
-    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=spec.node, replica=replica, role=spec.role)
+    return Group(
+        name,
+        launch,
+        ready,
+        streams_by_launch[launch],
+        gpus=tuple(gpus),
+        node=spec.node,
+        replica=replica,
+        role=spec.role,
+    )
 
 
-def _with_processes(s: Snapshot, group: Group, lines: tuple[str, ...]) -> Group:
+def _with_processes(snapshot: Snapshot, group: Group, lines: tuple[str, ...]) -> Group:
     """Add the group's local processes."""
-    status = s.group_status.get(group.name)
+    status = snapshot.group_status.get(group.name)
     ranks: list[Process] = []
-    every: list[Process] = []
+    processes: list[Process] = []
     with contextlib.suppress(NotFound):
-        found = tree(status.pid if status else 0)
-        ranks = [made for process, title in found.ranks if (made := _living(title, process)) is not None]
-        every = [made for process in found.every if (made := _living("", process)) is not None]
-    return replace(group, ranks=tuple(ranks), processes=tuple(every), lines=lines)
+        process_tree = tree(status.pid if status else 0)
+        ranks = [
+            live for process, title in process_tree.ranks if (live := _process_if_alive(title, process)) is not None
+        ]
+        processes = [live for process in process_tree.every if (live := _process_if_alive("", process)) is not None]
+    return replace(group, ranks=tuple(ranks), processes=tuple(processes), lines=lines)
 
 
-def _living(title: str, process: psutil.Process) -> Process | None:
+def _process_if_alive(title: str, process: psutil.Process) -> Process | None:
     with contextlib.suppress(psutil.Error):
         title = title or process.name()
         start = start_ticks(process.pid)

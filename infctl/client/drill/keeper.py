@@ -41,25 +41,25 @@ class PendingUndo:
 class Keeper:
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._held: dict[int, PendingUndo] = {}
+        self._pending: dict[int, PendingUndo] = {}
 
     async def run(self, commands: asyncio.StreamReader) -> None:
         """Handle commands until stdin closes, then revert all remaining faults."""
         loop = asyncio.get_running_loop()
-        asking = asyncio.create_task(commands.readline())
+        next_line = asyncio.create_task(commands.readline())
         while True:
-            due = min((held.until for held in self._held.values()), default=None)
-            await asyncio.wait({asking}, timeout=None if due is None else max(0.0, due - loop.time()))
-            if asking.done():
-                line = asking.result()
+            due = min((pending.until for pending in self._pending.values()), default=None)
+            await asyncio.wait({next_line}, timeout=None if due is None else max(0.0, due - loop.time()))
+            if next_line.done():
+                line = next_line.result()
                 if not line:
                     break
                 await self._handle(json.loads(line), loop.time())
-                asking = asyncio.create_task(commands.readline())
-            for number, held in list(self._held.items()):
-                if loop.time() >= held.until:
+                next_line = asyncio.create_task(commands.readline())
+            for number, pending in list(self._pending.items()):
+                if loop.time() >= pending.until:
                     await self._undo(number, "timed out")
-        for number in sorted(self._held, reverse=True):
+        for number in sorted(self._pending, reverse=True):
             await self._undo(number, "the drill exited")
 
     async def _handle(self, line: dict[str, Any], now: float) -> None:
@@ -69,40 +69,40 @@ class Keeper:
             return
         boot = boot_id()
         processes = tuple(ProcessRecord(title, pid, start, boot) for title, pid, start in line["processes"])
-        self._held[number] = PendingUndo(Undo(line["undo"]), processes, tuple(line["lines"]), now + line["seconds"])
+        self._pending[number] = PendingUndo(Undo(line["undo"]), processes, tuple(line["lines"]), now + line["seconds"])
         emit(kind="held", id=number)
 
-    async def _undo(self, number: int, why: str) -> None:
-        held = self._held.pop(number, None)
+    async def _undo(self, number: int, reason: str) -> None:
+        pending = self._pending.pop(number, None)
         problem = ""
-        if held is not None:
+        if pending is not None:
             try:
-                await self._revert(held)
+                await self._revert(pending)
             except (InfctlError, OSError, ValueError) as error:
                 problem = str(error)
-        emit(kind="undone", id=number, why=why, problem=problem)
+        emit(kind="undone", id=number, why=reason, problem=problem)
 
-    async def _revert(self, held: PendingUndo) -> None:
-        match held.undo:
+    async def _revert(self, pending: PendingUndo) -> None:
+        match pending.undo:
             case Undo.THAW:
-                for process in held.processes:
+                for process in pending.processes:
                     send(process, signal.SIGCONT)
             case Undo.MEND:
-                await wires.cut(self._cluster.layout.root, held.lines, ())
+                await wires.cut(self._cluster.layout.root, pending.lines, ())
             case Undo.MOUNT:
                 bring_back(self._cluster.layout)
             case Undo.RESUME:
                 restore_transfers(self._cluster.layout)
             case Undo.POWER:
-                for process in held.processes:
+                for process in pending.processes:
                     send(process, signal.SIGKILL)
-                await wait_gone(held.processes, 10.0)
-                await wires.cut(self._cluster.layout.root, held.lines, ())
+                await wait_gone(pending.processes, 10.0)
+                await wires.cut(self._cluster.layout.root, pending.lines, ())
                 await self._cluster.revive()
             case Undo.START:
                 await self._cluster.revive()
             case Undo.MAKE_ROOM:
-                for process in held.processes:
+                for process in pending.processes:
                     if process.alive:
                         _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
                         resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (hard, hard))
@@ -124,10 +124,12 @@ async def serve() -> None:
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     if not (line := await commands.readline()):
         return  # on a live cluster, daemons revert their own faults
-    asked = json.loads(line)
-    layout = Layout(Path(asked["folder"]))
-    has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired", "replicated", "request_store")}
-    cluster = LocalCluster(layout, lambda _: None, **has)
+    message = json.loads(line)
+    layout = Layout(Path(message["folder"]))
+    settings = {
+        key: message[key] for key in ("etcd_members", "gateways", "gpus", "wired", "replicated", "request_store")
+    }
+    cluster = LocalCluster(layout, lambda _: None, **settings)
     emit(kind="ready")
     await Keeper(cluster).run(commands)
 

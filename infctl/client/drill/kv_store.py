@@ -15,33 +15,33 @@ READ_S = 30.0
 SWEPT_S = 75.0  # until daemons have swept a write that the fault cut off
 
 
-def _aside(layout: Layout) -> Path:
+def _unmounted_path(layout: Layout) -> Path:
     return layout.kv_store.with_suffix(".lost")
 
 
 async def take_away(layout: Layout, cluster: str) -> str:
     """Return the evidence that the store was in use, or ""."""
-    layout.kv_store.rename(_aside(layout))
+    layout.kv_store.rename(_unmounted_path(layout))
     with contextlib.suppress(KvFolderUnusable):
-        if blocks := (await sweep(folder_of(str(_aside(layout)), cluster, POOL), READ_S)).blocks:
+        if blocks := (await sweep(folder_of(str(_unmounted_path(layout)), cluster, POOL), READ_S)).blocks:
             return f"{blocks} blocks out of reach"
     return ""
 
 
 def bring_back(layout: Layout) -> None:
     with contextlib.suppress(FileNotFoundError):
-        _aside(layout).rename(layout.kv_store)
+        _unmounted_path(layout).rename(layout.kv_store)
 
 
 async def left_in_store(layout: Layout, cluster: str) -> int | None:
     """Wait for the daemons' sweeps; return the number of unpublished and corrupt blocks, or None if it is unknown."""
-    until = time.monotonic() + SWEPT_S
+    deadline = time.monotonic() + SWEPT_S
     while True:
         try:
-            found = await sweep(folder_of(str(layout.kv_store), cluster, POOL), READ_S, verify=True)
+            contents = await sweep(folder_of(str(layout.kv_store), cluster, POOL), READ_S, verify=True)
         except KvFolderUnusable:
             return None
-        left = found.writing + found.orphans + len(found.corrupt)
-        if not left or time.monotonic() > until:
-            return left
+        leftovers = contents.writing + contents.orphans + len(contents.corrupt)
+        if not leftovers or time.monotonic() > deadline:
+            return leftovers
         await asyncio.sleep(1.0)

@@ -25,23 +25,23 @@ KV_TOKENS = ("num_used_tokens",)  # without the prefix cache, which may be evict
 async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
     """Return the processes that are still alive after `LEFT_S`."""
     boot = boot_id()
-    until = asyncio.get_running_loop().time() + LEFT_S
+    deadline = asyncio.get_running_loop().time() + LEFT_S
     while True:
-        left = [p for p in processes if ProcessRecord(p.title, p.pid, p.start, boot).alive]
-        if not left or asyncio.get_running_loop().time() > until:
-            return tuple(f"process {p.pid} ({p.title})" for p in left)
+        alive = [p for p in processes if ProcessRecord(p.title, p.pid, p.start, boot).alive]
+        if not alive or asyncio.get_running_loop().time() > deadline:
+            return tuple(f"process {p.pid} ({p.title})" for p in alive)
         await asyncio.sleep(_POLL_S)
 
 
-async def busy(store: Store, keys: Keys, patience: float, fields: Sequence[str] = REQUESTS) -> int | None:
-    """Wait up to `patience` seconds for the engines to go idle; return their sum of `fields`, or None if unknown."""
+async def busy(store: Store, keys: Keys, timeout: float, fields: Sequence[str] = REQUESTS) -> int | None:
+    """Wait up to `timeout` seconds for the engines to go idle; return their sum of `fields`, or None if unknown."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + patience
+    deadline = loop.time() + timeout
     count = None
     async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
-        while count != 0 and loop.time() < until:
+        while count != 0 and loop.time() < deadline:
             try:
-                count = await _count(http, store, keys, fields)
+                count = await _sum_loads(http, store, keys, fields)
             except (httpx.HTTPError, StoreError, ValueError, KeyError, TypeError):
                 count = None
             if count != 0:
@@ -49,12 +49,12 @@ async def busy(store: Store, keys: Keys, patience: float, fields: Sequence[str] 
     return count
 
 
-async def _count(http: httpx.AsyncClient, store: Store, keys: Keys, fields: Sequence[str]) -> int:
-    s = await read_prefixes(store, keys, ("endpoints",))
+async def _sum_loads(http: httpx.AsyncClient, store: Store, keys: Keys, fields: Sequence[str]) -> int:
+    snapshot = await read_prefixes(store, keys, ("endpoints",))
     total = 0
-    for group, endpoint in s.endpoints.items():
+    for group, endpoint in snapshot.endpoints.items():
         kv = await store.get(keys.secret(group))
         key = decode(Secret, kv.value).api_key if kv else ""
-        answer = await http.get(f"{endpoint.url}/v1/loads", headers={"authorization": f"Bearer {key}"})
-        total += sum(one[field] for one in answer.json()["loads"] for field in fields)
+        response = await http.get(f"{endpoint.url}/v1/loads", headers={"authorization": f"Bearer {key}"})
+        total += sum(load[field] for load in response.json()["loads"] for field in fields)
     return total

@@ -61,10 +61,10 @@ class LoadOptions:
 class _Ended(Exception):
     """Signals the end of a response, with its outcome and error type."""
 
-    def __init__(self, how: str, kind: str = "") -> None:
-        super().__init__(how)
-        self.how = how
-        self.kind = kind
+    def __init__(self, outcome: str, error_type: str = "") -> None:
+        super().__init__(outcome)
+        self.outcome = outcome
+        self.error_type = error_type
 
 
 class LoadClient:
@@ -83,16 +83,16 @@ class LoadClient:
         self._number = number
         self._prompt = prompt
         self._on_tokens = on_tokens
-        self._at = number % len(options.gateways)
+        self._gateway_index = number % len(options.gateways)
         self._received = Received()
         self._times: list[float] = []
         self._pauses: list[tuple[float, float]] = []
-        self._pause = 0.0
-        self._mark = ""
+        self._longest_pause = 0.0
+        self._last_event_id = ""
         self._stream = ""
         self._recomputed = 0
-        self._came_back = 0
-        self._leaves = False
+        self._reconnects = 0
+        self._is_leaving = False
         self.asked = time.monotonic()
 
     @property
@@ -101,46 +101,46 @@ class LoadClient:
 
     def leave(self) -> None:
         """Mark the next cancellation as a deliberate disconnect."""
-        self._leaves = True
+        self._is_leaving = True
 
     async def run(self, http: httpx.AsyncClient, reference: Sequence[int] | None) -> RequestResult:
         """Run until the response ends or the task is cancelled."""
-        how = "cut"
-        kind = ""
+        outcome = "cut"
+        error_type = ""
         try:
             await self._follow(http)
         except _Ended as end:
-            how = end.how
-            kind = end.kind
+            outcome = end.outcome
+            error_type = end.error_type
         except asyncio.CancelledError:
-            how = "left" if self._leaves else "cut"
-        return self._answer(how, kind, reference)
+            outcome = "left" if self._is_leaving else "cut"
+        return self._build_result(outcome, error_type, reference)
 
     async def _follow(self, http: httpx.AsyncClient) -> None:
         """Connect and reconnect. Raises _Ended when the response ends; returns on giving up."""
-        while time.monotonic() < self._last + RECONNECT_S:
+        while time.monotonic() < self._last_progress_at + RECONNECT_S:
             with contextlib.suppress(httpx.HTTPError, Unreachable, TimeoutError, OSError):
                 await self._connect(http)
             if self._stream and not self._options.resume:
                 return
-            self._at = (self._at + 1) % len(self._options.gateways)
+            self._gateway_index = (self._gateway_index + 1) % len(self._options.gateways)
             await asyncio.sleep(0.1)
 
     @property
-    def _last(self) -> float:
+    def _last_progress_at(self) -> float:
         return self._times[-1] if self._times else self.asked
 
     async def _connect(self, http: httpx.AsyncClient) -> None:
         """Read from one connection until it breaks, or raise _Ended when the response ends."""
         options = self._options
-        address = self._options.gateways[self._at]
+        address = self._options.gateways[self._gateway_index]
         headers = options.headers | {"x-infctl-stream-ids": "on"}
         if self._sender is Sender.INTERACTIVE:
             headers["x-infctl-priority"] = "interactive"
         elif self._sender is Sender.OTHER_KEY:
             headers["authorization"] = f"Bearer {options.other_key}"
         if self._stream:
-            headers |= {"last-event-id": self._mark} if self._mark else {}
+            headers |= {"last-event-id": self._last_event_id} if self._last_event_id else {}
             call = http.stream("GET", f"{address}/v1/streams/{self._stream}", headers=headers)
         else:
             headers |= {"x-infctl-resume": "on" if options.resume else "off"}
@@ -148,90 +148,90 @@ class LoadClient:
             body = options.body(self._prompt) | {"stream": True, "stream_options": {"include_usage": True}}
             call = http.stream("POST", f"{address}/v1/completions", json=body, headers=headers)
         loop = asyncio.get_running_loop()
-        silent = READ_TIMEOUT_S if options.resume else NO_RESUME_TIMEOUT_S
-        async with asyncio.timeout(FIRST_BYTE_S if not self._stream else silent) as limit, call as answer:
-            if answer.status_code != 200:
-                self._refused(answer.status_code, await answer.aread())
+        read_timeout = READ_TIMEOUT_S if options.resume else NO_RESUME_TIMEOUT_S
+        async with asyncio.timeout(FIRST_BYTE_S if not self._stream else read_timeout) as limit, call as response:
+            if response.status_code != 200:
+                self._on_refusal(response.status_code, await response.aread())
                 return
             if not self._stream:  # it may wait for a slot, and the first keep-alive comes long after the headers
                 limit.reschedule(loop.time() + FIRST_BYTE_S)
-            self._came_back += bool(self._stream)
-            self._stream = answer.headers.get("x-infctl-request-id", self._stream)
+            self._reconnects += bool(self._stream)
+            self._stream = response.headers.get("x-infctl-request-id", self._stream)
             reader = Reader()
-            async for data in answer.aiter_raw():
-                limit.reschedule(loop.time() + silent)
+            async for data in response.aiter_raw():
+                limit.reschedule(loop.time() + read_timeout)
                 now = time.monotonic()
                 for event in reader.feed(data):
                     if event.body is None:
-                        self._paused(now)
+                        self._record_pause(now)
                         raise _Ended("done")
-                    self._frame(event.body, event.mark, now)
+                    self._on_frame(event.body, event.mark, now)
 
-    def _refused(self, status: int, body: bytes) -> None:
+    def _on_refusal(self, status: int, body: bytes) -> None:
         """Raise _Ended unless a retry may succeed."""
         try:
             error = json.loads(body)["error"]
-            kind, code, again = str(error["type"]), str(error.get("code") or ""), bool(error.get("retryable"))
+            error_type, code, retryable = str(error["type"]), str(error.get("code") or ""), bool(error.get("retryable"))
         except (ValueError, KeyError, TypeError):
-            kind = f"status-{status}"
+            error_type = f"status-{status}"
             code = ""
-            again = False
-        if self._stream and (again or status == 404):
+            retryable = False
+        if self._stream and (retryable or status == 404):
             return  # the old owner's lease has not expired yet
-        if not self._stream and again and kind == "unavailable" and len(self._options.gateways) > 1:
+        if not self._stream and retryable and error_type == "unavailable" and len(self._options.gateways) > 1:
             return
-        raise _Ended("refused" if not self.tokens else "error", kind if code != MOVED else "unavailable")
+        raise _Ended("refused" if not self.tokens else "error", error_type if code != MOVED else "unavailable")
 
-    def _frame(self, body: dict[str, Any], mark: str, now: float) -> None:
+    def _on_frame(self, body: dict[str, Any], event_id: str, now: float) -> None:
         if "error" in body:
             if body["error"].get("code") == MOVED:
                 raise Unreachable("moved")
             raise _Ended("error", str(body["error"].get("type")))
-        ids = [one for choice in body.get("choices") or () for one in choice.get("token_ids") or ()]
+        ids = [token for choice in body.get("choices") or () for token in choice.get("token_ids") or ()]
         if usage := body.get("usage"):
             self._recomputed = int((usage.get("infctl") or {}).get("recomputed_tokens") or 0)
         if not ids:
             return
-        self._received.frame(ids, mark)
-        self._mark = mark
+        self._received.frame(ids, event_id)
+        self._last_event_id = event_id
         if self._times:
-            self._paused(now)
+            self._record_pause(now)
         self._times.append(now)
         self._on_tokens(len(ids))
 
-    def _paused(self, now: float) -> None:
+    def _record_pause(self, now: float) -> None:
         if not self._times:
             return
         last = self._times[-1]
         began = self._options.began
-        self._pause = max(self._pause, now - last)
+        self._longest_pause = max(self._longest_pause, now - last)
         if now - last >= MIN_PAUSE_S:
             self._pauses.append((round(last - began, 3), round(now - began, 3)))
 
-    def _answer(self, how: str, kind: str, reference: Sequence[int] | None) -> RequestResult:
+    def _build_result(self, outcome: str, error_type: str, reference: Sequence[int] | None) -> RequestResult:
         received = self._received
         began = self._options.began
-        whole = how == "done"
+        is_complete = outcome == "done"
         # after a disconnect or an error, compare only the received prefix
-        count = compare(received, reference[: None if whole else len(received.ids)]) if reference else None
+        verdict = compare(received, reference[: None if is_complete else len(received.ids)]) if reference else None
         return RequestResult(
             number=self._number,
             at=round(self.asked - began, 3),
             end=round(time.monotonic() - began, 3),
-            ended=how,
-            type=kind,
+            ended=outcome,
+            type=error_type,
             stream=self._stream,
-            gateway=self._options.gateways[self._at],
+            gateway=self._options.gateways[self._gateway_index],
             tokens=len(received.ids),
-            lost=count.lost if count else received.lost,
-            repeated=count.repeated if count else received.repeated,
+            lost=verdict.lost if verdict else received.lost,
+            repeated=verdict.repeated if verdict else received.repeated,
             wrong=tuple(received.faults[:10]),
-            compared=count is not None and bool(received.ids),
-            differs=count.differs_at if count else -1,
+            compared=verdict is not None and bool(received.ids),
+            differs=verdict.differs_at if verdict else -1,
             first=round(self._times[0] - began, 3) if self._times else None,
-            pause=round(self._pause, 3),
+            pause=round(self._longest_pause, 3),
             pauses=tuple(self._pauses[:50]),
             recomputed=self._recomputed,
-            came_back=self._came_back,
+            came_back=self._reconnects,
             sender=self._sender,
         )

@@ -28,18 +28,18 @@ POLL_S = 0.5
 PAUSE_SLACK_S = 20.0
 
 
-def is_settled(s: Snapshot, pool: str) -> bool:
+def is_settled(snapshot: Snapshot, pool: str) -> bool:
     """Return whether the pool's templates have rolled out, and exactly the wanted groups exist and are ready."""
-    progress = rollout_progress(s, pool)
+    progress = rollout_progress(snapshot, pool)
     return progress.over and not progress.failed
 
 
 async def roll_out(store: Store, keys: Keys, pool: str, reason: str) -> str:
     """Do what `infctl rollout restart` does. Raises InfctlError if the rollout fails."""
-    s = await read_prefixes(store, keys, ("pools",))
-    change = restart(s, pool)
+    snapshot = await read_prefixes(store, keys, ("pools",))
+    change = restart(snapshot, pool)
     assert change.spec is not None
-    await write_change(store, keys, s, pool, change, reason)
+    await write_change(store, keys, snapshot, pool, change, reason)
     await follow_pool(store, keys, change.spec, LIVE_ROLLOUT_S, lambda line: None)
     return "rolled out"
 
@@ -66,8 +66,10 @@ async def wait_for_replacement(store: Store, keys: Keys, pool: str, lost: Collec
     """Wait until the pool is whole without the `lost` launches; describe the delay, or return "" after `seconds`."""
     began = time.monotonic()
     while (took := time.monotonic() - began) < seconds:
-        s = await read_prefixes(store, keys, ("pools", "groups"))
-        if is_settled(s, pool) and not any(s.group_status[g].launch in lost for g in s.groups if g in s.group_status):
+        snapshot = await read_prefixes(store, keys, ("pools", "groups"))
+        if is_settled(snapshot, pool) and not any(
+            snapshot.group_status[g].launch in lost for g in snapshot.groups if g in snapshot.group_status
+        ):
             return f"replaced on another node after {took:.0f} s"
         await asyncio.sleep(POLL_S)
     return ""

@@ -52,11 +52,11 @@ class DrillRun:
         self._answers: list[RequestResult] = []
         self._marks: list[Mark] = []
         self._flowing = asyncio.Event()
-        self._counted = asyncio.Event()
+        self._load_ended = asyncio.Event()
         self._unauthorized = False
         self._summary: dict[str, Any] = {}
         self._observer = Observer(target.store, target.keys)
-        self._standing = EndpointWatcher(target.store, target.keys)
+        self._endpoints = EndpointWatcher(target.store, target.keys)
         self._faults = drawn(drill, seed)
         self._injector = FaultInjector(drill, self._faults, target, self._mark)
 
@@ -65,19 +65,19 @@ class DrillRun:
 
         Raises Conflict if the drill cannot run here, or InfctlError if its helper processes fail.
         """
-        scene = await self._settled()
+        inventory = await self._wait_until_settled()
         for fault in self._faults:
-            self._injector.aimed(fault, scene)
+            self._injector.aimed(fault, inventory)
         epoch = time.time()
         self._began = time.monotonic()
         await self._observer.start()
-        await self._standing.start()
+        await self._endpoints.start()
         try:
-            before = dict(self._standing.launches)
-            ready_after, stopped, interrupted = await self._act(before)
-            facts = await self._facts(scene, before, ready_after, stopped)
+            initial_launches = dict(self._endpoints.launches)
+            ready_after, stopped, interrupted = await self._run_load_and_faults(initial_launches)
+            observations = await self._collect_observations(inventory, initial_launches, ready_after, stopped)
         finally:
-            await self._standing.stop()
+            await self._endpoints.stop()
             await self._observer.stop()
         return Outcome(
             drill=self._drill,
@@ -85,27 +85,27 @@ class DrillRun:
             where=self._target.where,
             began=epoch,
             seconds=time.monotonic() - self._began,
-            facts=facts,
-            checks=judge(self._drill.promise, facts),
+            facts=observations,
+            checks=judge(self._drill.promise, observations),
             marks=self._marks,
             rate=self._summary.get("rate", ()),
             every=self._summary.get("every", 0.25),
             interrupted=interrupted,
         )
 
-    async def _settled(self) -> ClusterLayout:
+    async def _wait_until_settled(self) -> ClusterLayout:
         """Wait up to `SETTLE_S` for the cluster to be ready, so that drills can run back to back."""
         target = self._target
-        until = time.monotonic() + SETTLE_S
+        deadline = time.monotonic() + SETTLE_S
         while True:
-            scene = await read_inventory(target)
-            wanted = len(target.cluster.gateways) if target.cluster else 1
-            whole = all(group.ready for group in scene.groups) and len(scene.gateways) >= wanted
-            if (whole and (scene.pool is None or scene.pool.settled)) or time.monotonic() > until:
-                return scene
+            inventory = await read_inventory(target)
+            gateway_count = len(target.cluster.gateways) if target.cluster else 1
+            all_ready = all(group.ready for group in inventory.groups) and len(inventory.gateways) >= gateway_count
+            if (all_ready and (inventory.pool is None or inventory.pool.settled)) or time.monotonic() > deadline:
+                return inventory
             await asyncio.sleep(POLL_S)
 
-    async def _act(self, before: dict[str, str]) -> tuple[float | None, str, bool]:
+    async def _run_load_and_faults(self, initial_launches: dict[str, str]) -> tuple[float | None, str, bool]:
         """Run traffic and faults; return (seconds until ready, reason for a stop, whether it was interrupted)."""
         injector = self._injector
         ready_after = None
@@ -113,16 +113,16 @@ class DrillRun:
         interrupted = False
         async with (
             companion("the keeper", "infctl.client.drill.keeper", injector.on_message, 60.0) as keeper,
-            companion("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as crowd,
+            companion("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as load_generator,
         ):
-            await self._send_clients(crowd)
+            await self._start_load(load_generator)
             await injector.open(keeper)
-            await crowd.until(self._flowing, START_S, "traffic did not start")
+            await load_generator.until(self._flowing, START_S, "traffic did not start")
             if self._unauthorized:
                 hint = "set INFCTL_API_KEY to a valid key"
                 raise Conflict("the gateways require an API key", reason="DrillRefused", hint=hint)
-            work = asyncio.create_task(self._work(keeper, crowd, before))
-            watch = asyncio.create_task(self._watch(before))
+            work = asyncio.create_task(self._inject_and_recover(keeper, load_generator, initial_launches))
+            watch = asyncio.create_task(self._wait_for_stop_condition(initial_launches))
             try:
                 await asyncio.wait({work, watch}, return_when=asyncio.FIRST_COMPLETED)
                 if work.done():
@@ -139,18 +139,18 @@ class DrillRun:
             if stopped:
                 self._on_progress(f"{stopped}: reverting the faults")
             await injector.take_back(keeper)
-            crowd.send(do="end", patience=1.0 if stopped else REST_S)
+            load_generator.send(do="end", patience=1.0 if stopped else REST_S)
             with contextlib.suppress(InfctlError):  # missing results fail the verdict
-                await crowd.until(self._counted, REST_S + 10.0, "the clients did not finish")
+                await load_generator.until(self._load_ended, REST_S + 10.0, "the clients did not finish")
         return ready_after, stopped, interrupted
 
-    async def _send_clients(self, crowd: ChildProcess) -> None:
+    async def _start_load(self, load_generator: ChildProcess) -> None:
         traffic = self._drill.traffic
         target = self._target
-        s = await read_prefixes(target.store, target.keys, ("gateways",))
-        names = target.cluster.gateways.values() if target.cluster else sorted(s.gateways)
-        wish = {
-            "gateways": [s.gateways[name].url for name in names if name in s.gateways],
+        snapshot = await read_prefixes(target.store, target.keys, ("gateways",))
+        names = target.cluster.gateways.values() if target.cluster else sorted(snapshot.gateways)
+        load_options = {
+            "gateways": [snapshot.gateways[name].url for name in names if name in snapshot.gateways],
             "model": target.model,
             "tokens": traffic.tokens,
             "began": self._began,
@@ -160,70 +160,82 @@ class DrillRun:
             "other_key": DRILL_KEY if target.cluster and target.cluster.layout.drill_keys.exists() else "",
             "resume": any(fault.part is Part.GATEWAY for fault in self._faults),
             "prompt_words": traffic.prompt_words,
-            "group": min(self._standing.launches, default="") if traffic.one_group else "",
+            "group": min(self._endpoints.launches, default="") if traffic.one_group else "",
         }
-        crowd.send(wish=wish, per_second=traffic.per_second, most=traffic.most)
+        load_generator.send(wish=load_options, per_second=traffic.per_second, most=traffic.most)
 
-    async def _work(self, keeper: ChildProcess, crowd: ChildProcess, before: dict[str, str]) -> float:
+    async def _inject_and_recover(
+        self, keeper: ChildProcess, load_generator: ChildProcess, initial_launches: dict[str, str]
+    ) -> float:
         """Inject all faults; return the seconds from then until every group is ready again."""
         target = self._target
         folder = target.cluster.layout.root if target.cluster else None
-        near = FaultContext(target.store, target.keys, crowd, self._standing, folder, target.reason)
-        written = dict(self._standing.written)
-        await asyncio.gather(*(self._injector.make(n, fault, keeper, near) for n, fault in enumerate(self._faults)))
-        over = time.monotonic()
+        context = FaultContext(target.store, target.keys, load_generator, self._endpoints, folder, target.reason)
+        initial_revisions = dict(self._endpoints.written)
+        await asyncio.gather(*(self._injector.make(n, fault, keeper, context) for n, fault in enumerate(self._faults)))
+        injected_at = time.monotonic()
         while True:
-            await self._standing.until(lambda: self._recovered(before, written))
-            ready_after = time.monotonic() - over
+            await self._endpoints.until(lambda: self._has_recovered(initial_launches, initial_revisions))
+            ready_after = time.monotonic() - injected_at
             await asyncio.sleep(TAIL_S)
             # endpoints whose leases expired during an etcd outage disappear a little later
-            if self._recovered(before, written):
+            if self._has_recovered(initial_launches, initial_revisions):
                 self._mark("every group is ready")
                 return ready_after
 
-    def _recovered(self, before: dict[str, str], written: dict[str, int]) -> bool:
+    def _has_recovered(self, initial_launches: dict[str, str], initial_revisions: dict[str, int]) -> bool:
         """Return whether every group is ready and every failed launch has been replaced.
 
         After a daemon was killed, endpoints must also be republished, since the old ones outlive it by a lease.
         """
-        now = self._standing.launches
-        standing = self._standing.written
-        renewed = not any(hit.renews for hit in self._injector.hits) or all(standing[g] > written[g] for g in before)
-        return not self._away(before) and not self._injector.expected & set(now.values()) and renewed
+        launches = self._endpoints.launches
+        revisions = self._endpoints.written
+        renewed = not any(hit.renews for hit in self._injector.hits) or all(
+            revisions[g] > initial_revisions[g] for g in initial_launches
+        )
+        return (
+            not self._missing_groups(initial_launches)
+            and not self._injector.expected & set(launches.values())
+            and renewed
+        )
 
-    def _away(self, before: dict[str, str]) -> frozenset[str]:
+    def _missing_groups(self, initial_launches: dict[str, str]) -> frozenset[str]:
         """Return the groups that are no longer ready, less one for each replica that came in their place."""
-        now = self._standing.launches.keys()
-        return frozenset(sorted(before.keys() - now)[len(now - before.keys()) if self._drill.replicated else 0 :])
+        ready = self._endpoints.launches.keys()
+        return frozenset(
+            sorted(initial_launches.keys() - ready)[
+                len(ready - initial_launches.keys()) if self._drill.replicated else 0 :
+            ]
+        )
 
-    async def _watch(self, before: dict[str, str]) -> str:
+    async def _wait_for_stop_condition(self, initial_launches: dict[str, str]) -> str:
         """Wait for a stop condition and return its description."""
         spent = ""
-        asked = 0.0
+        budget_checked_at = 0.0
         while True:
-            await self._standing.change(POLL_S)
+            await self._endpoints.change(POLL_S)
             noticed = self._observer.noticed
-            if self._target.cluster is None and time.monotonic() >= asked + BURN_S:
+            if self._target.cluster is None and time.monotonic() >= budget_checked_at + BURN_S:
                 spent = await self._exhausted_budget()
-                asked = time.monotonic()
-            course = DrillState(
+                budget_checked_at = time.monotonic()
+            state = DrillState(
                 spent=spent,
                 seconds=time.monotonic() - self._began,
                 ended={launch: EndedLaunch(notice.group, notice.reason) for launch, (notice, _) in noticed.items()},
                 expected=frozenset(self._injector.expected),
-                away=self._away(before),
+                away=self._missing_groups(initial_launches),
             )
-            if why := stop(self._drill.limits, course):
-                return why
+            if reason := stop(self._drill.limits, state):
+                return reason
 
     async def _exhausted_budget(self) -> str:
         """Return an objective whose error budget is exhausted, for whatever reason, or ""."""
         standings = (await read_slo(self._target.store, self._target.keys)).standings
-        return next((str(one.objective.aim) for one in standings if not one.kept), "")
+        return next((str(standing.objective.aim) for standing in standings if not standing.kept), "")
 
-    def _mark(self, what: str) -> None:
-        self._on_progress(what)
-        self._marks.append(Mark(round(time.monotonic() - self._began, 3), what))
+    def _mark(self, text: str) -> None:
+        self._on_progress(text)
+        self._marks.append(Mark(round(time.monotonic() - self._began, 3), text))
 
     def _on_message(self, line: dict[str, Any]) -> None:
         """Handle a message from the load generator."""
@@ -239,15 +251,15 @@ class DrillRun:
                     self._flowing.set()
             case "ended":
                 self._summary = line
-                self._counted.set()
+                self._load_ended.set()
 
-    async def _facts(
-        self, scene: ClusterLayout, before: dict[str, str], ready_after: float | None, stopped: str
+    async def _collect_observations(
+        self, inventory: ClusterLayout, initial_launches: dict[str, str], ready_after: float | None, stopped: str
     ) -> Observations:
-        now = set(self._standing.launches.values())
+        launches = set(self._endpoints.launches.values())
         # a failed launch may itself have started during the drill
-        replaced = (frozenset(before.values()) | self._injector.expected) - now
-        ended = [process for group in scene.groups if group.launch in replaced for process in group.processes]
+        replaced = (frozenset(initial_launches.values()) | self._injector.expected) - launches
+        ended = [process for group in inventory.groups if group.launch in replaced for process in group.processes]
         store = self._target.store
         keys = self._target.keys
         local = None if stopped else self._target.cluster
@@ -258,7 +270,7 @@ class DrillRun:
             late=self._summary.get("late", 0.0),
             ready_after=ready_after,
             replaced=replaced,
-            kept=frozenset(before.values()) & now,
+            kept=frozenset(initial_launches.values()) & launches,
             left=await left_of(ended),
             busy=await busy(store, keys, IDLE_S) if local else None,
             kv_used=await busy(store, keys, IDLE_S, KV_TOKENS) if local and self._drill.promise.kv_released else None,

@@ -48,18 +48,18 @@ class DrillTarget:
     ca: str = ""
 
 
-def is_dev(place: ClusterTarget) -> bool:
+def is_dev(cluster_target: ClusterTarget) -> bool:
     """Return whether this is the cluster that `infctl dev up` started on this machine."""
     cluster = dev_cluster()
-    known = read_facts(cluster.layout).get("endpoints") or []
-    return set(place.endpoints) <= set(known) and bool(cluster.etcd.running)
+    dev_endpoints = read_facts(cluster.layout).get("endpoints") or []
+    return set(cluster_target.endpoints) <= set(dev_endpoints) and bool(cluster.etcd.running)
 
 
 @asynccontextmanager
-async def dev_ground(place: ClusterTarget) -> AsyncIterator[DrillTarget]:
+async def dev_ground(cluster_target: ClusterTarget) -> AsyncIterator[DrillTarget]:
     """Target the dev cluster."""
     cluster = dev_cluster()
-    store = EtcdStore(place.endpoints)
+    store = EtcdStore(cluster_target.endpoints)
     try:
         yield DrillTarget(store, cluster.keys, "the dev cluster", cluster)
     finally:
@@ -67,31 +67,35 @@ async def dev_ground(place: ClusterTarget) -> AsyncIterator[DrillTarget]:
 
 
 @asynccontextmanager
-async def live_ground(place: ClusterTarget, pool: str, *, harmless: bool = False) -> AsyncIterator[DrillTarget]:
+async def live_ground(
+    cluster_target: ClusterTarget, pool: str, *, harmless: bool = False
+) -> AsyncIterator[DrillTarget]:
     """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound.
 
     The policy must allow drills, unless they are `harmless`.
     """
-    async with open_cluster(place) as (store, keys):
+    async with open_cluster(cluster_target) as (store, keys):
         if not harmless and not (await read_policy(store, keys)).policy.drills.enabled:
             raise Conflict(
-                f"{place.origin} is not the local dev cluster, and its policy does not allow drills",
+                f"{cluster_target.origin} is not the local dev cluster, and its policy does not allow drills",
                 reason="DrillsNotAllowed",
                 hint="set spec.drills.enabled with infctl policy edit, or use --fresh for a temporary cluster",
             )
-        s = await read_prefixes(store, keys, ("pools", "endpoints"))
-        name = pool.removeprefix("pool/") or (next(iter(s.pools)) if len(s.pools) == 1 else "")
-        if name not in s.pools:
-            there = ", ".join(sorted(s.pools)) or "none"
+        snapshot = await read_prefixes(store, keys, ("pools", "endpoints"))
+        name = pool.removeprefix("pool/") or (next(iter(snapshot.pools)) if len(snapshot.pools) == 1 else "")
+        if name not in snapshot.pools:
+            pool_names = ", ".join(sorted(snapshot.pools)) or "none"
             raise NotFound(
-                f"no pool {name!r}" if name else "name the pool to drill", hint=f"pass --pool with one of: {there}"
+                f"no pool {name!r}" if name else "name the pool to drill", hint=f"pass --pool with one of: {pool_names}"
             )
-        exact = all(one.deterministic for one in s.endpoints.values() if one.pool == name)
+        exact = all(endpoint.deterministic for endpoint in snapshot.endpoints.values() if endpoint.pool == name)
         key = os.environ.get("INFCTL_API_KEY", "")
         headers = {"authorization": f"Bearer {key}"} if key else {}
-        ca = str(place.tls.ca or "") if place.tls else ""
-        where = f"pool/{name} of {place.origin}"
-        yield DrillTarget(store, keys, where, None, s.pools[name].model, name, exact, headers=headers, ca=ca)
+        ca = str(cluster_target.tls.ca or "") if cluster_target.tls else ""
+        description = f"pool/{name} of {cluster_target.origin}"
+        yield DrillTarget(
+            store, keys, description, None, snapshot.pools[name].model, name, exact, headers=headers, ca=ca
+        )
 
 
 @asynccontextmanager
@@ -123,8 +127,8 @@ async def fresh_ground(
         request_store=request_store,
     )
     try:
-        running = await cluster.start(engine)
-        store = ClusterStore(running.endpoints, cluster.keys)
+        addresses = await cluster.start(engine)
+        store = ClusterStore(addresses.endpoints, cluster.keys)
         try:
             yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", cluster)
         finally:

@@ -57,7 +57,7 @@ from infctl.store.keys import Keys
 
 OnProgress = Callable[[str], None]
 
-_POLL = 0.1
+_POLL_S = 0.1
 NODED = "noded"
 GATEWAYD = "gateway"
 RELAY = "relay"
@@ -137,48 +137,50 @@ class LocalCluster:
 
     async def start(self, engine: Engine, *, streams: int = 1, model: str = "") -> ClusterAddresses:
         """Start any missing processes and wait until the demo pool's two groups serve. Raises InfctlError."""
-        chosen = profile(engine, self.layout, streams=streams, model=model)
+        engine_profile = profile(engine, self.layout, streams=streams, model=model)
         endpoints = await self.start_etcd()
         if engine is Engine.SIM:
             await self.write_sim_model()
         if self.wired:
             wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
         ports = wires.ports_of(self.layout.root) if self.wired else None
-        made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
+        spec_documents = documents(engine_profile, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
         if self.single:
-            made = made[:2]
-            made[0]["spec"]["launchWaitSeconds"] = chosen.start_deadline
+            spec_documents = spec_documents[:2]
+            spec_documents[0]["spec"]["launchWaitSeconds"] = engine_profile.start_deadline
         if self.paired:
-            made = paired_documents(chosen, self.layout)
-        names = [document["metadata"]["name"] for document in made[1:]]
+            spec_documents = paired_documents(engine_profile, self.layout)
+        names = [document["metadata"]["name"] for document in spec_documents[1:]]
         if self.kv_store:
             self.layout.kv_store.mkdir(exist_ok=True)
-            made[0]["spec"]["kvStore"] = {"path": str(self.layout.kv_store)}
+            spec_documents[0]["spec"]["kvStore"] = {"path": str(self.layout.kv_store)}
         store = EtcdStore(endpoints)
         try:
             if self.replicated:
-                return await self._launch_replicas(store, endpoints, chosen)
+                return await self._launch_replicas(store, endpoints, engine_profile)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
-                made.insert(0, breakable())
-            groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, chosen.start_deadline)
-            return await self.launch(store, endpoints, specs_of(made), groups)
+                spec_documents.insert(0, breakable())
+            groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, engine_profile.start_deadline)
+            return await self.launch(store, endpoints, specs_of(spec_documents), groups)
         finally:
             await store.close()
 
-    async def _launch_replicas(self, store: EtcdStore, endpoints: tuple[str, ...], chosen: Profile) -> ClusterAddresses:
+    async def _launch_replicas(
+        self, store: EtcdStore, endpoints: tuple[str, ...], engine_profile: Profile
+    ) -> ClusterAddresses:
         """Start with one replica on each node, whichever daemon is first, and then let either node take more."""
         names = [f"{POOL}-{number}" for number in range(len(GROUPS))]
-        groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, chosen.start_deadline)
-        await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=1)]), groups)
-        return await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=0)]), groups)
+        groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, engine_profile.start_deadline)
+        await self.launch(store, endpoints, specs_of([replicated_pool(engine_profile, per_node=1)]), groups)
+        return await self.launch(store, endpoints, specs_of([replicated_pool(engine_profile, per_node=0)]), groups)
 
     async def start_etcd(self) -> tuple[str, ...]:
         """Start etcd unless it is running, and return its endpoints. Raises InfctlError."""
         self.layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         members = await self.etcd.start()
         endpoints = tuple(member.endpoint for member in members)
-        how = "joined" if self.etcd.attached else "started"
-        self._on_progress(f"etcd {members[0].version} {how} at {', '.join(endpoints)}")
+        verb = "joined" if self.etcd.attached else "started"
+        self._on_progress(f"etcd {members[0].version} {verb} at {', '.join(endpoints)}")
         return endpoints
 
     async def launch(
@@ -201,23 +203,23 @@ class LocalCluster:
     async def stop(self, *, hurry: bool = False) -> list[str]:
         """Stop the cluster and return the names of what was running. Idempotent."""
         stopped: list[str] = []
-        states = [self._state(name) for name in self.nodes]
+        states = [self._state_dir(name) for name in self.nodes]
         engines = [r for state in states for r in launched(state) if r.alive]
         gateways = [name for name in self.book.read() if name.startswith(GATEWAYD)]
         names = (*self.nodes, *gateways)
-        again = 0.1 if hurry else 3.0
-        done = await asyncio.gather(
-            *(self.book.stop(name, timeout=20.0, again_after=again) for name in self.nodes),
+        again_after = 0.1 if hurry else 3.0
+        were_running = await asyncio.gather(
+            *(self.book.stop(name, timeout=20.0, again_after=again_after) for name in self.nodes),
             *(self.book.stop(name, timeout=10.0) for name in gateways),
         )
         await self.book.stop(RELAY, timeout=5.0)
         await self.book.stop(valkey.VALKEY, timeout=5.0)
-        stopped += [name for name, ran in zip(names, done, strict=True) if ran]
+        stopped += [name for name, ran in zip(names, were_running, strict=True) if ran]
         # daemons stop their own groups; kill whatever they left
-        left = [r for r in {*engines, *(one for state in states for one in launched(state))} if r.alive]
-        for record in left:
+        survivors = [r for r in {*engines, *(record for state in states for record in launched(state))} if r.alive]
+        for record in survivors:
             send(record, signal.SIGKILL)
-        await wait_gone(left, 10.0)
+        await wait_gone(survivors, 10.0)
         for state in states:
             await remove_containers(state)
         stopped += await self.etcd.stop()
@@ -241,15 +243,15 @@ class LocalCluster:
             if self.book.alive(valkey.VALKEY) is None:
                 self.book.spawn(valkey.VALKEY, argv, self.layout.logs / f"{valkey.VALKEY}.log")
 
-        def common(process: str) -> list[str]:
-            reached = wires.etcd_of(root, process) if self.wired else endpoints
-            return ["--endpoints", ",".join(reached), "--cluster", self.keys.cluster]
+        def etcd_flags(process: str) -> list[str]:
+            etcd_endpoints = wires.etcd_of(root, process) if self.wired else endpoints
+            return ["--endpoints", ",".join(etcd_endpoints), "--cluster", self.keys.cluster]
 
         for process, node in self.nodes.items():
             if self.book.alive(process) is not None:
                 continue
-            argv = [*program("infctl-noded", "infctl_daemon.node.main"), *common(process), "--node", node]
-            argv += ["--stop-groups-on-exit", "--read-api", "127.0.0.1:0", "--state-dir", str(self._state(process))]
+            argv = [*program("infctl-noded", "infctl_daemon.node.main"), *etcd_flags(process), "--node", node]
+            argv += ["--stop-groups-on-exit", "--read-api", "127.0.0.1:0", "--state-dir", str(self._state_dir(process))]
             argv += ["--run-dir", str(self.layout.node_run) + process.removeprefix(NODED)]
             argv += ["--simulated-gpus", str(RANKS * len(GROUPS))] if self.gpus else []
             argv += ["--advertise", wires.FAR] if self.wired else []
@@ -259,8 +261,8 @@ class LocalCluster:
             if self.book.alive(process) is not None:
                 continue
             state = self.layout.gateway_state
-            argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common(process), "--name", name]
-            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", *gateway_options]
+            argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *etcd_flags(process), "--name", name]
+            argv += ["--listen", self._choose_address(process), "--admin", "127.0.0.1:0", *gateway_options]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
             if self._options.has_drill_key:
                 entry = {"name": DRILL_KEY, "sha256": hashlib.sha256(DRILL_KEY.encode()).hexdigest()}
@@ -268,18 +270,18 @@ class LocalCluster:
                 argv += ["--keys-file", str(self.layout.drill_keys), "--anonymous"]
             self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
 
-    def _state(self, process: str) -> Path:
+    def _state_dir(self, process: str) -> Path:
         """Return a daemon's state folder."""
         return self.layout.node_state.with_name(self.layout.node_state.name + process.removeprefix(NODED))
 
-    def _address(self, process: str) -> str:
+    def _choose_address(self, process: str) -> str:
         """Choose a gateway's address: the requested one for the first gateway, else its previous port if free."""
         if process in self._displaced:
             return "127.0.0.1:0"
         if process == GATEWAYD and self._listen != "127.0.0.1:0":
             return self._listen
-        kept = str(read_json(self.layout.ports).get(process, ""))
-        return free_or_any(int(kept.rpartition(":")[2])) if kept else "127.0.0.1:0"
+        previous = str(read_json(self.layout.ports).get(process, ""))
+        return free_or_any(int(previous.rpartition(":")[2])) if previous else "127.0.0.1:0"
 
     async def write_sim_model(self) -> None:
         if (self.layout.sim_model / "tokenizer.json").exists():
@@ -301,42 +303,42 @@ class LocalCluster:
             self._check_alive(endpoints)
             ready = await groups.poll()
             gateways = await self._read_gateways(store)
-            if ready and await self._served(gateways):
+            if ready and await self._are_gateways_ready(gateways):
                 write_json(self.layout.ports, {n: g.url.partition("://")[2] for n, g in gateways.items()})
                 gateway = gateways[GATEWAYD]
                 return ClusterAddresses(endpoints, gateway.url, str(gateway.stats.get("admin", "")))
             groups.check_start()
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_POLL_S)
 
     async def _read_gateways(self, store: EtcdStore) -> dict[str, GatewayRecord]:
         """Return each gateway's record by process name."""
         gateways: dict[str, GatewayRecord] = {}
         with contextlib.suppress(StoreError, BadRecord):
             for process, name in self.gateways.items():
-                found = await store.get(self.keys.gateway(name))
-                if found is not None:
-                    gateways[process] = decode(GatewayRecord, found.value)
+                kv = await store.get(self.keys.gateway(name))
+                if kv is not None:
+                    gateways[process] = decode(GatewayRecord, kv.value)
         return gateways
 
-    async def _served(self, gateways: Mapping[str, GatewayRecord]) -> bool:
+    async def _are_gateways_ready(self, gateways: Mapping[str, GatewayRecord]) -> bool:
         """Return whether every gateway is registered and ready."""
         if len(gateways) < len(self.gateways):
             return False
-        return all(await asyncio.gather(*(_ready(gateway.url) for gateway in gateways.values())))
+        return all(await asyncio.gather(*(_is_ready(gateway.url) for gateway in gateways.values())))
 
     def _check_alive(self, endpoints: tuple[str, ...]) -> None:
         """Raise StartFailed if a process has exited. A gateway that lost its port is restarted once on another."""
         for name in (*self.nodes, *self.gateways):
             if self.book.alive(name) is not None:
                 continue
-            said = self.log_tail(name)
-            taken = name in self.gateways and "reason: PortTaken" in said
-            if taken and self._options.any_port and name not in self._displaced:
+            log = self.log_tail(name)
+            is_port_taken = name in self.gateways and "reason: PortTaken" in log
+            if is_port_taken and self._options.any_port and name not in self._displaced:
                 self._displaced.add(name)
                 self._spawn(endpoints)
                 continue
             raise StartFailed(
-                f"the {name} process exited:\n{said}",
+                f"the {name} process exited:\n{log}",
                 reason="ProcessEnded",
                 hint=f"full log: {self.layout.logs / name}.log",
             )
@@ -350,11 +352,11 @@ def specs_of(documents: Sequence[Mapping[str, Any]]) -> list[Spec]:
 
 def program(script: str, module: str) -> list[str]:
     """Return a daemon's command: `INFCTL_<NAME>_COMMAND`, the console script beside Python, or `-m module`."""
-    named = os.environ.get(f"{script.upper().replace('-', '_')}_COMMAND")
-    if named:
-        return shlex.split(named)
-    beside = Path(sys.executable).parent / script
-    return [str(beside)] if os.access(beside, os.X_OK) else [sys.executable, "-m", module]
+    override = os.environ.get(f"{script.upper().replace('-', '_')}_COMMAND")
+    if override:
+        return shlex.split(override)
+    script_path = Path(sys.executable).parent / script
+    return [str(script_path)] if os.access(script_path, os.X_OK) else [sys.executable, "-m", module]
 
 
 def free_or_any(port: int) -> str:
@@ -367,7 +369,7 @@ def free_or_any(port: int) -> str:
     return "127.0.0.1:0"
 
 
-async def _ready(url: str) -> bool:
+async def _is_ready(url: str) -> bool:
     """Return whether GET /ready returns 200."""
     parts = urlsplit(url)
     tls = None

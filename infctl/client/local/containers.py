@@ -21,20 +21,20 @@ async def remove_containers(state_dir: Path) -> None:
         name = ""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
             name = str(json.loads(path.read_bytes()).get("container") or "")
-        kind, _, where = name.partition(":")
-        if not Path(where).name.startswith("infctl-"):
+        kind, _, location = name.partition(":")
+        if not Path(location).name.startswith("infctl-"):
             continue
         if kind == "cgroup":
             with contextlib.suppress(OSError):
-                os.rmdir(where)
+                os.rmdir(location)
         elif kind == "systemd":
-            await _stop_unit(where)
+            await _stop_unit(location)
 
 
 async def _stop_unit(unit: str) -> None:
     with contextlib.suppress(OSError, TimeoutError):
         async with asyncio.timeout(_SYSTEMCTL_S):
-            done = await asyncio.create_subprocess_exec(
+            process = await asyncio.create_subprocess_exec(
                 "systemctl", "stop", unit, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL
             )
-            await done.wait()
+            await process.wait()

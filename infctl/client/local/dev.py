@@ -28,10 +28,10 @@ def dev_layout() -> Layout:
     return Layout(state_home() / "dev")
 
 
-def _members(facts: dict[str, Any]) -> int:
+def _etcd_member_count(facts: dict[str, Any]) -> int:
     """Return the current or most recent number of etcd members."""
-    found = facts.get("etcd_members")
-    return found if found in SIZES else 1
+    count = facts.get("etcd_members")
+    return count if count in SIZES else 1
 
 
 def dev_cluster(on_progress: OnProgress = lambda _: None, *, listen: str = "127.0.0.1:0") -> LocalCluster:
@@ -39,16 +39,21 @@ def dev_cluster(on_progress: OnProgress = lambda _: None, *, listen: str = "127.
     layout = dev_layout()
     facts = read_facts(layout)
     return LocalCluster(
-        layout, on_progress, listen=listen, etcd_members=_members(facts), gateways=_gateways(facts), gpus=_gpus(facts)
+        layout,
+        on_progress,
+        listen=listen,
+        etcd_members=_etcd_member_count(facts),
+        gateways=_gateway_count(facts),
+        gpus=_has_gpus(facts),
     )
 
 
-def _gateways(facts: dict[str, Any]) -> int:
-    found = facts.get("gateways")
-    return found if isinstance(found, int) and 1 <= found <= MOST_GATEWAYS else 1
+def _gateway_count(facts: dict[str, Any]) -> int:
+    count = facts.get("gateways")
+    return count if isinstance(count, int) and 1 <= count <= MOST_GATEWAYS else 1
 
 
-def _gpus(facts: dict[str, Any]) -> bool:
+def _has_gpus(facts: dict[str, Any]) -> bool:
     return facts.get("gpus") is True
 
 
@@ -66,31 +71,32 @@ async def up(
     """
     layout = dev_layout()
     facts = read_facts(layout)
-    had = _members(facts)
-    members = etcd_members or had
-    count = gateways or _gateways(facts)
-    watched = _gpus(facts) if gpus is None else gpus
+    previous_members = _etcd_member_count(facts)
+    members = etcd_members or previous_members
+    gateway_count = gateways or _gateway_count(facts)
+    has_gpus = _has_gpus(facts) if gpus is None else gpus
     cluster = LocalCluster(
-        layout, on_progress, listen=free_or_any(8080), etcd_members=members, gateways=count, gpus=watched
+        layout, on_progress, listen=free_or_any(8080), etcd_members=members, gateways=gateway_count, gpus=has_gpus
     )
-    if watched != _gpus(facts) and cluster.book.alive(NODED) is not None:
+    if has_gpus != _has_gpus(facts) and cluster.book.alive(NODED) is not None:
         raise Conflict(
-            f"a dev cluster with{'out' if watched else ''} GPUs is already running",
+            f"a dev cluster with{'out' if has_gpus else ''} GPUs is already running",
             reason="OtherGpus",
             hint="run infctl dev down first",
         )
-    if members != had and (
-        LocalCluster(layout, on_progress, etcd_members=had).etcd.running or cluster.book.alive(NODED)
+    if members != previous_members and (
+        LocalCluster(layout, on_progress, etcd_members=previous_members).etcd.running or cluster.book.alive(NODED)
     ):
         raise Conflict(
-            f"a dev cluster with {had} etcd member{'s' if had > 1 else ''} is already running",
+            f"a dev cluster with {previous_members} etcd member{'s' if previous_members > 1 else ''} "
+            "is already running",
             reason="OtherEtcd",
             hint="run infctl dev down first",
         )
-    before = facts.get("engine")
-    if before not in (None, engine.value) and cluster.book.alive(NODED) is not None:
+    previous_engine = facts.get("engine")
+    if previous_engine not in (None, engine.value) and cluster.book.alive(NODED) is not None:
         raise Conflict(
-            f"a dev cluster with engine {before} is already running",
+            f"a dev cluster with engine {previous_engine} is already running",
             reason="OtherEngine",
             hint="run infctl dev down first",
         )
@@ -101,15 +107,21 @@ async def up(
             hint="run infctl dev down first",
         )
     layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    known = {"engine": engine.value, "etcd_members": members, "gateways": count, "gpus": watched, "model": model}
-    write_facts(layout, known)
-    running = await cluster.start(engine, model=model)
+    settings = {
+        "engine": engine.value,
+        "etcd_members": members,
+        "gateways": gateway_count,
+        "gpus": has_gpus,
+        "model": model,
+    }
+    write_facts(layout, settings)
+    addresses = await cluster.start(engine, model=model)
     write_facts(
         layout,
-        known | {"endpoints": running.endpoints, "gateway": running.gateway, "admin": running.admin},
+        settings | {"endpoints": addresses.endpoints, "gateway": addresses.gateway, "admin": addresses.admin},
     )
-    save_context(Context(CONTEXT, running.endpoints, cluster.keys.cluster), make_current=True)
-    return running
+    save_context(Context(CONTEXT, addresses.endpoints, cluster.keys.cluster), make_current=True)
+    return addresses
 
 
 def status() -> list[DevProcess]:
@@ -117,15 +129,15 @@ def status() -> list[DevProcess]:
     cluster = dev_cluster()
     ports = read_json(cluster.layout.ports)
     etcds = cluster.etcd.running
-    parts = []
+    processes = []
     for name in cluster.etcd.members or ("etcd",):
         member = etcds.get(name)
-        parts.append(DevProcess(name, member.pid if member else None, member.endpoint if member else ""))
+        processes.append(DevProcess(name, member.pid if member else None, member.endpoint if member else ""))
     for name in (NODED, *cluster.gateways):
         record = cluster.book.alive(name)
-        where = f"http://{ports[name]}" if name in ports and record else ""
-        parts.append(DevProcess(name, record.pid if record else None, where))
-    return parts
+        url = f"http://{ports[name]}" if name in ports and record else ""
+        processes.append(DevProcess(name, record.pid if record else None, url))
+    return processes
 
 
 async def down(on_progress: OnProgress) -> list[str]:

@@ -22,8 +22,8 @@ from infctl.store.stamp import now_text
 
 READY = "ready"
 
-_PROGRESS_EVERY = 5.0
-_DOWNLOAD_EVERY = 2.0
+_PROGRESS_INTERVAL_S = 5.0
+_DOWNLOAD_PROGRESS_INTERVAL_S = 2.0
 _TAIL_BYTES = 8000
 _TRANSIENT = (Cause.PORT_TAKEN, Cause.CANARY_FAILED)
 # the daemon's own hints are for those who write specs
@@ -55,8 +55,8 @@ class GroupWatch:
         self._deadline = deadline
         self._retries = retries
         self._since = now_text()
-        self._began = self._reported = time.monotonic()
-        self._shown = dict.fromkeys(groups, "")  # each group's last reported state
+        self._began = self._reported_at = time.monotonic()
+        self._states = dict.fromkeys(groups, "")  # each group's last reported state
         self._pool = pool
         self._missing = ""  # why the pool has too few groups
         self._log_line = ""
@@ -68,26 +68,26 @@ class GroupWatch:
         with contextlib.suppress(StoreError, BadRecord):
             if self._pool is not None:
                 await self._find_replicas(self._pool)
-            for group, before in self._shown.items():
-                state, now = await self._read(group), time.monotonic()
-                downloading = all("downloading" in text or "pulling" in text for text in (before, state))
-                if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
-                    self._shown[group] = state
-                    self._reported = now
+            for group, previous in self._states.items():
+                state, now = await self._read_state(group), time.monotonic()
+                downloading = all("downloading" in text or "pulling" in text for text in (previous, state))
+                if state != previous and not (downloading and now - self._reported_at < _DOWNLOAD_PROGRESS_INTERVAL_S):
+                    self._states[group] = state
+                    self._reported_at = now
                     self._on_progress(f"group/{group} {state} ({now - self._began:.1f} s)")
             return not (self._pending() or self._missing)
         return False
 
     async def _find_replicas(self, pool: PoolSpec) -> None:
-        s = await read_prefixes(self._store, self._keys, ("pools", "groups"))
-        names = [name for name, spec in s.groups.items() if spec.pool == pool.name and spec.template_hash]
-        for group in sorted(self._shown.keys() - set(names)):
+        snapshot = await read_prefixes(self._store, self._keys, ("pools", "groups"))
+        names = [name for name, spec in snapshot.groups.items() if spec.pool == pool.name and spec.template_hash]
+        for group in sorted(self._states.keys() - set(names)):
             self._statuses.pop(group, None)
             self._on_progress(f"group/{group} removed")
-        self._shown = {name: self._shown.get(name, "") for name in names}
-        wanted = sum(role.replicas for role in s.pools.get(pool.name, pool).roles.values())
-        status = s.pool_status.get(pool.name)
-        self._missing = f"the controller{f': {status.message}' if status else ''}" if len(names) < wanted else ""
+        self._states = {name: self._states.get(name, "") for name in names}
+        replicas = sum(role.replicas for role in snapshot.pools.get(pool.name, pool).roles.values())
+        status = snapshot.pool_status.get(pool.name)
+        self._missing = f"the controller{f': {status.message}' if status else ''}" if len(names) < replicas else ""
 
     def check_start(self) -> None:
         """Raise StartFailed or DeadlineExceeded if waiting is useless; else report the wait from time to time."""
@@ -96,41 +96,41 @@ class GroupWatch:
             if status.updated_at > self._since and (
                 status.phase == "failed" or (status.phase == "backoff" and hopeless)
             ):
-                log = tail(self._log(group), 12)
+                log = tail(self._log_path(group), 12)
                 raise StartFailed(
                     f"group/{group} did not start: {status.message}" + (f"\n{redact(log)}" if log else ""),
-                    hint=f"full log: {self._log(group)}" if log else _HINTS.get(status.reason, status.hint),
+                    hint=f"full log: {self._log_path(group)}" if log else _HINTS.get(status.reason, status.hint),
                 )
         now = time.monotonic()
         pending = self._pending()
         others = self._missing or "the gateway"
         if now - self._began > self._deadline:
-            waiting = ", ".join(f"group/{group} {self._shown[group]}" for group in pending) or others
+            waiting = ", ".join(f"group/{group} {self._states[group]}" for group in pending) or others
             raise DeadlineExceeded(
                 f"not ready after {self._deadline:.0f} s: {waiting}",
                 hint=f"logs are in {self._layout.logs} and {self._layout.node_state}",
             )
-        if now - self._reported >= _PROGRESS_EVERY:
-            self._reported = now
-            line = redact(tail(self._log(pending[0]), 1)).strip()[:120] if pending else ""
+        if now - self._reported_at >= _PROGRESS_INTERVAL_S:
+            self._reported_at = now
+            line = redact(tail(self._log_path(pending[0]), 1)).strip()[:120] if pending else ""
             names = ", ".join(f"group/{group}" for group in pending) or others
-            news = f": {line}" if line and line != self._log_line else ""
+            log_suffix = f": {line}" if line and line != self._log_line else ""
             self._log_line = line
-            self._on_progress(f"waiting for {names} ({now - self._began:.0f} s){news}")
+            self._on_progress(f"waiting for {names} ({now - self._began:.0f} s){log_suffix}")
 
     def _pending(self) -> list[str]:
-        return [group for group, state in self._shown.items() if state != READY]
+        return [group for group, state in self._states.items() if state != READY]
 
-    def _log(self, group: str) -> Path:
+    def _log_path(self, group: str) -> Path:
         status = self._statuses.get(group)
         return self._layout.node_state / "logs" / f"{status.launch if status else group}.log"
 
-    async def _read(self, group: str) -> str:
+    async def _read_state(self, group: str) -> str:
         """Return the group's phase and message; `ready` only once its endpoint is published."""
-        found = await self._store.get(self._keys.group_status(group))
-        if found is None:
+        kv = await self._store.get(self._keys.group_status(group))
+        if kv is None:
             return "waiting"
-        status = self._statuses[group] = decode(GroupStatus, found.value)
+        status = self._statuses[group] = decode(GroupStatus, kv.value)
         if status.phase in ("canary", READY) or status.message.startswith("warming up"):
             self._loaded.add(group)  # the next launch skips a warm-up step that crashes
         endpoint = await self._store.get(self._keys.endpoint(group))

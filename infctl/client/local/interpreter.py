@@ -13,7 +13,7 @@ from infctl.config.context import cache_home
 
 SGLANG_VERSION = "1.0.1"
 
-_DEADLINE = 30.0
+_CHECK_TIMEOUT_S = 30.0
 _HAS_SGLANG = "import importlib.util, sys; sys.exit(importlib.util.find_spec('sglang') is None)"
 
 
@@ -37,12 +37,14 @@ def candidates() -> Iterator[str]:
 
 def executables(names: Iterable[str]) -> list[str]:
     """Return the absolute paths of those that exist. Links are kept: a virtual environment's interpreter is one."""
-    return list(dict.fromkeys(os.path.abspath(found) for name in names if (found := shutil.which(name))))
+    return list(dict.fromkeys(os.path.abspath(path) for name in names if (path := shutil.which(name))))
 
 
 def has_sglang(python: str) -> bool:
     try:
         argv = [python, "-c", _HAS_SGLANG]
-        return not subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE).returncode
+        return not subprocess.run(
+            argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=_CHECK_TIMEOUT_S
+        ).returncode
     except (OSError, subprocess.TimeoutExpired):
         return False

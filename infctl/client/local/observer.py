@@ -25,9 +25,9 @@ class Observer:
         self.noticed: dict[str, tuple[FaultNotice, float]] = {}
 
     async def start(self) -> None:
-        now = await self._store.range(self._keys.faults)
-        for prefix, take in ((self._keys.events, self._event), (self._keys.faults, self._notice)):
-            self._tasks.append(asyncio.create_task(self._follow(prefix, now.revision + 1, take)))
+        listing = await self._store.range(self._keys.faults)
+        for prefix, handle in ((self._keys.events, self._record_event), (self._keys.faults, self._record_notice)):
+            self._tasks.append(asyncio.create_task(self._follow(prefix, listing.revision + 1, handle)))
 
     async def stop(self) -> None:
         for task in self._tasks:
@@ -45,27 +45,27 @@ class Observer:
             return condition()
         return True
 
-    async def _follow(self, prefix: str, revision: int, take: Callable[[WatchEvent], None]) -> None:
+    async def _follow(self, prefix: str, revision: int, handle: Callable[[WatchEvent], None]) -> None:
         async with aclosing(self._store.watch(prefix, start_revision=revision)) as items:  # type: ignore[type-var]
             async for item in items:
                 if isinstance(item, Events):
-                    seen = item.events
+                    events = item.events
                 elif isinstance(item, Relist):
-                    seen = tuple(WatchEvent(kv.key, kv.value, kv.mod_revision) for kv in item.kvs)
+                    events = tuple(WatchEvent(kv.key, kv.value, kv.mod_revision) for kv in item.kvs)
                 else:
                     continue
-                for event in seen:
-                    take(event)
+                for event in events:
+                    handle(event)
                 self._changed.set()
 
-    def _event(self, event: WatchEvent) -> None:
+    def _record_event(self, event: WatchEvent) -> None:
         if event.value is not None:
             try:
                 self.events.append(decode(EventRecord, event.value))
             except BadRecord:
                 return
 
-    def _notice(self, event: WatchEvent) -> None:
+    def _record_notice(self, event: WatchEvent) -> None:
         if event.value is not None:
             try:
                 notice = decode(FaultNotice, event.value)

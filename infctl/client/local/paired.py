@@ -28,7 +28,7 @@ _DECODE_ARGS = ("--disaggregation-decode-retraction-backup", "none")  # the defa
 def paired_documents(profile: Profile, layout: Layout) -> list[dict[str, Any]]:
     """Return the documents of a pool with two prefill groups and two decode groups, of one rank each."""
     pool, group, *_ = documents(profile)
-    made = [pool]
+    spec_documents = [pool]
     for name, role in ROLES.items():
         args = profile.args
         env = profile.env | {"KV_TRANSFER_FAULTS": str(_folder(layout))}
@@ -36,8 +36,8 @@ def paired_documents(profile: Profile, layout: Layout) -> list[dict[str, Any]]:
             args = (*args, *_MOONCAKE_ARGS, *(_DECODE_ARGS if role == "decode" else ()))
             env = env | _MOONCAKE_ENV
         spec = group["spec"] | {"role": role, "tensorParallel": 1, "engineArgs": list(args), "env": env}
-        made.append(group | {"metadata": {"name": name}, "spec": spec})
-    return made
+        spec_documents.append(group | {"metadata": {"name": name}, "spec": spec})
+    return spec_documents
 
 
 def cut_transfers(layout: Layout, group: str, fault: str = "freeze") -> None:

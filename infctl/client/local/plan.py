@@ -167,7 +167,7 @@ def documents(
             "metadata": {"name": name},
             "spec": {
                 "pool": POOL,
-                **_place(nodes[number % len(nodes)], number // len(nodes) if gpus else None),
+                **_placement(nodes[number % len(nodes)], number // len(nodes) if gpus else None),
                 **({"port": ports[name]} if ports else {}),
                 "engine": profile.engine.value,
                 "python": profile.python,
@@ -204,7 +204,7 @@ def _own_cores(number: int) -> dict[str, str]:
     return cores.binding(cores.share(sorted(os.sched_getaffinity(0)), number, len(GROUPS), 1))
 
 
-def _place(node: str, number: int | None) -> dict[str, Any]:
+def _placement(node: str, number: int | None) -> dict[str, Any]:
     """Return a group's placement: with the node's `number`th set of GPUs, or with none."""
     if number is None:
         return {"node": node}
@@ -230,15 +230,15 @@ def read_facts(layout: Layout) -> dict[str, Any]:
 
 
 def write_json(path: Path, content: dict[str, Any]) -> None:
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    fresh.write_text(json.dumps(content, indent=1), encoding="utf-8")
-    os.replace(fresh, path)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_text(json.dumps(content, indent=1), encoding="utf-8")
+    os.replace(temporary, path)
 
 
 def read_json(path: Path) -> dict[str, Any]:
     """Read a JSON object; return {} if the file is missing or invalid."""
     try:
-        found = json.loads(path.read_bytes())
+        content = json.loads(path.read_bytes())
     except (OSError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return content if isinstance(content, dict) else {}

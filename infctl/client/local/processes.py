@@ -18,7 +18,7 @@ from pathlib import Path
 from infctl.adapters.etcd_server import start_ticks
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 
-_POLL = 0.05
+_POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +51,8 @@ class ProcessRegistry:
 
     def read(self) -> dict[str, ProcessRecord]:
         try:
-            found = json.loads(self._path.read_bytes())
-            return {entry["name"]: ProcessRecord(**entry) for entry in found}
+            entries = json.loads(self._path.read_bytes())
+            return {entry["name"]: ProcessRecord(**entry) for entry in entries}
         except (OSError, ValueError, TypeError, KeyError):
             return {}
 
@@ -89,16 +89,16 @@ class ProcessRegistry:
             return False
         loop = asyncio.get_running_loop()
         began = loop.time()
-        told_again = again_after <= 0
+        signalled_twice = again_after <= 0
         send(record, signal.SIGTERM)
         while loop.time() - began < timeout:
             self._reap(record.pid)
             if not record.alive:
                 return True
-            if not told_again and loop.time() - began >= again_after:
-                told_again = True
+            if not signalled_twice and loop.time() - began >= again_after:
+                signalled_twice = True
                 send(record, signal.SIGTERM)
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_POLL_S)
         send(record, signal.SIGKILL)
         await wait_gone([record], 5.0)
         self._reap(record.pid)
@@ -110,9 +110,9 @@ class ProcessRegistry:
             del self._children[pid]
 
     def _write(self, records: Iterable[ProcessRecord]) -> None:
-        fresh = self._path.with_name(f".{self._path.name}.{os.getpid()}")
-        fresh.write_text(json.dumps([asdict(r) for r in records], indent=1), encoding="utf-8")
-        os.replace(fresh, self._path)
+        temporary = self._path.with_name(f".{self._path.name}.{os.getpid()}")
+        temporary.write_text(json.dumps([asdict(r) for r in records], indent=1), encoding="utf-8")
+        os.replace(temporary, self._path)
 
 
 def send(record: ProcessRecord, number: signal.Signals) -> bool:
@@ -134,22 +134,22 @@ def send(record: ProcessRecord, number: signal.Signals) -> bool:
 async def wait_gone(records: Sequence[ProcessRecord], timeout: float) -> bool:
     """Wait up to `timeout` seconds; return whether all processes have exited."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + timeout
+    deadline = loop.time() + timeout
     while any(r.alive for r in records):
-        if loop.time() >= until:
+        if loop.time() >= deadline:
             return False
-        await asyncio.sleep(_POLL)
+        await asyncio.sleep(_POLL_S)
     return True
 
 
 def launched(state_dir: Path) -> list[ProcessRecord]:
     """Return the engine processes listed in a daemon's state files, which outlive a killed daemon."""
-    found: list[ProcessRecord] = []
+    records: list[ProcessRecord] = []
     for path in state_dir.rglob("groups/*.json"):
         with contextlib.suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
             state = json.loads(path.read_bytes())
             for process in state.get("processes", ()):
-                found.append(
+                records.append(
                     ProcessRecord(f"group/{state['group']}", process["pid"], process["start"], state["boot_id"])
                 )
-    return found
+    return records

@@ -22,17 +22,17 @@ class Tree:
 
 def tree(main_pid: int) -> Tree:
     """Raises NotFound when there is no rank."""
-    every: list[psutil.Process] = []
+    processes: list[psutil.Process] = []
     ranks: list[tuple[psutil.Process, str]] = []
     with contextlib.suppress(psutil.Error):
         main = psutil.Process(main_pid)
         for process in [main, *main.children(recursive=True)]:
             with contextlib.suppress(psutil.Error):
                 title = " ".join(process.cmdline())[:60]
-                every.append(process)
+                processes.append(process)
                 if _RANK in title.split(" ")[0]:
                     ranks.append((process, title.split()[0]))
     if not ranks:
         raise NotFound(f"no rank found below process {main_pid}", hint="the group may just have been restarted")
     ranks.sort(key=lambda pair: pair[1])
-    return Tree(tuple(every), tuple(ranks))
+    return Tree(tuple(processes), tuple(ranks))

@@ -63,7 +63,7 @@ class Pair:
     def __init__(self, wire: Wire) -> None:
         self._wire = wire
         self.ends = (End(self, UP), End(self, DOWN))
-        self._calling: asyncio.Task[None] | None = None
+        self._connecting: asyncio.Task[None] | None = None
 
     @property
     def caller(self) -> End:
@@ -74,28 +74,28 @@ class Pair:
 
     def apply_state(self) -> None:
         """Forward or withhold data and closes, according to the current state."""
-        silent = self._wire.silent
-        caller, called = self.ends
-        if called.transport is None:
+        blocked = self._wire.silent
+        caller, upstream = self.ends
+        if upstream.transport is None:
             if caller.gone:
                 self._wire.pairs.discard(self)
-            elif not silent and self._calling is None:
-                self._calling = asyncio.get_running_loop().create_task(self._call())
+            elif not blocked and self._connecting is None:
+                self._connecting = asyncio.get_running_loop().create_task(self._connect_upstream())
         for end in self.ends:
             other = self.other(end)
             if end.transport is None:
                 continue
             if end.gone:
-                if end.way not in silent and other.transport is not None and not other.gone:
+                if end.way not in blocked and other.transport is not None and not other.gone:
                     (other.transport.abort if end.reset else other.transport.close)()
-            elif end.way in silent or other.transport is None or other.gone or other.full:
+            elif end.way in blocked or other.transport is None or other.gone or other.full:
                 end.transport.pause_reading()
             else:
                 end.transport.resume_reading()
-        if caller.gone and called.gone:
+        if caller.gone and upstream.gone:
             self._wire.pairs.discard(self)
 
-    async def _call(self) -> None:
+    async def _connect_upstream(self) -> None:
         try:
             await asyncio.get_running_loop().create_connection(lambda: self.ends[1], *self._wire.line.to)
         except OSError:  # nothing is listening: reset the caller
@@ -133,8 +133,8 @@ class Wire:
 async def _handle_control(wires: dict[str, Wire], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Handle one control request."""
     with contextlib.suppress(OSError, ValueError, KeyError):
-        asked: dict[str, Any] = json.loads(await reader.readline())
-        count = sum(wires[name].cut(asked["ways"]) for name in asked["lines"])
+        request: dict[str, Any] = json.loads(await reader.readline())
+        count = sum(wires[name].cut(request["ways"]) for name in request["lines"])
         writer.write(json.dumps({"connections": count}).encode() + b"\n")
         await writer.drain()
     writer.close()

@@ -36,18 +36,18 @@ class Line:
 def read_lines(folder: Path) -> list[Line]:
     """Return the links; empty if the cluster has no relay."""
     try:
-        found = json.loads((folder / FILE).read_bytes())
+        links = json.loads((folder / FILE).read_bytes())
     except FileNotFoundError:
         return []
-    return [Line(one["name"], one["end"], tuple(one["listen"]), tuple(one["to"])) for one in found]
+    return [Line(link["name"], link["end"], tuple(link["listen"]), tuple(link["to"])) for link in links]
 
 
 def lines_of(folder: Path) -> dict[str, tuple[str, ...]]:
     """Return link names by process (links to etcd) or group (links from gateways)."""
-    found: dict[str, tuple[str, ...]] = {}
+    names_by_end: dict[str, tuple[str, ...]] = {}
     for line in read_lines(folder):
-        found[line.end] = (*found.get(line.end, ()), line.name)
-    return found
+        names_by_end[line.end] = (*names_by_end.get(line.end, ()), line.name)
+    return names_by_end
 
 
 def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups: Iterable[str]) -> None:
@@ -55,8 +55,8 @@ def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups
     lines = []
     for process in processes:
         for member, (endpoint, port) in enumerate(zip(endpoints, free_ports(len(endpoints)), strict=True)):
-            host, _, at = endpoint.rpartition(":")
-            lines.append(Line(f"{process} to etcd {member}", process, (NEAR, port), (host, int(at))))
+            host, _, etcd_port = endpoint.rpartition(":")
+            lines.append(Line(f"{process} to etcd {member}", process, (NEAR, port), (host, int(etcd_port))))
     for group in groups:
         port = free_engine_port((NEAR, FAR))
         lines.append(Line(f"gateways to {group}", group, (FAR, port), (NEAR, port)))

@@ -59,40 +59,40 @@ async def apply_specs(
     for spec in specs:
         if isinstance(spec, GroupSpec):
             with contextlib.suppress(BadRecord):
-                _keep_stored(spec, _stored(spec, await store.get(key_of(keys, spec))))
+                _keep_stored(spec, _decode_spec(spec, await store.get(key_of(keys, spec))))
     for spec in specs:
         yield await _apply(store, keys, spec, reason, dry_run)
 
 
 async def _check_pools(store: Store, keys: Keys, specs: Sequence[Spec]) -> None:
-    here = {s.name for s in specs if isinstance(s, PoolSpec)}
+    known_pools = {spec.name for spec in specs if isinstance(spec, PoolSpec)}
     for spec in specs:
-        if isinstance(spec, GroupSpec) and spec.pool not in here:
+        if isinstance(spec, GroupSpec) and spec.pool not in known_pools:
             if await store.get(keys.pool_spec(spec.pool)) is None:
                 raise NotFound(
                     f"{address(spec)} belongs to pool/{spec.pool}, which does not exist",
                     reason="PoolNotFound",
                     hint="apply the pool first, or put both documents into one file",
                 )
-            here.add(spec.pool)
+            known_pools.add(spec.pool)
 
 
 async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: bool) -> ApplyResult:
     key = key_of(keys, spec)
     for _ in range(_TRIES):
-        have = await store.get(key)
+        kv = await store.get(key)
         try:
-            stored = _stored(spec, have)
+            stored = _decode_spec(spec, kv)
             spec = _fill_canary_prompt(_keep_stored(spec, stored), stored)
-            applied = _outcome(spec, stored)
+            applied = _predict_result(spec, stored)
         except BadRecord as error:
             stored = None
             spec = _fill_canary_prompt(spec, None)
-            applied = replace(_outcome(spec, None), outcome=ApplyOutcome.CONFIGURED, unreadable=error.message)
+            applied = replace(_predict_result(spec, None), outcome=ApplyOutcome.CONFIGURED, unreadable=error.message)
         if dry_run or applied.outcome is ApplyOutcome.UNCHANGED:
             return applied
         value = stored.encode(spec) if stored is not None else encode(spec)
-        compare = Compare.unchanged(key, have.mod_revision if have else 0)
+        compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         hosts = notify_hosts(keys, spec) if isinstance(spec, GroupSpec) else []
         with uncertain_write(f"{address(spec)} may have been {applied.outcome}", f"infctl get {address(spec)}"):
             done = await store.txn([compare], [Put(key, value), *hosts])
@@ -102,8 +102,8 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
     raise Conflict(f"{address(spec)} is being modified concurrently", hint="run the command again")
 
 
-def _stored(spec: Spec, have: KeyValue | None) -> Stored[Spec] | None:
-    return decode_stored(type(spec), have.value, have.mod_revision) if have else None
+def _decode_spec(spec: Spec, kv: KeyValue | None) -> Stored[Spec] | None:
+    return decode_stored(type(spec), kv.value, kv.mod_revision) if kv else None
 
 
 def _keep_stored(spec: Spec, stored: Stored[Spec] | None) -> Spec:
@@ -132,7 +132,7 @@ def _fill_canary_prompt(spec: Spec, stored: Stored[Spec] | None) -> Spec:
     return msgspec.structs.replace(spec, canary_prompt=prompt)
 
 
-def _outcome(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
+def _predict_result(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
     before = stored.record if stored is not None else None
     if before == spec:
         return ApplyResult(address(spec), ApplyOutcome.UNCHANGED)

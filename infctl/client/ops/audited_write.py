@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import KEPT
+from infctl.client.ops.intents import AUDIT_TTL_SECONDS
 from infctl.ports.store import Compare, Op, Put, Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -21,8 +21,8 @@ async def audited_write(
     store: Store, keys: Keys, compares: Sequence[Compare], ops: Sequence[Op], event: EventRecord
 ) -> bool:
     """Return False, with nothing written, if a comparison fails. Raises StoreError."""
-    lease = (await store.grant(KEPT)).id
-    done = await store.txn(compares, [*ops, Put(keys.event(event_id()), encode(event), lease)])
-    if not done.succeeded:
+    lease = (await store.grant(AUDIT_TTL_SECONDS)).id
+    txn = await store.txn(compares, [*ops, Put(keys.event(event_id()), encode(event), lease)])
+    if not txn.succeeded:
         await store.revoke(lease)
-    return done.succeeded
+    return txn.succeeded

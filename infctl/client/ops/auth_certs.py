@@ -52,7 +52,7 @@ def parse_holders(
 ) -> list[Holder]:
     """Parse the values of the command's options. Raises UsageError."""
     hosts = {"etcd": etcds, "daemon": daemons, "gateway": gateways}
-    holders = [_host(kind, text) for kind, texts in hosts.items() for text in texts]
+    holders = [_parse_host(kind, text) for kind, texts in hosts.items() for text in texts]
     holders += [Holder(check_name(user, "--user"), "user", user) for user in users]
     if not holders:
         raise UsageError("no certificate was requested", hint="pass --etcd, --daemon, --gateway or --user")
@@ -69,13 +69,15 @@ def parse_holders(
     return holders + [Holder(h.name, "engine", f"engine@{h.name}", h.addresses) for h in holders if h.kind == "daemon"]
 
 
-def _host(kind: str, text: str) -> Holder:
+def _parse_host(kind: str, text: str) -> Holder:
     name, equals, rest = text.partition("=")
     name = check_name(name.strip(), f"--{kind}")
-    given = [part.strip().lower() for part in rest.split(",")] if equals else []
-    if kind != "gateway" and GATEWAY in (name, *given):
+    extra_addresses = [part.strip().lower() for part in rest.split(",")] if equals else []
+    if kind != "gateway" and GATEWAY in (name, *extra_addresses):
         raise UsageError(f"--{kind}: {GATEWAY} identifies gateways", hint="choose another name")
-    addresses = {_address(kind, part) for part in (name, *given, *([GATEWAY] if kind == "gateway" else []))}
+    addresses = {
+        _parse_address(kind, part) for part in (name, *extra_addresses, *([GATEWAY] if kind == "gateway" else []))
+    }
     if kind == "daemon" and not any(isinstance(address, x509.IPAddress) for address in addresses):
         raise UsageError(
             f"--daemon: {name} has no IP address", hint=f"add the `address` of its node.yaml: --daemon {name}=10.0.0.1"
@@ -86,7 +88,7 @@ def _host(kind: str, text: str) -> Holder:
     return Holder(name, kind, common_name, frozenset(addresses))
 
 
-def _address(kind: str, text: str) -> x509.GeneralName:
+def _parse_address(kind: str, text: str) -> x509.GeneralName:
     if _DNS_NAME.fullmatch(text):
         return x509.DNSName(text)
     try:

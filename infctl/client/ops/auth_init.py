@@ -17,25 +17,29 @@ from infctl.store.keys import ALL_CLUSTERS, Keys
 from infctl.store.roles import Role, grants, role_name
 
 
-def roles_wanted(words: Iterable[str]) -> dict[str, Role]:
+def parse_user_roles(words: Iterable[str]) -> dict[str, Role]:
     """Parse arguments such as `amy=operator`. Raises UsageError."""
-    found: dict[str, Role] = {}
+    roles: dict[str, Role] = {}
     for word in words:
         user, equals, role = word.rpartition("=")
         if not user or not equals or role not in set(Role):
             raise UsageError(f"--user: {word!r} is not CN=ROLE", hint=f"roles: {', '.join(Role)}")
-        found[user] = Role(role)
-    return found
+        roles[user] = Role(role)
+    return roles
 
 
-async def init_access(place: ClusterTarget, users: Mapping[str, Role], *, dry_run: bool = False) -> AsyncIterator[str]:
+async def init_access(
+    cluster_target: ClusterTarget, users: Mapping[str, Role], *, dry_run: bool = False
+) -> AsyncIterator[str]:
     """Make the missing changes, yielding a message after each. Raises StoreError."""
-    store = EtcdStore(place.endpoints, tls=check_files(place.tls, place.origin), login=place.login)
+    store = EtcdStore(
+        cluster_target.endpoints, tls=check_files(cluster_target.tls, cluster_target.origin), login=cluster_target.login
+    )
     try:
-        async for done in _init(EtcdAuth(store), Keys(place.cluster), users, dry_run):
-            yield done
+        async for message in _init(EtcdAuth(store), Keys(cluster_target.cluster), users, dry_run):
+            yield message
         if not dry_run:
-            await _record_if_dedicated(store, Keys(place.cluster))
+            await _record_if_dedicated(store, Keys(cluster_target.cluster))
     finally:
         await store.close()
 
@@ -48,32 +52,32 @@ async def _record_if_dedicated(store: EtcdStore, keys: Keys) -> None:
 
 
 async def _init(auth: EtcdAuth, keys: Keys, users: Mapping[str, Role], dry_run: bool) -> AsyncIterator[str]:
-    there = await auth.roles()
+    existing_roles = await auth.roles()
     for role in Role:
         name = role_name(keys, role)
-        have = await auth.permissions(name) if name in there else frozenset()
-        want = frozenset(Permission.of(grant.prefix, write=grant.write) for grant in grants(keys, role))
-        if name not in there and not dry_run:
+        granted = await auth.permissions(name) if name in existing_roles else frozenset()
+        required = frozenset(Permission.of(grant.prefix, write=grant.write) for grant in grants(keys, role))
+        if name not in existing_roles and not dry_run:
             await auth.add_role(name)
         if not dry_run:
             # a grant replaces any other for the same range, so access is never interrupted
-            for permission in sorted(want - have, key=lambda p: p.key):
+            for permission in sorted(required - granted, key=lambda p: p.key):
                 await auth.grant(name, permission)
-            ranges = {(p.key, p.end) for p in want}
-            for permission in have - want:
+            ranges = {(p.key, p.end) for p in required}
+            for permission in granted - required:
                 if (permission.key, permission.end) not in ranges:
                     await auth.revoke(name, permission)
-        if name not in there:
+        if name not in existing_roles:
             yield f"role {name} created"
-        elif have != want:
+        elif granted != required:
             yield f"role {name} changed"
-    known = await auth.users() if users else frozenset()
+    existing_users = await auth.users() if users else frozenset()
     for user, role in users.items():
         name = role_name(keys, role)
-        if user in known and name in await auth.roles_of(user):
+        if user in existing_users and name in await auth.roles_of(user):
             continue
         if not dry_run:
-            if user not in known:
+            if user not in existing_users:
                 await auth.add_user(user)
             await auth.grant_role(user, name)
         yield f"user {user} is {role}"

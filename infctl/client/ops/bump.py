@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import KEPT
+from infctl.client.ops.intents import AUDIT_TTL_SECONDS
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.domain.causes import Cause
 from infctl.domain.errors import Conflict, NotFound, StoreError
@@ -26,20 +26,20 @@ from infctl.store.stamp import event_id, intent_id, now_text
 
 async def read_launch(store: Store, keys: Keys, group: str) -> FenceTarget:
     """Read the launch to fence. Raises NotFound, Conflict or StoreError."""
-    seen = await store.txn([], [Get(keys.group_spec(group)), Get(keys.group_generation(group))])
-    if not seen.gets[0]:
+    group_txn = await store.txn([], [Get(keys.group_spec(group)), Get(keys.group_generation(group))])
+    if not group_txn.gets[0]:
         raise NotFound(f"group/{group} not found", hint="infctl get groups")
-    if not seen.gets[1]:
+    if not group_txn.gets[1]:
         raise Conflict(f"group/{group} has never run: there is nothing to fence", reason="NothingToFence")
-    generation = decode(Generation, seen.gets[1][0].value)
-    at = seen.gets[1][0].mod_revision
-    found = await store.txn(
-        [Compare.unchanged(keys.group_generation(group), at)],
+    generation = decode(Generation, group_txn.gets[1][0].value)
+    generation_revision = group_txn.gets[1][0].mod_revision
+    launch_txn = await store.txn(
+        [Compare.unchanged(keys.group_generation(group), generation_revision)],
         [Get(keys.group_launch(group, generation.launch)), Get(keys.fault(group, generation.launch))],
     )
-    if not found.succeeded:
-        raise _lost(group)
-    record, notice = (kvs[0] if kvs else None for kvs in found.gets)
+    if not launch_txn.succeeded:
+        raise _lost_race_error(group)
+    record, notice = (kvs[0] if kvs else None for kvs in launch_txn.gets)
     launch = decode(LaunchRecord, record.value) if record else None
     if record is None or launch is None or launch.ended_at or notice is not None:
         raise Conflict(
@@ -47,55 +47,64 @@ async def read_launch(store: Store, keys: Keys, group: str) -> FenceTarget:
             reason="NothingToFence",
             hint=f"infctl describe group/{group}",
         )
-    return FenceTarget(group, decode(GroupSpec, seen.gets[0][0].value), generation, launch, at, record.mod_revision)
+    return FenceTarget(
+        group,
+        decode(GroupSpec, group_txn.gets[0][0].value),
+        generation,
+        launch,
+        generation_revision,
+        record.mod_revision,
+    )
 
 
-async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool, reason: str = "") -> int:
+async def bump(store: Store, keys: Keys, target: FenceTarget, *, fence_only: bool, reason: str = "") -> int:
     """Raise the generation and return the new one. Raises Conflict on a concurrent change, or StoreError."""
-    who = actor()
+    operator = actor()
     at = now_text()
-    group = seen.group
-    new = seen.generation.generation + 1
+    group = target.group
+    generation = target.generation.generation + 1
     outcome = "fenced" if fence_only else "bumped"
     intent = Intent(
         intent=intent_id(),
         kind=str(IntentKind.BUMP),
         target=f"group/{group}",
-        generation=seen.generation.generation,
-        actor=who,
+        generation=target.generation.generation,
+        actor=operator,
         reason=reason,
         at=at,
         parameters={"fence_only": fence_only},
     )
     status = IntentStatus(
         intent=intent.intent, executor="infctl", state=str(State.DONE), outcome=outcome, updated_at=at,
-        message=f"generation {new}",
+        message=f"generation {generation}",
     )  # fmt: skip
     event = EventRecord(
-        at=at, kind=f"group.{outcome}", subject=f"group/{group}", actor=who, message=reason,
-        fields={"launch": seen.generation.launch, "generation": new, "intent": intent.intent},
+        at=at, kind=f"group.{outcome}", subject=f"group/{group}", actor=operator, message=reason,
+        fields={"launch": target.generation.launch, "generation": generation, "intent": intent.intent},
     )  # fmt: skip
-    lease = (await store.grant(KEPT)).id
+    lease = (await store.grant(AUDIT_TTL_SECONDS)).id
     notice_lease = 0 if fence_only else (await store.grant(NOTICE_TTL)).id
     evidence = f"bumped{f': {reason}' if reason else ''}"
     # the audit log takes records with the same time for one action
-    compares, ops = fence(keys, seen, by=who, cause=Cause.OPERATOR, evidence=evidence, notice_lease=notice_lease, at=at)
+    compares, ops = fence(
+        keys, target, by=operator, cause=Cause.OPERATOR, evidence=evidence, notice_lease=notice_lease, at=at
+    )
     ops += [
         Put(keys.intent(intent.intent), encode(intent), lease),
         Put(keys.intent_status(intent.intent, BY_INFCTL), encode(status), lease),
         Put(keys.event(event_id()), encode(event), lease),
     ]
     with uncertain_write(f"group/{group} may have been {outcome}", f"infctl describe group/{group}"):
-        done = await store.txn(compares, ops)
-    if done.succeeded:
-        return new
+        txn = await store.txn(compares, ops)
+    if txn.succeeded:
+        return generation
     for unused in filter(None, (lease, notice_lease)):
         with contextlib.suppress(StoreError):
             await store.revoke(unused)
-    raise _lost(group)
+    raise _lost_race_error(group)
 
 
-def _lost(group: str) -> Conflict:
+def _lost_race_error(group: str) -> Conflict:
     return Conflict(
         f"group/{group} was registered again concurrently: nothing was fenced",
         reason="LostRace",

@@ -21,7 +21,7 @@ from infctl.store.records import EventRecord, GroupSpec
 from infctl.store.stamp import event_id, now_text
 
 _EVENT_TTL = 3600.0
-_SHOWN = 5
+_MAX_LISTED_GROUPS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +46,10 @@ async def read_object(store: Store, keys: Keys, address: str) -> DeleteTarget:
     if kv is None:
         raise NotFound(f"{address} not found", hint=f"infctl get {kind}s")
     if kind == "pool":
-        return await _empty(store, keys, name, kv.mod_revision)
-    s = await read_prefixes(store, keys, ("endpoints", "gateways"))
-    endpoint = s.endpoints.get(name)
-    loads = [gateway.launches.get(endpoint.launch) for gateway in s.gateways.values()] if endpoint else []
+        return await _check_pool_deletable(store, keys, name, kv.mod_revision)
+    snapshot = await read_prefixes(store, keys, ("endpoints", "gateways"))
+    endpoint = snapshot.endpoints.get(name)
+    loads = [gateway.launches.get(endpoint.launch) for gateway in snapshot.gateways.values()] if endpoint else []
     streams = sum(load.streams for load in loads if load)
     pool = ""
     with contextlib.suppress(BadRecord):
@@ -68,35 +68,37 @@ def check(target: DeleteTarget, *, force: bool) -> None:
         )
 
 
-async def _empty(store: Store, keys: Keys, name: str, revision: int) -> DeleteTarget:
-    s = await read_prefixes(store, keys, ("groups",))
+async def _check_pool_deletable(store: Store, keys: Keys, name: str, revision: int) -> DeleteTarget:
+    snapshot = await read_prefixes(store, keys, ("groups",))
     groups = sorted(
-        f"group/{group}" for group, spec in s.groups.items() if spec.pool == name and not spec.template_hash
+        f"group/{group}" for group, spec in snapshot.groups.items() if spec.pool == name and not spec.template_hash
     )
     if groups:
-        more = f" and {len(groups) - _SHOWN} more" if len(groups) > _SHOWN else ""
+        more = f" and {len(groups) - _MAX_LISTED_GROUPS} more" if len(groups) > _MAX_LISTED_GROUPS else ""
         raise Conflict(
-            f"pool/{name} still has {', '.join(groups[:_SHOWN])}{more}",
+            f"pool/{name} still has {', '.join(groups[:_MAX_LISTED_GROUPS])}{more}",
             reason="PoolHasGroups",
             hint="delete them first, or apply them with another pool",
         )
-    return DeleteTarget(f"pool/{name}", revision, replicas=sum(spec.pool == name for spec in s.groups.values()))
+    return DeleteTarget(f"pool/{name}", revision, replicas=sum(spec.pool == name for spec in snapshot.groups.values()))
 
 
 async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str, force: bool = False) -> None:
     """Delete the object. Raises Conflict if it has changed, or is serving and `force` is not set."""
     kind, _, name = target.address.partition("/")
     if kind == "pool":
-        await _empty(store, keys, name, target.revision)  # the confirmation prompt may have been open for minutes
+        await _check_pool_deletable(
+            store, keys, name, target.revision
+        )  # the confirmation prompt may have been open for minutes
         compares = [Compare.unchanged(keys.pool_spec(name), target.revision)]
-        gone: list[Op] = [Delete(f"{keys.pools}{name}/", prefix=True), Delete(keys.disruption(name))]
+        deletes: list[Op] = [Delete(f"{keys.pools}{name}/", prefix=True), Delete(keys.disruption(name))]
     else:
         compares = [Compare.unchanged(keys.group_spec(name), target.revision)]
         if not force:
             compares.append(Compare.absent(keys.endpoint(name)))
-        gone = [Delete(keys.group_spec(name))]
+        deletes = [Delete(keys.group_spec(name))]
     with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
-        done = await store.txn(compares, gone)
+        done = await store.txn(compares, deletes)
     if not done.succeeded:
         check(await read_object(store, keys, target.address), force=force)
         raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")

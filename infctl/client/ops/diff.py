@@ -74,25 +74,29 @@ def changes(before: Spec | None, after: Spec) -> tuple[FieldChange, ...]:
         return ()
     moved = getattr(before, "node", "") != getattr(after, "node", "")
     templated = any(isinstance(spec, PoolSpec) and spec.roles for spec in (before, after))
-    first = canonical(before)["spec"]
-    second = canonical(after)["spec"]
-    old = dict(_leaves(first, second))
-    new = dict(_leaves(second, first))
-    found = []
+    old_body = canonical(before)["spec"]
+    new_body = canonical(after)["spec"]
+    old = dict(_leaves(old_body, new_body))
+    new = dict(_leaves(new_body, old_body))
+    field_changes = []
     for field in [*new, *(f for f in old if f not in new)]:
-        was = old.get(field, _ABSENT)
-        is_ = new.get(field, _ABSENT)
-        if was != is_:
-            when = TakesEffect.ROLLOUT if templated and _ROLLS_OUT.fullmatch(field) else _when(field, moved)
-            found.append(FieldChange(field, _plain(was), _plain(is_), when))
-    return tuple(found)
+        old_value = old.get(field, _ABSENT)
+        new_value = new.get(field, _ABSENT)
+        if old_value != new_value:
+            takes_effect = (
+                TakesEffect.ROLLOUT if templated and _ROLLS_OUT.fullmatch(field) else _takes_effect(field, moved)
+            )
+            field_changes.append(
+                FieldChange(field, _none_if_absent(old_value), _none_if_absent(new_value), takes_effect)
+            )
+    return tuple(field_changes)
 
 
-def _plain(value: Any) -> Any:
+def _none_if_absent(value: Any) -> Any:
     return None if value is _ABSENT else value
 
 
-def _when(field: str, moved: bool) -> TakesEffect:
+def _takes_effect(field: str, moved: bool) -> TakesEffect:
     head = re.sub(r"^((prefill|decode)\.)?(template\.)?", "", field).split(".")[0]
     if head in _MOVES and moved:
         return TakesEffect.MOVES
@@ -102,11 +106,11 @@ def _when(field: str, moved: bool) -> TakesEffect:
 def _leaves(value: dict[str, Any], other: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (dotted path, value). A list is one value, and so is a mapping that `other` lacks."""
     for key, inner in value.items():
-        here = f"{path}.{key}" if path else key
+        field = f"{path}.{key}" if path else key
         if isinstance(inner, dict) and key in other:
-            yield from _leaves(inner, other[key], here)
+            yield from _leaves(inner, other[key], field)
         else:
-            yield here, inner
+            yield field, inner
 
 
 def unified(before: Spec | None, after: Spec) -> list[str]:

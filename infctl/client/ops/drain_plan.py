@@ -77,67 +77,69 @@ async def make_plan(
 
     `beside` are groups and nodes drained at the same time, which take no streams. Raises NotFound or StoreError.
     """
-    s = await read_available(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
+    snapshot = await read_available(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
     kind, _, name = target.partition("/")
     if kind == "group":
-        if name not in s.groups:
+        if name not in snapshot.groups:
             raise NotFound(f"{target} not found", hint="infctl get groups")
-        nodes = [s.groups[name].node]
+        nodes = [snapshot.groups[name].node]
         names = [name]
     else:
-        if name not in s.node_leases and name not in s.node_specs and name not in s.node_status:
+        if name not in snapshot.node_leases and name not in snapshot.node_specs and name not in snapshot.node_status:
             raise NotFound(f"{target} not found", hint="infctl get nodes")
-        nodes = executors(s, name)
-        names = groups_on(s, name)
-    timers = [s.groups[group].drain for group in names] or [Drain()]
-    instants = DrainSchedule.of(
+        nodes = executors(snapshot, name)
+        names = groups_on(snapshot, name)
+    timers = [snapshot.groups[group].drain for group in names] or [Drain()]
+    schedule = DrainSchedule.of(
         deadline or max(t.deadline for t in timers),
         min(t.hand_over for t in timers),
         max(t.kill_grace for t in timers),
     )
-    disrupted = await _disrupted(store, keys, s, names)
-    leaving = frozenset(names).union(*(_groups(s, other) for other in beside))
+    disrupted = await _read_disrupted(store, keys, snapshot, names)
+    leaving = frozenset(names).union(*(_groups_of(snapshot, other) for other in beside))
     return DrainPlan(
         target=target,
         executors=tuple(nodes),
-        unheard=tuple(node for node in nodes if node not in s.node_leases),
-        groups=tuple(_group(s, group, below_min, disrupted, instants, leaving, kind == "node") for group in names),
-        instants=instants,
+        unheard=tuple(node for node in nodes if node not in snapshot.node_leases),
+        groups=tuple(
+            _plan_group(snapshot, group, below_min, disrupted, schedule, leaving, kind == "node") for group in names
+        ),
+        instants=schedule,
     )
 
 
-def _groups(s: Snapshot, address: str) -> list[str]:
+def _groups_of(snapshot: Snapshot, address: str) -> list[str]:
     kind, _, name = address.partition("/")
-    return [name] if kind == "group" else groups_on(s, name)
+    return [name] if kind == "group" else groups_on(snapshot, name)
 
 
-async def _disrupted(store: Store, keys: Keys, s: Snapshot, names: Iterable[str]) -> frozenset[str]:
+async def _read_disrupted(store: Store, keys: Keys, snapshot: Snapshot, names: Iterable[str]) -> frozenset[str]:
     """Return the groups of these pools that are being disrupted, ignoring entries of dead daemons."""
-    found: set[str] = set()
-    for pool in {s.groups[name].pool for name in names}:
+    groups: set[str] = set()
+    for pool in {snapshot.groups[name].pool for name in names}:
         if (kv := await store.get(keys.disruption(pool))) is not None:
             entries = decode(Disruptions, kv.value).groups
-            found |= {group for group, entry in entries.items() if entry.node in s.node_leases}
-    return frozenset(found)
+            groups |= {group for group, entry in entries.items() if entry.node in snapshot.node_leases}
+    return frozenset(groups)
 
 
-def _group(
-    s: Snapshot,
+def _plan_group(
+    snapshot: Snapshot,
     name: str,
     below_min: bool,
     disrupted: frozenset[str],
-    instants: DrainSchedule,
+    schedule: DrainSchedule,
     leaving: frozenset[str],
     by_node: bool,
 ) -> GroupPlan:
-    spec = s.groups[name]
-    status = s.group_status.get(name)
-    endpoint = s.endpoints.get(name)
-    pool = s.pools.get(spec.pool)
+    spec = snapshot.groups[name]
+    status = snapshot.group_status.get(name)
+    endpoint = snapshot.endpoints.get(name)
+    pool = snapshot.pools.get(spec.pool)
     ready = {
-        e.group
-        for e in s.endpoints.values()
-        if e.pool == spec.pool and e.state == "ready" and group_role(e.role) == spec.role
+        other.group
+        for other in snapshot.endpoints.values()
+        if other.pool == spec.pool and other.state == "ready" and group_role(other.role) == spec.role
     }
     waits = None
     if pool is not None:
@@ -150,24 +152,26 @@ def _group(
             disrupted=disrupted,
             below_min=below_min,
         )
-    loads = [g.launches.get(endpoint.launch) for g in s.gateways.values()] if endpoint else []
-    found = [load for load in loads if load]
-    hold = s.holds.get(name)
+    loads = [g.launches.get(endpoint.launch) for g in snapshot.gateways.values()] if endpoint else []
+    known_loads = [load for load in loads if load]
+    hold = snapshot.holds.get(name)
     return GroupPlan(
         name=name,
         node=spec.node,
         state=hold.state if hold else (status.phase if status else "unknown"),
         serves=endpoint is not None,
-        streams=sum(load.streams for load in found),
+        streams=sum(load.streams for load in known_loads),
         waits=waits,
-        fate=_fate(s, endpoint, sum(load.tokens for load in found), instants, leaving) if endpoint else None,
-        replaced=by_node and bool(spec.template_hash) and name in ready and s.pause is None,
+        fate=_forecast_streams(snapshot, endpoint, sum(load.tokens for load in known_loads), schedule, leaving)
+        if endpoint
+        else None,
+        replaced=by_node and bool(spec.template_hash) and name in ready and snapshot.pause is None,
         launch_wait=pool.launch_wait if pool else 0.0,
     )
 
 
-def _fate(
-    s: Snapshot, endpoint: EndpointRecord, tokens: int, instants: DrainSchedule, leaving: frozenset[str]
+def _forecast_streams(
+    snapshot: Snapshot, endpoint: EndpointRecord, tokens: int, schedule: DrainSchedule, leaving: frozenset[str]
 ) -> Forecast | None:
     now = now_ms()
     running = [
@@ -178,15 +182,15 @@ def _fate(
             left=(ms_of(stream.deadline) - now) / 1000.0 if stream.deadline else math.inf,
             movable=stream.contract in CONTINUED,
         )
-        for stream in s.streams.values()
+        for stream in snapshot.streams.values()
         if stream.launch == endpoint.launch and stream.state in RUNNING and stream.started_at
     ]
     if not running:
         return None
     room = 0
-    for other in s.endpoints.values():
-        takes = other.pool == endpoint.pool and other.state == "ready" and other.role != "prefill"
-        if takes and other.group not in leaving:
-            there = sum(load.streams for g in s.gateways.values() if (load := g.launches.get(other.launch)))
-            room += max(0, other.max_running + other.max_queued - there)
-    return forecast(running, instants, tokens, room)
+    for other in snapshot.endpoints.values():
+        can_take_streams = other.pool == endpoint.pool and other.state == "ready" and other.role != "prefill"
+        if can_take_streams and other.group not in leaving:
+            streams = sum(load.streams for g in snapshot.gateways.values() if (load := g.launches.get(other.launch)))
+            room += max(0, other.max_running + other.max_queued - streams)
+    return forecast(running, schedule, tokens, room)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import KEPT, WrittenIntent
+from infctl.client.ops.intents import AUDIT_TTL_SECONDS, WrittenIntent
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, NotFound
@@ -28,40 +28,40 @@ async def plan_gateway_drain(store: Store, keys: Keys, target: str, beside: list
 
     Raises NotFound, Conflict or StoreError.
     """
-    s = await _drainable(store, keys, target)
+    snapshot = await _read_drainable(store, keys, target)
     others = [
         name
-        for name in group_workers(s.gateways)
-        if f"gateway/{name}" not in beside and gateway_phase(s, name) == "Ready"
+        for name in group_workers(snapshot.gateways)
+        if f"gateway/{name}" not in beside and gateway_phase(snapshot, name) == "Ready"
     ]
-    return gateway_requests(s.gateways.values(), target.partition("/")[2]), len(others)
+    return gateway_requests(snapshot.gateways.values(), target.partition("/")[2]), len(others)
 
 
 async def write_gateway_intent(
     store: Store, keys: Keys, kind: IntentKind, target: str, reason: str, deadline: float = 0.0
 ) -> WrittenIntent:
     """Raises NotFound, Conflict or StoreError."""
-    await _drainable(store, keys, target)
+    await _read_drainable(store, keys, target)
     name = target.partition("/")[2]
     intent = Intent(
         intent=intent_id(), kind=str(kind), target=target, actor=actor(), reason=reason, at=now_text(),
         executors=[name], parameters={"deadline_s": deadline} if deadline else {},
     )  # fmt: skip
     intent = await with_timer(store, intent)
-    lease = await store.grant(deadline + KEPT)
+    lease = await store.grant(deadline + AUDIT_TTL_SECONDS)
     with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
         revision = await store.put(keys.intent(intent.intent), encode(intent), lease=lease.id)
     return WrittenIntent(intent, (name,), revision)
 
 
-async def _drainable(store: Store, keys: Keys, target: str) -> Snapshot:
-    s = await read_prefixes(store, keys, ("gateways",))
-    if (record := merge_workers(s.gateways).get(target.partition("/")[2])) is None:
+async def _read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
+    snapshot = await read_prefixes(store, keys, ("gateways",))
+    if (record := merge_workers(snapshot.gateways).get(target.partition("/")[2])) is None:
         raise NotFound(f"{target} not found", hint="infctl get gateways")
     if record.replaced_by:
-        why = f"{target} has been replaced, and exits once its streams have finished"
-        raise Conflict(why, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")
+        message = f"{target} has been replaced, and exits once its streams have finished"
+        raise Conflict(message, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")
     if record.drained is None:
-        why = f"{target} runs infctl {record.version or '0.1.0'}, which cannot drain gateways"
-        raise Conflict(why, reason="Refused", hint="remove it from the load balancer by hand")
-    return s
+        message = f"{target} runs infctl {record.version or '0.1.0'}, which cannot drain gateways"
+        raise Conflict(message, reason="Refused", hint="remove it from the load balancer by hand")
+    return snapshot

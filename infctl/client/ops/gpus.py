@@ -23,32 +23,34 @@ from infctl.view.state.gpus import Gpu
 from infctl.view.state.snapshot import Snapshot
 
 
-async def live_sample(s: Snapshot, gpu: Gpu, place: ClusterTarget) -> tuple[LiveGpus, LiveGpu]:
+async def live_sample(snapshot: Snapshot, gpu: Gpu, cluster_target: ClusterTarget) -> tuple[LiveGpus, LiveGpu]:
     """Fetch the GPU's latest sample. Raises NodeUnreachable, PermissionDenied, ConfigError or NotFound."""
-    lease = s.node_leases.get(gpu.node)
+    lease = snapshot.node_leases.get(gpu.node)
     if lease is None:
         raise NodeUnreachable(f"the daemon on node/{gpu.node} is not responding")
-    async with open_daemon(lease, place) as api:
+    async with open_daemon(lease, cluster_target) as api:
         live = await api.gpus()
-    found = live.of(gpu.record.pci, gpu.record.uuid)
-    if found is None:
+    sample = live.of(gpu.record.pci, gpu.record.uuid)
+    if sample is None:
         raise NotFound(f"the daemon on node/{gpu.node} has no sample of gpu/{gpu.name}")
-    return live, found
+    return live, sample
 
 
 async def write_clear(
-    store: Store, keys: Keys, gpu: Gpu, finding: str, reason: str, whole: Sequence[str] = ()
+    store: Store, keys: Keys, gpu: Gpu, finding: str, reason: str, node_findings: Sequence[str] = ()
 ) -> WrittenIntent:
     """Request that one finding be cleared, or all if `finding` is empty. Raises NotFound or StoreError.
 
-    `whole` holds the ids of node-wide findings, which `finding` may also name.
+    `node_findings` holds the ids of node-wide findings, which `finding` may also name.
     """
-    own = [found.id for found in gpu.record.findings]
-    open_ = [*own, *whole]
-    if finding and finding not in open_:
-        raise NotFound(f"gpu/{gpu.name} has no open finding {finding}",
-                       hint=f"open findings: {', '.join(open_)}" if open_ else "none is open")  # fmt: skip
-    if not finding and not own and not gpu.record.check_due:
+    gpu_findings = [gpu_finding.id for gpu_finding in gpu.record.findings]
+    open_findings = [*gpu_findings, *node_findings]
+    if finding and finding not in open_findings:
+        raise NotFound(
+            f"gpu/{gpu.name} has no open finding {finding}",
+            hint=f"open findings: {', '.join(open_findings)}" if open_findings else "none is open",
+        )
+    if not finding and not gpu_findings and not gpu.record.check_due:
         raise NotFound(f"gpu/{gpu.name} has no open finding", hint=f"infctl gpu show {gpu.name}")
     intent = Intent(
         intent=intent_id(),

@@ -26,21 +26,25 @@ def node_of(status: IntentStatus) -> str:
     return status.executor.removeprefix("node/").removeprefix("gateway/")
 
 
-def ended(statuses: Sequence[IntentStatus]) -> IntentResult:
+def combine_statuses(statuses: Sequence[IntentStatus]) -> IntentResult:
     """Combine one or more final statuses. With several executors, each message is prefixed with its source."""
-    worst = max(statuses, key=_badness)
+    worst = max(statuses, key=_severity)
     message = worst.message
     if len(statuses) > 1 and worst.outcome != "unchanged":
-        said = [f"{s.executor}: {s.message}" for s in statuses if s.message and s.outcome != "unchanged"]
-        message = "; ".join(said)
-    return IntentResult(worst.state, worst.outcome, message, sum(s.cut for s in statuses), _is_guarded(worst))
+        messages = [
+            f"{status.executor}: {status.message}"
+            for status in statuses
+            if status.message and status.outcome != "unchanged"
+        ]
+        message = "; ".join(messages)
+    return IntentResult(worst.state, worst.outcome, message, sum(status.cut for status in statuses), _is_guarded(worst))
 
 
 def _is_guarded(status: IntentStatus) -> bool:
     return status.state == State.FAILED and any(rule in status.message for rule in Rule)
 
 
-def _badness(status: IntentStatus) -> int:
+def _severity(status: IntentStatus) -> int:
     """Rank a status; higher is worse. Being blocked by a rule is retryable, so it ranks below other failures."""
     if status.state == State.FAILED and status.outcome != "refused":
         return 6 if _is_guarded(status) else 8

@@ -32,7 +32,7 @@ from infctl.store.records import EventRecord, Generation, GroupSpec, NodeSpec
 from infctl.store.stamp import event_id, intent_id, now_text
 from infctl.view.state.drains import executors, is_over, open_intents
 
-KEPT = 6 * 3600.0
+AUDIT_TTL_SECONDS = 6 * 3600.0
 _TRIES = 4
 
 
@@ -49,16 +49,16 @@ async def write_intent(
     store: Store, keys: Keys, kind: IntentKind, target: str, *, reason: str = "", parameters: dict[str, Any]
 ) -> WrittenIntent:
     """Write an intent for `group/x` or `node/n`. Raises NotFound or StoreError."""
-    what, _, name = target.partition("/")
+    target_kind, _, name = target.partition("/")
     generation = 0
     nodes = [name]
-    if what == "group":
-        seen = await store.txn([], [Get(keys.group_spec(name)), Get(keys.group_generation(name))])
-        if not seen.gets[0]:
+    if target_kind == "group":
+        txn = await store.txn([], [Get(keys.group_spec(name)), Get(keys.group_generation(name))])
+        if not txn.gets[0]:
             raise NotFound(f"{target} not found", hint="infctl get groups")
-        nodes = [decode(GroupSpec, seen.gets[0][0].value).node]
-        if seen.gets[1]:
-            generation = decode(Generation, seen.gets[1][0].value).generation
+        nodes = [decode(GroupSpec, txn.gets[0][0].value).node]
+        if txn.gets[1]:
+            generation = decode(Generation, txn.gets[1][0].value).generation
     else:
         await _check_node(store, keys, name)
         nodes = executors(await read_prefixes(store, keys, ("groups",)), name)
@@ -70,7 +70,7 @@ async def write_intent(
         actor=actor(),
         reason=reason,
         at=now_text(),
-        executors=nodes if what == "node" else [],
+        executors=nodes if target_kind == "node" else [],
         parameters=parameters,
     )
     intent = await with_timer(store, intent)
@@ -80,24 +80,24 @@ async def write_intent(
 
 
 async def _check_node(store: Store, keys: Keys, name: str) -> None:
-    seen = await store.txn([], [Get(keys.node_lease(name)), Get(keys.node_status(name)), Get(keys.node_spec(name))])
-    if not any(seen.gets):
+    txn = await store.txn([], [Get(keys.node_lease(name)), Get(keys.node_status(name)), Get(keys.node_spec(name))])
+    if not any(txn.gets):
         raise NotFound(f"node/{name} not found", hint="infctl get nodes")
 
 
 async def find_open(store: Store, keys: Keys, kind: IntentKind, target: str) -> WrittenIntent:
     """Return the newest unfinished intent of this kind for the target. Raises NotFound."""
-    s = await read_prefixes(store, keys, ("groups", "intents"))
-    found = [intent for intent, _ in open_intents(s, target) if intent.kind == kind]
-    if not found:
+    snapshot = await read_prefixes(store, keys, ("groups", "intents"))
+    intents = [intent for intent, _ in open_intents(snapshot, target) if intent.kind == kind]
+    if not intents:
         raise NotFound(f"no {kind} of {target} is in progress", hint=f"infctl describe {target}")
-    intent = found[-1]
+    intent = intents[-1]
     kv = await store.get(keys.intent(intent.intent))
-    nodes = intent.executors or [s.groups[target.partition("/")[2]].node]
-    return WrittenIntent(intent, tuple(nodes), kv.mod_revision if kv else s.revision)
+    nodes = intent.executors or [snapshot.groups[target.partition("/")[2]].node]
+    return WrittenIntent(intent, tuple(nodes), kv.mod_revision if kv else snapshot.revision)
 
 
-async def unheard(store: Store, keys: Keys, nodes: Iterable[str]) -> list[str]:
+async def find_unresponsive(store: Store, keys: Keys, nodes: Iterable[str]) -> list[str]:
     """Return the nodes whose daemons hold no lease."""
     return [node for node in nodes if await store.get(keys.node_lease(node)) is None]
 
@@ -106,7 +106,7 @@ async def follow(
     store: Store, keys: Keys, written: WrittenIntent, on_progress: Callable[[str], None] = discard
 ) -> AsyncIterator[IntentStatus]:
     """Yield each status of the intent until all executors have finished; `on_progress` reports etcd outages."""
-    said: dict[str, IntentStatus] = {}
+    statuses: dict[str, IntentStatus] = {}
     liveness = StoreLiveness(on_progress)
     watch = store.watch(keys.intent_statuses(written.intent.intent), start_revision=written.revision)
     try:
@@ -121,9 +121,9 @@ async def follow(
                 if value is None:
                     continue
                 status = decode(IntentStatus, value)
-                said[node_of(status)] = status
+                statuses[node_of(status)] = status
                 yield status
-                if is_over(written.intent, said):
+                if is_over(written.intent, statuses):
                     return
     finally:
         if (close := getattr(watch, "aclose", None)) is not None:
@@ -146,7 +146,7 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
     await _check_node(store, keys, node)
     kind = IntentKind.CORDON if cordoned else IntentKind.UNCORDON
     key = keys.node_spec(node)
-    who = actor()
+    operator = actor()
     for _ in range(_TRIES):
         kv = await store.get(key)
         try:
@@ -155,15 +155,17 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
             stored = Stored(NodeSpec(cordoned=not cordoned), {}, kv.mod_revision if kv else 0)
         if stored.record.cordoned == cordoned:
             return CordonResult(False, bool(stored.record.drain))
-        spec = msgspec.structs.replace(stored.record, cordoned=cordoned, reason=reason, actor=who)
+        spec = msgspec.structs.replace(stored.record, cordoned=cordoned, reason=reason, actor=operator)
         address = f"node/{node}"
-        intent = Intent(intent=intent_id(), kind=str(kind), target=address, actor=who, reason=reason, at=now_text())
+        intent = Intent(
+            intent=intent_id(), kind=str(kind), target=address, actor=operator, reason=reason, at=now_text()
+        )
         status = IntentStatus(
             intent=intent.intent, executor="infctl", state=str(State.DONE), outcome=f"{kind}ed", updated_at=intent.at
         )
-        lease = (await store.grant(KEPT)).id
+        lease = (await store.grant(AUDIT_TTL_SECONDS)).id
         with uncertain_write(f"{address} may have been {kind}ed", f"infctl describe {address}"):
-            done = await store.txn(
+            txn = await store.txn(
                 [Compare.unchanged(key, stored.mod_revision)],
                 [
                     Put(key, stored.encode(spec)),
@@ -172,7 +174,7 @@ async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, rea
                     Put(keys.event(event_id()), encode(_event(intent, f"{kind}ed")), lease),
                 ],
             )
-        if done.succeeded:
+        if txn.succeeded:
             return CordonResult(True, bool(stored.record.drain))
         with contextlib.suppress(StoreError):
             await store.revoke(lease)

@@ -20,35 +20,43 @@ from infctl.view.state.snapshot import Snapshot
 PREFIXES = ("pools", "groups", "endpoints")
 
 
-def stores_of(s: Snapshot, pool: str) -> dict[str, KvStore]:
+def stores_of(snapshot: Snapshot, pool: str) -> dict[str, KvStore]:
     """Return the store of that pool, or those of all pools. Raises NotFound."""
-    if pool and pool not in s.pools:
-        near = nearest(pool, sorted(s.pools))
-        raise NotFound(f"pool/{pool} not found", hint=f"did you mean pool/{near}?" if near else "infctl get pools")
-    found = {name: one.kv_store for name, one in sorted(s.pools.items()) if one.kv_store and pool in ("", name)}
-    if not found:
-        who = f"pool/{pool} has no" if pool else "no pool has a"
-        raise NotFound(f"{who} KV store", hint="set spec.kvStore.path in the pool, and infctl apply it")
-    return found
+    if pool and pool not in snapshot.pools:
+        suggestion = nearest(pool, sorted(snapshot.pools))
+        raise NotFound(
+            f"pool/{pool} not found", hint=f"did you mean pool/{suggestion}?" if suggestion else "infctl get pools"
+        )
+    stores = {
+        name: spec.kv_store for name, spec in sorted(snapshot.pools.items()) if spec.kv_store and pool in ("", name)
+    }
+    if not stores:
+        subject = f"pool/{pool} has no" if pool else "no pool has a"
+        raise NotFound(f"{subject} KV store", hint="set spec.kvStore.path in the pool, and infctl apply it")
+    return stores
 
 
 async def examine(
-    s: Snapshot, cluster: str, pool: str, store: KvStore, seconds: float, **order: Any
+    snapshot: Snapshot, cluster: str, pool: str, store: KvStore, seconds: float, **sweep_options: Any
 ) -> KvStoreReportView:
     """Carry out an order of `infctl_engine.kv_sweep` on the pool's folder, and report on the store."""
     folder = folder_of(store.path, cluster, pool)
     contents = None
     problem = None
-    launches = {group: status.launch for group, status in s.group_status.items()}
+    launches = {group: status.launch for group, status in snapshot.group_status.items()}
     try:
-        found = await sweep(folder, seconds, size=store.size, max_age=store.max_age, launches=launches, **order)
-        contents = KvFolderView(**msgspec.structs.asdict(found))
+        swept = await sweep(folder, seconds, size=store.size, max_age=store.max_age, launches=launches, **sweep_options)
+        contents = KvFolderView(**msgspec.structs.asdict(swept))
     except KvFolderUnusable as error:
         problem = error.message
-    serving = [one for _, one in sorted(s.endpoints.items()) if one.pool == pool and one.role != Role.DECODE]
-    current = pool in s.pools and s.pools[pool].kv_store == store
-    groups = {one.group: one.kv_identity or None for one in serving if current}
-    use = judge_kv_use(s, pool) if current else PoolKvUse(reused=None)
+    serving = [
+        endpoint
+        for _, endpoint in sorted(snapshot.endpoints.items())
+        if endpoint.pool == pool and endpoint.role != Role.DECODE
+    ]
+    is_current = pool in snapshot.pools and snapshot.pools[pool].kv_store == store
+    groups = {endpoint.group: endpoint.kv_identity or None for endpoint in serving if is_current}
+    use = judge_kv_use(snapshot, pool) if is_current else PoolKvUse(reused=None)
     return KvStoreReportView(
         api_version=API_VERSION,
         metadata=Metadata(name=pool, created_at=None),

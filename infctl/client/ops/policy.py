@@ -34,9 +34,9 @@ class CurrentPolicy:
     def document(self) -> dict[str, Any]:
         return canonical(self.policy)
 
-    def diff(self, wanted: Policy) -> list[str]:
+    def diff(self, edited: Policy) -> list[str]:
         """Return a unified diff; empty if nothing would change."""
-        return unified(self.policy, wanted) if wanted != self.policy else []
+        return unified(self.policy, edited) if edited != self.policy else []
 
 
 async def read_policy(store: Store, keys: Keys) -> CurrentPolicy:
@@ -54,14 +54,14 @@ def parse_policy(text: str, file: str) -> Policy:
     return specs[0]
 
 
-async def write_policy(store: Store, keys: Keys, shown: CurrentPolicy, wanted: Policy, *, reason: str = "") -> None:
+async def write_policy(store: Store, keys: Keys, current: CurrentPolicy, edited: Policy, *, reason: str = "") -> None:
     """Replace the policy that was shown. Raises Conflict if it has changed, or StoreError."""
-    changed = ", ".join(change.field for change in changes(shown.policy, wanted))
-    kind = "spec.configured" if shown.stored else "spec.created"
+    changed = ", ".join(change.field for change in changes(current.policy, edited))
+    kind = "spec.configured" if current.stored else "spec.created"
     event = operator_event(kind, f"policy/{THE_POLICY}", reason, f"changed: {changed}")
-    put = Put(keys.policy, shown.stored.encode(wanted) if shown.stored else encode(wanted))
+    put = Put(keys.policy, current.stored.encode(edited) if current.stored else encode(edited))
     with uncertain_write("the policy may have been written", "infctl policy get"):
-        written = await audited_write(store, keys, [Compare.unchanged(keys.policy, shown.revision)], [put], event)
+        written = await audited_write(store, keys, [Compare.unchanged(keys.policy, current.revision)], [put], event)
     if not written:
         raise Conflict("the policy was modified concurrently: nothing was written", reason="LostRace",
                        hint="run infctl policy edit again to start from the current version")  # fmt: skip

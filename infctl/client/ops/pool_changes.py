@@ -45,64 +45,73 @@ class PoolChange:
 
 
 def scale(
-    s: Snapshot, name: str, role: str, replicas: int | None, least: int | None, most: int | None, *, below_min: bool
+    snapshot: Snapshot,
+    name: str,
+    role: str,
+    replicas: int | None,
+    minimum: int | None,
+    maximum: int | None,
+    *,
+    below_min: bool,
 ) -> PoolChange:
     """Set a role's replicas, or the limits of its autoscaling. Raises UsageError, or Conflict below minReady."""
-    pool = templated(s, name)
+    pool = templated(snapshot, name)
     role = role or "unified"
     if role not in pool.roles:
         raise UsageError(f"pool/{name} has no {role} template", hint=f"pass --role {' or --role '.join(pool.roles)}")
     old = pool.roles[role]
-    new = _scaled(name, old, replicas, least, most)
+    new = _scale_role(name, old, replicas, minimum, maximum)
     if new == old:
-        return PoolChange(f"unchanged ({_size(role, old)})")
-    low = new.autoscale.min if new.autoscale else new.replicas
-    lower = low < (old.autoscale.min if old.autoscale else old.replicas)
-    written = sum((g.pool, g.role, g.template_hash) == (name, role, "") for g in s.groups.values())
-    if lower and low + new.spares + written < pool.min_ready and not below_min:
+        return PoolChange(f"unchanged ({_format_size(role, old)})")
+    new_minimum = new.autoscale.min if new.autoscale else new.replicas
+    lowers_minimum = new_minimum < (old.autoscale.min if old.autoscale else old.replicas)
+    hand_written = sum((g.pool, g.role, g.template_hash) == (name, role, "") for g in snapshot.groups.values())
+    if lowers_minimum and new_minimum + new.spares + hand_written < pool.min_ready and not below_min:
         raise Conflict(
             f"pool/{name} would have fewer groups than its minReady of {pool.min_ready}",
             reason="Guarded",
             hint="lower minReady, or pass --allow-below-min",
         )
-    stops = new.autoscale.max < old.autoscale.max if new.autoscale and old.autoscale else lower
-    spec = _checked(replace(pool, roles=pool.roles | {role: new}))
-    return PoolChange(f"scaled to {_size(role, new)}", "pool.scaled", spec, stops=stops)
+    stops = new.autoscale.max < old.autoscale.max if new.autoscale and old.autoscale else lowers_minimum
+    spec = _validate(replace(pool, roles=pool.roles | {role: new}))
+    return PoolChange(f"scaled to {_format_size(role, new)}", "pool.scaled", spec, stops=stops)
 
 
-def _scaled(name: str, role: RoleSpec, replicas: int | None, least: int | None, most: int | None) -> RoleSpec:
-    if (auto := role.autoscale) is None:
+def _scale_role(name: str, role: RoleSpec, replicas: int | None, minimum: int | None, maximum: int | None) -> RoleSpec:
+    if (autoscale := role.autoscale) is None:
         if replicas is None:
             raise UsageError(f"pool/{name} does not autoscale", hint="pass --replicas N, or apply spec.autoscale")
         return replace(role, replicas=replicas)
     if replicas is not None:
         raise UsageError(
-            f"pool/{name} autoscales between {auto.min} and {auto.max} replicas",
+            f"pool/{name} autoscales between {autoscale.min} and {autoscale.max} replicas",
             hint=f"change the limits instead; --min {replicas} --max {replicas} fixes the count",
         )
-    auto = replace(auto, min=least or auto.min, max=most or auto.max)
-    if auto.min > auto.max:
-        raise UsageError(f"the minimum ({auto.min}) would exceed the maximum ({auto.max})", hint="pass --min and --max")
-    return replace(role, autoscale=auto, replicas=min(max(role.replicas, auto.min), auto.max))
+    autoscale = replace(autoscale, min=minimum or autoscale.min, max=maximum or autoscale.max)
+    if autoscale.min > autoscale.max:
+        raise UsageError(
+            f"the minimum ({autoscale.min}) would exceed the maximum ({autoscale.max})", hint="pass --min and --max"
+        )
+    return replace(role, autoscale=autoscale, replicas=min(max(role.replicas, autoscale.min), autoscale.max))
 
 
-def _size(name: str, role: RoleSpec) -> str:
+def _format_size(name: str, role: RoleSpec) -> str:
     count = f"between {role.autoscale.min} and {role.autoscale.max}" if role.autoscale else str(role.replicas)
     return f"{count} {'' if name == 'unified' else f'{name} '}replica{'' if count == '1' else 's'}"
 
 
-def pause(s: Snapshot, name: str) -> PoolChange:
-    templated(s, name)
-    if s.rollouts.get(name, RolloutControl()).paused:
+def pause(snapshot: Snapshot, name: str) -> PoolChange:
+    templated(snapshot, name)
+    if snapshot.rollouts.get(name, RolloutControl()).paused:
         return PoolChange("rollout is already paused")
     return PoolChange("rollout paused", "rollout.paused", control={"paused": True})
 
 
-def resume(s: Snapshot, name: str) -> PoolChange:
+def resume(snapshot: Snapshot, name: str) -> PoolChange:
     """End a pause, or else retry a failed rollout: ending a pause alone never brings a bad template back."""
-    templated(s, name)
-    control = s.rollouts.get(name, RolloutControl())
-    status = s.pool_status.get(name)
+    templated(snapshot, name)
+    control = snapshot.rollouts.get(name, RolloutControl())
+    status = snapshot.pool_status.get(name)
     if control.paused:
         return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False})
     if status is not None and status.state in FAILED:
@@ -110,35 +119,41 @@ def resume(s: Snapshot, name: str) -> PoolChange:
     return PoolChange("rollout is not paused")
 
 
-def promote(s: Snapshot, name: str) -> PoolChange:
+def promote(snapshot: Snapshot, name: str) -> PoolChange:
     """Accept the canaries of the current template, even before they are ready. Raises Conflict if they failed."""
-    pool = templated(s, name)
-    status = s.pool_status.get(name)
-    wanted = template_hash(pool)
-    if status is None or status.stable == wanted or not (pool.rollout.canary or status.on_trial):
+    pool = templated(snapshot, name)
+    status = snapshot.pool_status.get(name)
+    wanted_hash = template_hash(pool)
+    if status is None or status.stable == wanted_hash or not (pool.rollout.canary or status.on_trial):
         return PoolChange("has no canaries to promote")
-    _refuse_failed(s, name, FAILED)
-    if s.rollouts.get(name, RolloutControl()).promoted == wanted:
+    _refuse_failed(snapshot, name, FAILED)
+    if snapshot.rollouts.get(name, RolloutControl()).promoted == wanted_hash:
         return PoolChange("rollout is already promoted")
-    return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted})
+    return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted_hash})
 
 
-def restart(s: Snapshot, name: str) -> PoolChange:
+def restart(snapshot: Snapshot, name: str) -> PoolChange:
     """Replace every replica by a rollout. Raises Conflict if that would bring a reverted template back."""
-    pool = templated(s, name)
-    _refuse_failed(s, name, REVERTED)
+    pool = templated(snapshot, name)
+    _refuse_failed(snapshot, name, REVERTED)
     return PoolChange("restart requested", "rollout.restarted", replace(pool, restarted_at=now_text()), stops=True)
 
 
-def restarted_in_place(s: Snapshot, name: str, *, outdated: bool) -> list[str]:
+def restarted_in_place(snapshot: Snapshot, name: str, *, outdated: bool) -> list[str]:
     """Return the pool's hand-written groups, or all that run an older spec; never one that is drained."""
-    groups = [group for group, spec in sorted(s.groups.items()) if spec.pool == name and group not in s.holds]
-    return [f"group/{g}" for g in groups if (runs_old_spec(s, g) if outdated else not s.groups[g].template_hash)]
+    groups = [
+        group for group, spec in sorted(snapshot.groups.items()) if spec.pool == name and group not in snapshot.holds
+    ]
+    return [
+        f"group/{g}"
+        for g in groups
+        if (runs_old_spec(snapshot, g) if outdated else not snapshot.groups[g].template_hash)
+    ]
 
 
-def _refuse_failed(s: Snapshot, name: str, states: tuple[str, ...]) -> None:
-    status = s.pool_status.get(name)
-    if status and status.state in states and not awaits_controller(s, name):
+def _refuse_failed(snapshot: Snapshot, name: str, states: tuple[str, ...]) -> None:
+    status = snapshot.pool_status.get(name)
+    if status and status.state in states and not awaits_controller(snapshot, name):
         raise Conflict(
             f"the template of pool/{name} has failed: {status.message}",
             reason="Refused",
@@ -146,30 +161,30 @@ def _refuse_failed(s: Snapshot, name: str, states: tuple[str, ...]) -> None:
         )
 
 
-def undo(s: Snapshot, name: str, number: int) -> PoolChange:
+def undo(snapshot: Snapshot, name: str, number: int) -> PoolChange:
     """Put an earlier revision back, without a pause or a manual promotion. Counts stay as they are.
 
     Raises NotFound, or ConfigError if the templates do not fit the pool's current placement.
     """
-    pool = templated(s, name)
-    status = s.pool_status.get(name)
+    pool = templated(snapshot, name)
+    status = snapshot.pool_status.get(name)
     history = status.history if status else []
     if number:
-        found = [one for one in history if one.number == number]
+        candidates = [revision for revision in history if revision.number == number]
     elif status and status.stable != template_hash(pool):
-        found = [one for one in history if one.template_hash == status.stable]
+        candidates = [revision for revision in history if revision.template_hash == status.stable]
     else:
         completed = (revision for revision in history if revision.state == "complete")
-        found = [revision for revision in completed if _runs_differently(pool, revision)]
-    if not found:
-        which = f"revision {number}" if number else "earlier revision that completed"
-        raise NotFound(f"pool/{name} has no {which}", hint=f"infctl rollout history pool/{name}")
-    revision = found[0]
+        candidates = [revision for revision in completed if _runs_differently(pool, revision)]
+    if not candidates:
+        description = f"revision {number}" if number else "earlier revision that completed"
+        raise NotFound(f"pool/{name} has no {description}", hint=f"infctl rollout history pool/{name}")
+    revision = candidates[0]
     spec = _restore(pool, revision)
     if spec == pool:
         return PoolChange(f"already has the template of revision {revision.number}")
     control = {"paused": False, "promoted": template_hash(spec)}
-    return PoolChange(f"set back to revision {revision.number}", "rollout.undone", _checked(spec), control, stops=True)
+    return PoolChange(f"set back to revision {revision.number}", "rollout.undone", _validate(spec), control, stops=True)
 
 
 def _runs_differently(pool: PoolSpec, revision: PoolRevision) -> bool:
@@ -181,26 +196,34 @@ def _runs_differently(pool: PoolSpec, revision: PoolRevision) -> bool:
 def _restore(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
     roles = dict(revision.roles)
     for name in roles.keys() & pool.roles.keys():
-        then = roles[name]
-        now = pool.roles[name]
-        roles[name] = replace(now, template=then.template, placement=replace(now.placement, hosts=then.placement.hosts))
+        old_role = roles[name]
+        role = pool.roles[name]
+        roles[name] = replace(
+            role, template=old_role.template, placement=replace(role.placement, hosts=old_role.placement.hosts)
+        )
     if revision.template_hash != template_hash(pool):
         pool = apply_settings(pool, revision.settings)
     return replace(pool, roles=roles, restarted_at=revision.restarted_at)
 
 
-def _checked(pool: PoolSpec) -> PoolSpec:
+def _validate(pool: PoolSpec) -> PoolSpec:
     """Raise ConfigError if `infctl apply` would refuse this spec."""
     load_documents([(f"pool/{pool.name}", json.dumps(canonical(pool), ensure_ascii=False))])
     return pool
 
 
-async def write_change(store: Store, keys: Keys, s: Snapshot, name: str, change: PoolChange, reason: str) -> None:
-    """Write a change that was decided on `s`. Raises Conflict if the pool has changed since, or StoreError."""
-    fields = ", ".join(one.field for one in changes(s.pools[name], change.spec)) if change.spec else ""
+async def write_change(
+    store: Store, keys: Keys, snapshot: Snapshot, name: str, change: PoolChange, reason: str
+) -> None:
+    """Write a change that was decided on `snapshot`. Raises Conflict if the pool has changed since, or StoreError."""
+    fields = (
+        ", ".join(field_change.field for field_change in changes(snapshot.pools[name], change.spec))
+        if change.spec
+        else ""
+    )
     message = f"{change.outcome}; changed: {fields}" if fields else change.outcome
     event = operator_event(change.event, f"pool/{name}", reason, message)
-    compares = [Compare.unchanged(keys.pool_spec(name), s.pool_revisions[name])]
+    compares = [Compare.unchanged(keys.pool_spec(name), snapshot.pool_revisions[name])]
     ops: list[Op] = []
     if change.spec and (kv := await store.get(keys.pool_spec(name))):
         ops.append(Put(kv.key, decode_stored(PoolSpec, kv.value).encode(change.spec)))

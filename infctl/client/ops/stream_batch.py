@@ -49,10 +49,10 @@ class BatchRequest:
 
 
 def _owner_down(record: StreamRecord, kind: IntentKind) -> Outcome:
-    why = f"gateway/{record.owner} is not responding"
+    problem = f"gateway/{record.owner} is not responding"
     if kind is IntentKind.CANCEL:
-        return Outcome(record.stream, Fate.OPEN, f"{why}; the worker's daemon aborts it after the resume window")
-    return Outcome(record.stream, Fate.REFUSED, f"{why}; the stream resumes where its client reconnects")
+        return Outcome(record.stream, Fate.OPEN, f"{problem}; the worker's daemon aborts it after the resume window")
+    return Outcome(record.stream, Fate.REFUSED, f"{problem}; the stream resumes where its client reconnects")
 
 
 def outcome_of(stream: str, status: IntentStatus) -> Outcome:
@@ -76,67 +76,67 @@ async def carry_out(
     """
     liveness = StoreLiveness(on_progress)
     waiting: deque[StreamRecord] = deque()
-    listed = await store.range(keys.gateways)
-    heard = {kv.key.removeprefix(keys.gateways) for kv in listed.kvs}
+    listing = await store.range(keys.gateways)
+    live_gateways = {kv.key.removeprefix(keys.gateways) for kv in listing.kvs}
     for record in streams:
         if record.state in TERMINAL:
             yield Outcome(record.stream, Fate.ENDED, f"has ended: {record.state}")
-        elif record.owner not in heard:
+        elif record.owner not in live_gateways:
             yield _owner_down(record, batch.kind)
         else:
             waiting.append(record)
     if not waiting:
         return
-    lease = used = 0
-    open_: dict[str, tuple[str, float]] = {}  # (stream, deadline) by intent
-    watch = store.watch(keys.intents, start_revision=listed.revision + 1)
-    news: asyncio.Future[WatchItem] | None = None
+    lease = intent_count = 0
+    in_flight: dict[str, tuple[str, float]] = {}  # (stream, deadline) by intent
+    watch = store.watch(keys.intents, start_revision=listing.revision + 1)
+    next_item: asyncio.Future[WatchItem] | None = None
     try:
-        while waiting or open_:
-            fresh = [waiting.popleft() for _ in range(min(len(waiting), batch.at_once - len(open_)))]
+        while waiting or in_flight:
+            starting = [waiting.popleft() for _ in range(min(len(waiting), batch.at_once - len(in_flight)))]
             puts = []
-            for record in fresh:
-                if not used % INTENTS_PER_LEASE:
+            for record in starting:
+                if not intent_count % INTENTS_PER_LEASE:
                     lease = (await store.grant(KEPT)).id
-                used += 1
+                intent_count += 1
                 intent = about_streams(
                     batch.kind, record.stream, [record], by=actor(), reason=batch.reason, parameters=batch.parameters
                 )
                 puts.append(Put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease))
-                open_[intent.intent] = (record.stream, time.monotonic() + TIMEOUT)
+                in_flight[intent.intent] = (record.stream, time.monotonic() + TIMEOUT)
             if puts:
                 await store.txn([], puts)
-            news = news or asyncio.ensure_future(anext(watch))
-            first = min(until for _, until in open_.values())
-            await asyncio.wait({news}, timeout=max(0.0, first - time.monotonic()))
-            if news.done():
-                liveness.take(news.result())
-                for status in _statuses(keys, news.result()):
-                    if status.state in CLOSED and status.intent in open_:
-                        yield outcome_of(open_.pop(status.intent)[0], status)
-                news = None
-            for name, (stream, until) in list(open_.items()):
-                if time.monotonic() >= until:
-                    del open_[name]
-                    silent = f"no response from its gateway within {TIMEOUT:.0f} s"
-                    yield Outcome(stream, Fate.OPEN, "etcd is unreachable" if liveness.away else silent)
+            next_item = next_item or asyncio.ensure_future(anext(watch))
+            next_deadline = min(deadline for _, deadline in in_flight.values())
+            await asyncio.wait({next_item}, timeout=max(0.0, next_deadline - time.monotonic()))
+            if next_item.done():
+                liveness.take(next_item.result())
+                for status in _decode_statuses(keys, next_item.result()):
+                    if status.state in CLOSED and status.intent in in_flight:
+                        yield outcome_of(in_flight.pop(status.intent)[0], status)
+                next_item = None
+            for name, (stream, deadline) in list(in_flight.items()):
+                if time.monotonic() >= deadline:
+                    del in_flight[name]
+                    timed_out = f"no response from its gateway within {TIMEOUT:.0f} s"
+                    yield Outcome(stream, Fate.OPEN, "etcd is unreachable" if liveness.away else timed_out)
     finally:
-        if news is not None:
-            news.cancel()
-            await asyncio.gather(news, return_exceptions=True)
+        if next_item is not None:
+            next_item.cancel()
+            await asyncio.gather(next_item, return_exceptions=True)
         await _close(watch)
 
 
-def _statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:
-    told = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
-    found = []
-    for one in told:
-        if one.value is not None and len(keys.parts(one.key)) == 4:
+def _decode_statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:
+    kvs = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
+    statuses = []
+    for kv in kvs:
+        if kv.value is not None and len(keys.parts(kv.key)) == 4:
             try:
-                found.append(decode(IntentStatus, one.value))
+                statuses.append(decode(IntentStatus, kv.value))
             except BadRecord:
                 continue
-    return found
+    return statuses
 
 
 async def _close(watch: AsyncIterator[WatchItem]) -> None:

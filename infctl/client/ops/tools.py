@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import KEPT
+from infctl.client.ops.intents import AUDIT_TTL_SECONDS
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.domain.errors import Conflict, NotFound, UsageError
 from infctl.domain.tools.execution import State, resolve
@@ -20,39 +20,39 @@ from infctl.store.stamp import event_id, now_text
 from infctl.store.tool_records import RECORD, ToolData, ToolEntry, calls_in, decode_entry
 
 
-async def list_calls(store: Store, keys: Keys, unreadable: Callable[[str], None]) -> tuple[list[ToolEntry], int]:
+async def list_calls(store: Store, keys: Keys, on_unreadable: Callable[[str], None]) -> tuple[list[ToolEntry], int]:
     """Return all calls, newest first, and the revision. Raises StoreError."""
-    listed = await store.range(keys.tool_calls, timeout=60.0)
+    listing = await store.range(keys.tool_calls, timeout=60.0)
     entries = []
-    for call in calls_in(keys, listed.kvs):
+    for call in calls_in(keys, listing.kvs):
         try:
             entries.append(decode_entry(*call))
         except BadRecord:
-            unreadable(call[2].key)
-    return sorted(entries, key=lambda entry: entry.record.created_at, reverse=True), listed.revision
+            on_unreadable(call[2].key)
+    return sorted(entries, key=lambda entry: entry.record.created_at, reverse=True), listing.revision
 
 
 async def find_call(store: Store, keys: Keys, name: str, principal: str) -> ToolEntry:
     """Find a call by its key, among those of `principal` if given. Raises UsageError, NotFound and StoreError."""
     if (key := parse_key(name.removeprefix("tool/"))) is None:
         raise UsageError(f"{name!r} is not the key of a tool call", hint="infctl tools ls")
-    listed = await store.range(keys.tool_calls_of(key.request))
-    found = [call for call in calls_in(keys, listed.kvs) if call[0] == key and principal in ("", call[1])]
-    if not found:
+    listing = await store.range(keys.tool_calls_of(key.request))
+    calls = [call for call in calls_in(keys, listing.kvs) if call[0] == key and principal in ("", call[1])]
+    if not calls:
         raise NotFound(f"{key} was never claimed, or its record has expired", hint="infctl tools ls")
-    if len(found) > 1:
-        names = ", ".join(call[1] for call in found)
+    if len(calls) > 1:
+        names = ", ".join(call[1] for call in calls)
         raise UsageError(f"{key} was claimed by several clients: {names}", reason="Ambiguous", hint="pass --client")
-    return decode_entry(*found[0])
+    return decode_entry(*calls[0])
 
 
 async def read_data(store: Store, keys: Keys, entry: ToolEntry) -> ToolData:
     """Return a call's arguments and result. Raises StoreError and BadRecord."""
-    found = await store.get(keys.tool_data(entry.key, entry.principal))
-    return decode(ToolData, found.value) if found else ToolData()
+    kv = await store.get(keys.tool_data(entry.key, entry.principal))
+    return decode(ToolData, kv.value) if kv else ToolData()
 
 
-def resolved(entry: ToolEntry, outcome: State) -> bytes:
+def encode_resolved(entry: ToolEntry, outcome: State) -> bytes:
     """Return the call's record with the verdict. Raises Conflict if it is running or has an outcome."""
     execution = resolve(entry.record.execution, outcome, leased=bool(entry.lease))
     if execution is None:
@@ -63,8 +63,8 @@ def resolved(entry: ToolEntry, outcome: State) -> bytes:
 
 async def resolve_call(store: Store, keys: Keys, entry: ToolEntry, outcome: State, data: ToolData, reason: str) -> None:
     """Record the verdict, unless the call has changed since `entry` was read. Raises Conflict and StoreError."""
-    place = keys.tool_call(entry.key, entry.principal) + RECORD
-    look = f"infctl tools show {entry.key}"
+    record_key = keys.tool_call(entry.key, entry.principal) + RECORD
+    hint = f"infctl tools show {entry.key}"
     event = EventRecord(
         at=now_text(),
         kind="tool.resolved",
@@ -74,11 +74,11 @@ async def resolve_call(store: Store, keys: Keys, entry: ToolEntry, outcome: Stat
         message=f"{entry.record.execution.name}: {outcome}",
     )
     writes = [
-        Put(place, resolved(entry, outcome), keep_lease=True),
+        Put(record_key, encode_resolved(entry, outcome), keep_lease=True),
         Put(keys.tool_data(entry.key, entry.principal), encode(data), keep_lease=True),
-        Put(keys.event(event_id()), encode(event), (await store.grant(KEPT)).id),
+        Put(keys.event(event_id()), encode(event), (await store.grant(AUDIT_TTL_SECONDS)).id),
     ]
-    with uncertain_write(f"{entry.key} may have been resolved", look):
-        done = await store.txn([Compare.unchanged(place, entry.stored.mod_revision)], writes)
+    with uncertain_write(f"{entry.key} may have been resolved", hint):
+        done = await store.txn([Compare.unchanged(record_key, entry.stored.mod_revision)], writes)
     if not done.succeeded:
-        raise Conflict(f"{entry.key} changed meanwhile: nothing was written", reason="LostRace", hint=look)
+        raise Conflict(f"{entry.key} changed meanwhile: nothing was written", reason="LostRace", hint=hint)

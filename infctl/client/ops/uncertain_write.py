@@ -9,8 +9,8 @@ from infctl.domain.errors import StoreDenied, StoreUnavailable
 
 
 @contextmanager
-def uncertain_write(what: str, look: str) -> Iterator[None]:
-    """Wrap one write, adding `what` (`group/a may have been deleted`) and the command `look` to StoreUnavailable.
+def uncertain_write(possible_effect: str, hint: str) -> Iterator[None]:
+    """Wrap one write. Add `possible_effect` (`group/a may have been deleted`) and `hint` to StoreUnavailable.
 
     A denied write definitely failed, so its error is unchanged.
     """
@@ -20,5 +20,5 @@ def uncertain_write(what: str, look: str) -> Iterator[None]:
         raise
     except StoreUnavailable as error:
         raise StoreUnavailable(
-            f"{what}, but etcd did not confirm it: {error.message}", reason=error.reason, hint=look
+            f"{possible_effect}, but etcd did not confirm it: {error.message}", reason=error.reason, hint=hint
         ) from None

@@ -9,12 +9,12 @@ from infctl.domain.errors import NotFound, UsageError
 from infctl.store.pool_revisions import pool_for_revision
 
 
-async def find_model(place: ClusterTarget, name: str) -> tuple[str, list[str]]:
+async def find_model(cluster_target: ClusterTarget, name: str) -> tuple[str, list[str]]:
     """Return the model that `name` stands for, by default the only one, and the gateways' URLs. Raises InfctlError."""
-    async with open_cluster(place) as (store, keys):
-        state = await read_prefixes(store, keys, ("pools", "gateways"))
-    pools = dict(state.pools)
-    for pool_name, status in state.pool_status.items():
+    async with open_cluster(cluster_target) as (store, keys):
+        snapshot = await read_prefixes(store, keys, ("pools", "gateways"))
+    pools = dict(snapshot.pools)
+    for pool_name, status in snapshot.pool_status.items():
         if pool_name in pools:  # after a revert, nothing serves the spec's model
             pools[pool_name] = pool_for_revision(pools[pool_name], status, status.target)
     models = sorted({pool.model for pool in pools.values()})
@@ -26,6 +26,6 @@ async def find_model(place: ClusterTarget, name: str) -> tuple[str, list[str]]:
         name = pool.model
     if name.partition(":")[0] not in models:  # `model:adapter`
         raise NotFound(f"no pool serves {name or 'a model'}", hint=hint)
-    if not state.gateways:
+    if not snapshot.gateways:
         raise NotFound("no gateway is running", hint="infctl doctor")
-    return name, [dialable(gateway.url) for gateway in state.gateways.values()]
+    return name, [dialable(gateway.url) for gateway in snapshot.gateways.values()]

@@ -29,19 +29,19 @@ class Described:
 
 
 async def describe(
-    store: Store, keys: Keys, place: ClusterTarget, wanted: Mapping[Kind, list[str]], now: datetime
+    store: Store, keys: Keys, cluster_target: ClusterTarget, names_by_kind: Mapping[Kind, list[str]], now: datetime
 ) -> Described:
     """Build the pages in the requested order; no names means all objects of the kind. Raises StoreError."""
-    read = read_prefixes if Kind.STREAM in wanted else read_available
+    read = read_prefixes if Kind.STREAM in names_by_kind else read_available
     snapshot = await read(store, keys, EVERYTHING)
     warnings = [unreadable_warning(key) for key in snapshot.unreadable]
-    if wanted.keys() & SHOW_TOKENS:
-        warnings += await update_positions(snapshot, place)
+    if names_by_kind.keys() & SHOW_TOKENS:
+        warnings += await update_positions(snapshot, cluster_target)
     ctx = PageContext(snapshot, now)
     pages: list[Page] = []
     errors: list[NotFound | None] = []
-    for kind, names in wanted.items():
-        found, missing = pick(documents(snapshot, kind), kind, names)
+    for kind, names in names_by_kind.items():
+        picked, missing = pick(documents(snapshot, kind), kind, names)
         errors.append(missing)
-        pages.extend(DESCRIBE[kind](ctx, str(d["metadata"]["name"])) for d in found)
+        pages.extend(DESCRIBE[kind](ctx, str(d["metadata"]["name"])) for d in picked)
     return Described(pages, warnings, first_of(errors))

@@ -11,50 +11,50 @@ from infctl.domain.errors import InfctlError, NotFound
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.gateway_models import StreamInfo
 
-LINES = 500
+MAX_LOG_LINES = 500
 
 
-async def stream_now(s: Snapshot, place: ClusterTarget, stream: str) -> StreamInfo | None:
+async def stream_now(snapshot: Snapshot, cluster_target: ClusterTarget, stream: str) -> StreamInfo | None:
     """Query the stream's gateway; return None if it is unavailable."""
-    record = s.streams.get(stream)
-    gateway = s.gateways.get(record.owner) if record else None
+    record = snapshot.streams.get(stream)
+    gateway = snapshot.gateways.get(record.owner) if record else None
     if gateway is None:
         return None
     try:
-        async with open_gateway(gateway, place) as api:
+        async with open_gateway(gateway, cluster_target) as api:
             return next(iter(await api.streams(stream)), None)
     except InfctlError:
         return None
 
 
-async def launches_of(s: Snapshot, place: ClusterTarget, group: str) -> list[LaunchInfo]:
+async def launches_of(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> list[LaunchInfo]:
     """Return a group's recent launches, newest first; empty if its daemon is unavailable."""
-    status = s.group_status.get(group)
-    lease = s.node_leases.get(status.node) if status else None
+    status = snapshot.group_status.get(group)
+    lease = snapshot.node_leases.get(status.node) if status else None
     if lease is None:
         return []
     try:
-        async with open_daemon(lease, place) as api:
+        async with open_daemon(lease, cluster_target) as api:
             return await api.launches(group)
     except InfctlError:
         return []
 
 
-async def log_of(s: Snapshot, place: ClusterTarget, group: str) -> AsyncIterator[str]:
+async def log_of(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> AsyncIterator[str]:
     """Yield the tail of the newest launch's log, then follow it. Raises NotFound or the daemon API's errors."""
-    status = s.group_status.get(group)
-    lease = s.node_leases.get(status.node) if status else None
+    status = snapshot.group_status.get(group)
+    lease = snapshot.node_leases.get(status.node) if status else None
     if lease is None:
         node = status.node if status else "?"
         raise NotFound(f"cannot read the log of group/{group}: the daemon on node/{node} is not responding")
-    async with open_daemon(lease, place) as api:
+    async with open_daemon(lease, cluster_target) as api:
         launches = await api.launches(group)
         if not launches:
             raise NotFound(f"group/{group} has had no launch on node/{lease.node}")
         rest = ""
-        async for text, _ in api.log(group, launches[0].launch, LINES, follow=launches[0].state != "ended"):
-            *whole, rest = (rest + text).split("\n")
-            for line in whole:
+        async for text, _ in api.log(group, launches[0].launch, MAX_LOG_LINES, follow=launches[0].state != "ended"):
+            *lines, rest = (rest + text).split("\n")
+            for line in lines:
                 yield line
         if rest:
             yield rest

@@ -33,17 +33,17 @@ def check(kind: Kind) -> None:
 
 
 async def explain(
-    store: Store, keys: Keys, wanted: Sequence[tuple[Kind, str]], now: datetime
+    store: Store, keys: Keys, objects: Sequence[tuple[Kind, str]], now: datetime
 ) -> tuple[list[Explanation], int]:
     """Return the explanations in the requested order, and the revision. Raises NotFound or StoreError."""
-    read = read_prefixes if any(kind is Kind.STREAM for kind, _ in wanted) else read_available
+    read = read_prefixes if any(kind is Kind.STREAM for kind, _ in objects) else read_available
     snapshot = await read(store, keys, EVERYTHING)
-    for kind, name in wanted:
+    for kind, name in objects:
         if not exists(snapshot, kind, name):
             hint = f"infctl events --for stream/{name}" if kind is Kind.STREAM else f"infctl get {kind.plural}"
             raise NotFound(f"{kind.value}/{name} not found", hint=hint)
     ctx = PageContext(snapshot, now)
-    return [_BY_KIND[kind](ctx, name) for kind, name in wanted], snapshot.revision
+    return [_BY_KIND[kind](ctx, name) for kind, name in objects], snapshot.revision
 
 
 async def explain_faults(store: Store, keys: Keys, ids: Sequence[str], now: datetime) -> tuple[list[Explanation], int]:

@@ -12,42 +12,46 @@ from infctl.domain.errors import InfctlError
 from infctl.domain.request.phases import TERMINAL
 from infctl.view.state.snapshot import Snapshot
 
-TIMEOUT = 2.0  # seconds; a frozen gateway must not hold up a listing
+GATEWAY_TIMEOUT_S = 2.0  # seconds; a frozen gateway must not hold up a listing
 
 
 async def live_positions(
-    s: Snapshot, place: ClusterTarget, streams: Iterable[str]
+    snapshot: Snapshot, cluster_target: ClusterTarget, streams: Iterable[str]
 ) -> tuple[dict[str, int], dict[str, str]]:
     """Return the committed token counts of the running ones of `streams`, and the errors by gateway."""
-    gateways = {name: gateway for name, gateway in s.gateways.items() if gateway.stats.get("admin")}
+    gateways = {name: gateway for name, gateway in snapshot.gateways.items() if gateway.stats.get("admin")}
     owned: dict[str, list[str]] = {}
     for name in streams:
-        if (record := s.streams.get(name)) is not None and record.state not in TERMINAL and record.owner in gateways:
+        if (
+            (record := snapshot.streams.get(name)) is not None
+            and record.state not in TERMINAL
+            and record.owner in gateways
+        ):
             owned.setdefault(record.owner, []).append(name)
-    found: dict[str, int] = {}
+    positions: dict[str, int] = {}
     errors: dict[str, str] = {}
     if not owned:
-        return found, errors
+        return positions, errors
     from infctl.client.api.gateway import open_gateway  # httpx is slow to import
 
     async def fetch(owner: str, names: list[str]) -> None:
         try:
-            async with open_gateway(gateways[owner], place) as api, asyncio.timeout(TIMEOUT):
+            async with open_gateway(gateways[owner], cluster_target) as api, asyncio.timeout(GATEWAY_TIMEOUT_S):
                 updates = await api.glance(names)
-            found.update({name: updates[name].committed for name in names if name in updates})
+            positions.update({name: updates[name].committed for name in names if name in updates})
         except InfctlError as error:
             errors[owner] = error.message
         except TimeoutError:
-            errors[owner] = f"gateway/{owner} did not respond within {TIMEOUT:g} s"
+            errors[owner] = f"gateway/{owner} did not respond within {GATEWAY_TIMEOUT_S:g} s"
 
     await asyncio.gather(*(fetch(owner, names) for owner, names in owned.items()))
-    return found, errors
+    return positions, errors
 
 
-async def update_positions(s: Snapshot, place: ClusterTarget, streams: Iterable[str] = ()) -> list[str]:
-    """Bring the records of `streams` (default: all) up to date in `s`. Return a note for each gateway that failed."""
-    found, errors = await live_positions(s, place, streams or s.streams)
-    for name, committed in found.items():
-        if (record := s.streams.get(name)) is not None and committed > record.committed:
-            s.streams[name] = msgspec.structs.replace(record, committed=committed)
-    return [f"note: token counts of running streams may be too low: {why}" for why in errors.values()]
+async def update_positions(snapshot: Snapshot, cluster_target: ClusterTarget, streams: Iterable[str] = ()) -> list[str]:
+    """Update the records of `streams` (default: all) in `snapshot`. Return a note for each gateway that failed."""
+    positions, errors = await live_positions(snapshot, cluster_target, streams or snapshot.streams)
+    for name, committed in positions.items():
+        if (record := snapshot.streams.get(name)) is not None and committed > record.committed:
+            snapshot.streams[name] = msgspec.structs.replace(record, committed=committed)
+    return [f"note: token counts of running streams may be too low: {error}" for error in errors.values()]

@@ -15,36 +15,36 @@ from infctl.view.state.rollout import templated
 from infctl.view.state.snapshot import Snapshot
 
 
-def revisions(s: Snapshot, name: str) -> list[RevisionView]:
+def revisions(snapshot: Snapshot, name: str) -> list[RevisionView]:
     """Return the revisions, oldest first. Raises NotFound or UsageError."""
-    pool = templated(s, name)
-    status = s.pool_status.get(name)
+    pool = templated(snapshot, name)
+    status = snapshot.pool_status.get(name)
     if status is None:
         return []
-    history = sorted(status.history, key=lambda one: one.number)
-    current = max((one.number for one in history if one.template_hash == status.target), default=0)
+    history = sorted(status.history, key=lambda revision: revision.number)
+    current = max((revision.number for revision in history if revision.template_hash == status.target), default=0)
     return [
         RevisionView(
             api_version=API_VERSION,
-            number=one.number,
-            template_hash=one.template_hash,
-            state=one.state,
-            message=one.message or None,
-            at=one.at or None,
-            current=one.number == current,
-            changed=_changed(pool, history[i - 1], one) if i else [],
-            roles={role: role_spec(spec) for role, spec in one.roles.items()},
+            number=revision.number,
+            template_hash=revision.template_hash,
+            state=revision.state,
+            message=revision.message or None,
+            at=revision.at or None,
+            current=revision.number == current,
+            changed=_changed_fields(pool, history[index - 1], revision) if index else [],
+            roles={role: role_spec(spec) for role, spec in revision.roles.items()},
         )
-        for i, one in enumerate(history)
+        for index, revision in enumerate(history)
     ]
 
 
-def _changed(pool: PoolSpec, before: PoolRevision, after: PoolRevision) -> list[str]:
+def _changed_fields(pool: PoolSpec, before: PoolRevision, after: PoolRevision) -> list[str]:
     old_pool = replace(pool, roles=before.roles)
     new_pool = replace(pool, roles=after.roles)
     if before.settings and after.settings:
         old_pool = apply_settings(old_pool, before.settings)
         new_pool = apply_settings(new_pool, after.settings)
-    found = changes(old_pool, new_pool)
-    fields = [one.field for one in found if one.takes_effect is TakesEffect.ROLLOUT]
+    field_changes = changes(old_pool, new_pool)
+    fields = [change.field for change in field_changes if change.takes_effect is TakesEffect.ROLLOUT]
     return fields or ["restartedAt" if before.restarted_at != after.restarted_at else "model or kvStore"]

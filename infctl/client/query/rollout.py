@@ -32,45 +32,49 @@ async def follow_pool(
     """
     address = f"pool/{pool.name}"
     judge = scale_progress if scaling else rollout_progress
-    until = asyncio.get_running_loop().time() + timeout
-    said: list[str] = []
+    deadline = asyncio.get_running_loop().time() + timeout
+    reported: list[str] = []
     async with following(store, keys, ("pools", "nodes")) as live:
         while True:
             _check_goal(live.snapshot, pool, scaling)
-            now = judge(live.snapshot, pool.name)
-            lines = [f"controller: {one.text} ({one.command})" for one in controller_problems(live.snapshot)]
+            progress = judge(live.snapshot, pool.name)
+            lines = [
+                f"controller: {problem.text} ({problem.command})" for problem in controller_problems(live.snapshot)
+            ]
             lines += [f"etcd is unreachable: {live.away}"] if live.away else []
-            lines += [] if now.over else [f"{address} {now.text}{f' ({now.hint})' if now.hint else ''}"]
-            if now.evidence:
-                lines.append(f"{address} evidence of one minute: {now.evidence}")
+            lines += (
+                [] if progress.over else [f"{address} {progress.text}{f' ({progress.hint})' if progress.hint else ''}"]
+            )
+            if progress.evidence:
+                lines.append(f"{address} evidence of one minute: {progress.evidence}")
             for line in lines:
-                if line not in said:
+                if line not in reported:
                     on_progress(line)
-            said = lines
-            if now.over:
+            reported = lines
+            if progress.over:
                 break
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await live.next_changes()
             except TimeoutError:
                 break
-    hint = now.hint or f"infctl describe {address}"
-    if now.failed:
-        raise InfctlError(f"{address} {now.text}", reason="RolloutFailed", hint=hint)
-    if not now.over:
+    hint = progress.hint or f"infctl describe {address}"
+    if progress.failed:
+        raise InfctlError(f"{address} {progress.text}", reason="RolloutFailed", hint=hint)
+    if not progress.over:
         after = f" after {duration(timeout)}" if timeout else ""
-        raise DeadlineExceeded(f"{address} has not finished{after}: {now.text}", hint=hint)
-    return now
+        raise DeadlineExceeded(f"{address} has not finished{after}: {progress.text}", hint=hint)
+    return progress
 
 
-def _check_goal(s: Snapshot, wanted: PoolSpec, scaling: bool) -> None:
+def _check_goal(snapshot: Snapshot, wanted: PoolSpec, scaling: bool) -> None:
     def goal(pool: PoolSpec) -> object:
         return {name: (r.replicas, r.autoscale) for name, r in pool.roles.items()} if scaling else template_hash(pool)
 
     address = f"pool/{wanted.name}"
-    if wanted.name not in s.pools:
+    if wanted.name not in snapshot.pools:
         raise InfctlError(f"{address} was deleted", reason="Gone")
-    if goal(s.pools[wanted.name]) != goal(wanted):
+    if goal(snapshot.pools[wanted.name]) != goal(wanted):
         raise InfctlError(
             f"someone has changed the {'replicas' if scaling else 'template'} of {address} meanwhile",
             reason="Superseded",

@@ -29,10 +29,12 @@ async def read_slo(store: Store, keys: Keys, *, since_ms: float = 0.0) -> SloMea
     policy = (await read_policy(store, keys)).policy
     snapshot = await read_prefixes(store, keys, ("gateways", "events"))
     now = now_ms()
-    every = merged(found for event in snapshot.events.values() if (found := damage_of(event)) is not None)
+    impacts = merged(impact for event in snapshot.events.values() if (impact := damage_of(event)) is not None)
     # data starts at the earliest recorded fault or the earliest start of a running gateway
-    known = [damage.at_ms for damage in every]
-    known += [ms_of(one.started_at) for one in snapshot.gateways.values() if one.started_at]
-    damages = [damage for damage in every if damage.at_ms >= since_ms]
-    since = max(since_ms, min(known)) if known else None
-    return SloMeasurement(measure(policy.slo.objectives(), damages, now), damages, since, now, snapshot.revision)
+    start_times = [impact.at_ms for impact in impacts]
+    start_times += [ms_of(gateway.started_at) for gateway in snapshot.gateways.values() if gateway.started_at]
+    recent_impacts = [impact for impact in impacts if impact.at_ms >= since_ms]
+    since = max(since_ms, min(start_times)) if start_times else None
+    return SloMeasurement(
+        measure(policy.slo.objectives(), recent_impacts, now), recent_impacts, since, now, snapshot.revision
+    )

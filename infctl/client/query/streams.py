@@ -27,20 +27,24 @@ RETRY_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class StreamDetails:
-    """A stream's record, and its gateway's view (`word`) or the error from querying it (`silent`)."""
+    """A stream's record, and its gateway's view (`info`) or the error from querying it (`error`)."""
 
     record: StreamRecord
-    word: StreamInfo | None
-    silent: InfctlError | None = None
+    info: StreamInfo | None
+    error: InfctlError | None = None
 
 
-async def look_up(store: Store, keys: Keys, named: str) -> list[StreamRecord]:
+async def look_up(store: Store, keys: Keys, stream_id: str) -> list[StreamRecord]:
     """Return a stream, or all streams of a request. Raises NotFound or StoreError."""
-    found = await read_streams(store, keys, named)
-    if not found:
-        hint = "infctl streams ls" if is_stream_id(named) else "an id is r followed by 26 characters: infctl streams ls"
-        raise NotFound(f"stream/{named} not found", hint=hint)
-    return found
+    records = await read_streams(store, keys, stream_id)
+    if not records:
+        hint = (
+            "infctl streams ls"
+            if is_stream_id(stream_id)
+            else "an id is r followed by 26 characters: infctl streams ls"
+        )
+        raise NotFound(f"stream/{stream_id} not found", hint=hint)
+    return records
 
 
 async def owner_of(store: Store, keys: Keys, record: StreamRecord) -> GatewayRecord:
@@ -52,70 +56,70 @@ async def owner_of(store: Store, keys: Keys, record: StreamRecord) -> GatewayRec
 
 
 async def fetch_details(
-    store: Store, keys: Keys, place: ClusterTarget, named: str, *, content: bool = False
+    store: Store, keys: Keys, cluster_target: ClusterTarget, stream_id: str, *, content: bool = False
 ) -> list[StreamDetails]:
     """Return each stream's details. With `content`, gateway errors are raised instead of returned."""
-    told = []
-    for record in await look_up(store, keys, named):
+    details = []
+    for record in await look_up(store, keys, stream_id):
         try:
-            async with open_gateway(await owner_of(store, keys, record), place) as api:
-                (word,) = await api.streams(record.stream, content=content)
-            told.append(StreamDetails(record, word))
+            async with open_gateway(await owner_of(store, keys, record), cluster_target) as api:
+                (info,) = await api.streams(record.stream, content=content)
+            details.append(StreamDetails(record, info))
         except InfctlError as error:
             if content:
                 raise
-            told.append(StreamDetails(record, None, error))
-    return told
+            details.append(StreamDetails(record, None, error))
+    return details
 
 
 @dataclass(slots=True)
 class TextCursor:
     """Deduplicates followed text, which each gateway sends from the beginning."""
 
-    told: int = 0
-    heard: int = 0  # characters from the current gateway
+    delivered: int = 0
+    received: int = 0  # characters from the current gateway
 
     def another(self) -> None:
-        self.heard = 0
+        self.received = 0
 
     def fresh(self, piece: str) -> str:
-        known = max(0, self.told - self.heard)
-        self.heard += len(piece)
-        self.told = max(self.told, self.heard)
-        return piece[known:]
+        repeated = max(0, self.delivered - self.received)
+        self.received += len(piece)
+        self.delivered = max(self.delivered, self.received)
+        return piece[repeated:]
 
 
 async def follow(
-    store: Store, keys: Keys, place: ClusterTarget, stream: str, *, content: bool = False
+    store: Store, keys: Keys, cluster_target: ClusterTarget, stream: str, *, content: bool = False
 ) -> AsyncGenerator[tuple[StreamRecord, StreamUpdate]]:
     """Yield the stream's status at each change until it ends, across gateway takeovers.
 
     Raises Conflict if it has already ended, NotFound, or the gateway API's errors.
     """
-    seen: StreamUpdate | None = None
-    text = TextCursor()
+    last_update: StreamUpdate | None = None
+    cursor = TextCursor()
     for _ in range(MAX_LOOKUPS):
         record, *others = await look_up(store, keys, stream)
         if others:
-            names = ", ".join(one.stream for one in (record, *others))
+            names = ", ".join(choice.stream for choice in (record, *others))
             raise UsageError(f"stream/{stream} has several choices", reason="Ambiguous", hint=f"name one: {names}")
         if record.state in TERMINAL:
-            if seen is None:
+            if last_update is None:
                 hint = f"infctl streams show {stream}"
                 raise Conflict(f"stream/{stream} has ended: {record.state}", reason="Ended", hint=hint)
             yield record, _final_update(record)
             return
         try:
-            async with open_gateway(await owner_of(store, keys, record), place) as api:
-                text.another()
-                async for now in api.follow(record.stream, content=content):
-                    seen = now
-                    if now.owned:
-                        yield record, msgspec.structs.replace(now, text=text.fresh(now.text))
-            if seen is not None and seen.owned:
+            async with open_gateway(await owner_of(store, keys, record), cluster_target) as api:
+                cursor.another()
+                async for update in api.follow(record.stream, content=content):
+                    last_update = update
+                    if update.owned:
+                        yield record, msgspec.structs.replace(update, text=cursor.fresh(update.text))
+            if last_update is not None and last_update.owned:
                 return
         except InfctlError:
-            if seen is None:
+            if last_update is None:
                 raise
         await asyncio.sleep(RETRY_S)  # wait for a takeover or for the client to reconnect
     raise InfctlError(f"gateway/{record.owner} no longer reports the stream", reason="GatewayUnreachable")

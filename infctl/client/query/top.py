@@ -19,7 +19,7 @@ from infctl.view.state.snapshot import Snapshot
 from infctl.view.top.loads import ASKS_DAEMONS, NEEDS, TopKind, loads
 
 CONCURRENCY = 16  # concurrent daemon queries
-TIMEOUT = 3.0  # seconds; keeps one slow daemon from delaying the rest
+DAEMON_TIMEOUT_S = 3.0  # seconds; keeps one slow daemon from delaying the rest
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,42 +32,42 @@ class TopSample:
     away: str = ""
 
 
-async def rounds(
-    store: Store, keys: Keys, place: ClusterTarget, what: TopKind, every: float
+async def sample_loads(
+    store: Store, keys: Keys, cluster_target: ClusterTarget, kind: TopKind, interval: float
 ) -> AsyncGenerator[TopSample, None]:
-    """Yield a sample now and then every `every` seconds. Raises StoreError."""
-    async with following(store, keys, NEEDS[what]) as live:
+    """Yield a sample now and then every `interval` seconds. Raises StoreError."""
+    async with following(store, keys, NEEDS[kind]) as live:
         while True:
-            told: dict[str, LiveGpus] = {}
-            silent: dict[str, str] = {}
-            if what in ASKS_DAEMONS:
-                told, silent = await fetch_gpu_samples(live.snapshot, place)
-            yield TopSample(loads(live.snapshot, what, told), live.snapshot.revision, silent, live.away)
-            await asyncio.sleep(every)
+            samples: dict[str, LiveGpus] = {}
+            errors: dict[str, str] = {}
+            if kind in ASKS_DAEMONS:
+                samples, errors = await fetch_gpu_samples(live.snapshot, cluster_target)
+            yield TopSample(loads(live.snapshot, kind, samples), live.snapshot.revision, errors, live.away)
+            await asyncio.sleep(interval)
 
 
 async def fetch_gpu_samples(
-    s: Snapshot, place: ClusterTarget, only: Container[str] | None = None
+    snapshot: Snapshot, cluster_target: ClusterTarget, only: Container[str] | None = None
 ) -> tuple[dict[str, LiveGpus], dict[str, str]]:
     """Return GPU samples and errors by node, for all nodes with GPUs or `only` these."""
-    turns = asyncio.Semaphore(CONCURRENCY)
-    told: dict[str, LiveGpus] = {}
-    silent: dict[str, str] = {}
+    semaphore = asyncio.Semaphore(CONCURRENCY)
+    samples: dict[str, LiveGpus] = {}
+    errors: dict[str, str] = {}
 
-    async def one(lease: NodeLease) -> None:
-        async with turns:
+    async def fetch_sample(lease: NodeLease) -> None:
+        async with semaphore:
             try:
-                async with asyncio.timeout(TIMEOUT), open_daemon(lease, place) as api:
-                    told[lease.node] = await api.gpus()
+                async with asyncio.timeout(DAEMON_TIMEOUT_S), open_daemon(lease, cluster_target) as api:
+                    samples[lease.node] = await api.gpus()
             except InfctlError as error:
-                silent[lease.node] = error.message
+                errors[lease.node] = error.message
             except TimeoutError:
-                silent[lease.node] = f"no response within {TIMEOUT:g} s"
+                errors[lease.node] = f"no response within {DAEMON_TIMEOUT_S:g} s"
 
-    nodes = [
+    leases = [
         lease
-        for node, lease in s.node_leases.items()
-        if (only is None or node in only) and (status := s.node_status.get(node)) and status.gpus
+        for node, lease in snapshot.node_leases.items()
+        if (only is None or node in only) and (status := snapshot.node_status.get(node)) and status.gpus
     ]
-    await asyncio.gather(*(one(lease) for lease in nodes))
-    return told, silent
+    await asyncio.gather(*(fetch_sample(lease) for lease in leases))
+    return samples, errors

@@ -14,13 +14,13 @@ from infctl.view.humanize import duration
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
 
-_SERVES = ("nodes", "pools", "groups", "endpoints", "faults", "suspicions")
+_SERVING_PREFIXES = ("nodes", "pools", "groups", "endpoints", "faults", "suspicions")
 _PREFIXES: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("nodes", "groups", "endpoints"),
     Kind.GPU: ("nodes",),
     Kind.POOL: ("pools", "groups", "endpoints", "gateways"),
-    Kind.GROUP: _SERVES,
-    Kind.ENDPOINT: _SERVES,
+    Kind.GROUP: _SERVING_PREFIXES,
+    Kind.ENDPOINT: _SERVING_PREFIXES,
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
@@ -30,7 +30,7 @@ _PREFIXES: dict[Kind, tuple[str, ...]] = {
 async def wait_for(
     store: Store,
     keys: Keys,
-    wanted: Mapping[tuple[Kind, str], WaitCondition],
+    conditions: Mapping[tuple[Kind, str], WaitCondition],
     timeout: float,
     on_progress: Callable[[str], None],
 ) -> None:
@@ -38,47 +38,49 @@ async def wait_for(
 
     Raises NotFound, DeadlineExceeded after `timeout` seconds, or InfctlError if a condition can no longer be met.
     """
-    said: dict[tuple[Kind, str], str] = {}
-    prefixes = tuple(dict.fromkeys(prefix for kind, _ in wanted for prefix in _PREFIXES[kind]))
+    reported: dict[tuple[Kind, str], str] = {}
+    prefixes = tuple(dict.fromkeys(prefix for kind, _ in conditions for prefix in _PREFIXES[kind]))
     async with following(store, keys, prefixes) as live:
-        for (kind, name), want in wanted.items():
-            if want.what != "deleted" and not exists(live.snapshot, kind, name):
+        for (kind, name), condition in conditions.items():
+            if condition.what != "deleted" and not exists(live.snapshot, kind, name):
                 raise NotFound(f"{kind.value}/{name} not found", hint=f"infctl get {kind.plural}")
-        until = asyncio.get_running_loop().time() + timeout
-        while unmet := _unmet(live.snapshot, wanted):
+        deadline = asyncio.get_running_loop().time() + timeout
+        while unmet := _find_unmet(live.snapshot, conditions):
             if live.away:
                 unmet = dict.fromkeys(unmet, f"etcd is unreachable: {live.away}")
-            for (kind, name), why in unmet.items():
-                if why != said.get((kind, name)):
-                    on_progress(f"{kind.value}/{name} is not yet {wanted[kind, name]}: {why}")
-            said = unmet
+            for (kind, name), reason in unmet.items():
+                if reason != reported.get((kind, name)):
+                    on_progress(f"{kind.value}/{name} is not yet {conditions[kind, name]}: {reason}")
+            reported = unmet
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await live.next_changes()
             except TimeoutError:
                 lines = [
-                    f"{kind.value}/{name} is not {wanted[kind, name]} after {duration(timeout)}: {why}"
-                    for (kind, name), why in unmet.items()
+                    f"{kind.value}/{name} is not {conditions[kind, name]} after {duration(timeout)}: {reason}"
+                    for (kind, name), reason in unmet.items()
                 ]
                 raise DeadlineExceeded("\n".join(lines), hint=_hint(*next(iter(unmet)))) from None
 
 
-def _unmet(s: Snapshot, wanted: Mapping[tuple[Kind, str], WaitCondition]) -> dict[tuple[Kind, str], str]:
+def _find_unmet(
+    snapshot: Snapshot, conditions: Mapping[tuple[Kind, str], WaitCondition]
+) -> dict[tuple[Kind, str], str]:
     """Return the reason for each unmet condition. Raises InfctlError if one can no longer be met."""
-    found = {}
-    for (kind, name), want in wanted.items():
-        if want.what != "deleted" and not exists(s, kind, name):
-            raise InfctlError(f"{kind.value}/{name} was deleted and will not become {want}", reason="Gone")
-        now = standing(s, kind, name, want)
-        if now.never:
+    reasons = {}
+    for (kind, name), condition in conditions.items():
+        if condition.what != "deleted" and not exists(snapshot, kind, name):
+            raise InfctlError(f"{kind.value}/{name} was deleted and will not become {condition}", reason="Gone")
+        state = standing(snapshot, kind, name, condition)
+        if state.never:
             raise InfctlError(
-                f"{kind.value}/{name} will not become {want} without intervention: {now.why}",
+                f"{kind.value}/{name} will not become {condition} without intervention: {state.why}",
                 reason="WillNotHappen",
                 hint=_hint(kind, name),
             )
-        if not now.met:
-            found[kind, name] = now.why
-    return found
+        if not state.met:
+            reasons[kind, name] = state.why
+    return reasons
 
 
 def _hint(kind: Kind, name: str) -> str:

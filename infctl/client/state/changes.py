@@ -20,8 +20,8 @@ from infctl.view.documents.build import Doc
 from infctl.view.documents.changes import NEEDS, Change, ChangeType, DocumentTracker
 from infctl.view.kinds import Kind
 
-PAUSE = 0.1
-SHARE = 0.05  # maximum fraction of a core
+MIN_PAUSE_S = 0.1
+MAX_CPU_SHARE = 0.05  # maximum fraction of a core
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,42 +40,44 @@ async def changes(
     keys: Keys,
     kinds: Mapping[Kind, list[str]],
     keep: Callable[[Doc], bool] = lambda _: True,
-    again: float = 0.0,
+    refilter_interval: float = 0.0,
 ) -> AsyncGenerator[ChangeBatch, None]:
     """Yield the initial listing, then changes indefinitely. Raises NotFound for an unknown name, or StoreError.
 
-    For a time-dependent `keep`, set `again` to re-evaluate everything after that many idle seconds.
+    For a time-dependent `keep`, set `refilter_interval` to re-evaluate everything after that many idle seconds.
     """
-    names = tuple(dict.fromkeys(name for kind in kinds for name in NEEDS[kind]))
-    async with following(store, keys, names) as live:
-        known = []
+    prefixes = tuple(dict.fromkeys(prefix for kind in kinds for prefix in NEEDS[kind]))
+    async with following(store, keys, prefixes) as live:
+        trackers = []
         missing: list[NotFound | None] = []
-        for kind, wanted in kinds.items():
-            only = frozenset(wanted)
-            told = DocumentTracker(kind, live.snapshot, _filter(only, keep))
-            missing.append(pick(told.told, kind, wanted)[1])
-            known.append(told)
+        for kind, names in kinds.items():
+            only = frozenset(names)
+            tracker = DocumentTracker(kind, live.snapshot, _build_filter(only, keep))
+            missing.append(pick(tracker.told, kind, names)[1])
+            trackers.append(tracker)
         if (error := first_of(missing)) is not None:
             raise error
-        there = [Change(ChangeType.ADDED, one.kind, document) for one in known for document in one.told]
-        yield ChangeBatch(there, live.snapshot.revision, first=True)
-        away = ""
+        initial = [
+            Change(ChangeType.ADDED, tracker.kind, document) for tracker in trackers for document in tracker.told
+        ]
+        yield ChangeBatch(initial, live.snapshot.revision, first=True)
+        outage = ""
         store_name = "etcd"
         while True:
             try:
-                async with asyncio.timeout(again or None):
+                async with asyncio.timeout(refilter_interval or None):
                     changed = await live.next_changes()
             except TimeoutError:
-                changed = frozenset((name,) for name in names)
+                changed = frozenset((prefix,) for prefix in prefixes)
             began = time.process_time()
-            found = [change for one in known for change in one.take(live.snapshot, changed)]
-            if found or (live.away or live.request_store_away) != away:
-                away = live.away or live.request_store_away
-                if away:
+            batch = [change for tracker in trackers for change in tracker.take(live.snapshot, changed)]
+            if batch or (live.away or live.request_store_away) != outage:
+                outage = live.away or live.request_store_away
+                if outage:
                     store_name = "etcd" if live.away else "the request store"
-                yield ChangeBatch(found, live.snapshot.revision, away, store=store_name)
-            await asyncio.sleep(max(PAUSE, (time.process_time() - began) / SHARE))
+                yield ChangeBatch(batch, live.snapshot.revision, outage, store=store_name)
+            await asyncio.sleep(max(MIN_PAUSE_S, (time.process_time() - began) / MAX_CPU_SHARE))
 
 
-def _filter(only: frozenset[str], keep: Callable[[Doc], bool]) -> Callable[[Doc], bool]:
+def _build_filter(only: frozenset[str], keep: Callable[[Doc], bool]) -> Callable[[Doc], bool]:
     return lambda document: (not only or document["metadata"]["name"] in only) and keep(document)

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from infctl.domain.errors import StoreDenied, StoreError
 from infctl.ports.store import Store
 
-EVERY = 3.0
-TIMEOUT = 2.0
+POLL_INTERVAL_S = 3.0
+POLL_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,10 +25,10 @@ class EtcdStatus:
 
 
 @asynccontextmanager
-async def poll_status(store: Store, into: list[EtcdStatus | None]) -> AsyncIterator[asyncio.Event]:
+async def poll_status(store: Store, latest: list[EtcdStatus | None]) -> AsyncIterator[asyncio.Event]:
     """Keep the latest status in `into[0]`; None while etcd is unreachable. The event is set after the first poll."""
     polled = asyncio.Event()
-    task = asyncio.create_task(_poll(store, into, polled), name="etcd look")
+    task = asyncio.create_task(_poll(store, latest, polled), name="etcd look")
     task.add_done_callback(lambda _: polled.set())
     try:
         yield polled
@@ -37,7 +37,7 @@ async def poll_status(store: Store, into: list[EtcdStatus | None]) -> AsyncItera
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _poll(store: Store, into: list[EtcdStatus | None], polled: asyncio.Event) -> None:
+async def _poll(store: Store, latest: list[EtcdStatus | None], polled: asyncio.Event) -> None:
     from infctl.adapters.etcd import EtcdStore
     from infctl.adapters.etcd.admin import EtcdAdmin
 
@@ -45,13 +45,15 @@ async def _poll(store: Store, into: list[EtcdStatus | None], polled: asyncio.Eve
     while True:
         try:
             began = time.monotonic()
-            status = await store.status(timeout=TIMEOUT)
-            took = time.monotonic() - began
+            status = await store.status(timeout=POLL_TIMEOUT_S)
+            latency = time.monotonic() - began
             if isinstance(store, EtcdStore) and status.leader > 0 and status.leader not in names:
                 with suppress(StoreDenied):  # a few releases reserve it for root
-                    names = {member.id: member.name for member in await EtcdAdmin(store).members(timeout=TIMEOUT)}
-            into[0] = EtcdStatus(took, names.get(status.leader, ""), len(names))
+                    names = {
+                        member.id: member.name for member in await EtcdAdmin(store).members(timeout=POLL_TIMEOUT_S)
+                    }
+            latest[0] = EtcdStatus(latency, names.get(status.leader, ""), len(names))
         except StoreError:
-            into[0] = None
+            latest[0] = None
         polled.set()
-        await asyncio.sleep(EVERY)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -42,36 +42,36 @@ class _Filling:
 
 async def read_snapshot(store: Store, keys: Keys, kinds: Iterable[Kind]) -> Snapshot:
     """Read the records that the documents of `kinds` need. Raises StoreError."""
-    return await read_prefixes(store, keys, tuple(dict.fromkeys(name for kind in kinds for name in NEEDS[kind])))
+    return await read_prefixes(store, keys, tuple(dict.fromkeys(prefix for kind in kinds for prefix in NEEDS[kind])))
 
 
-async def read_prefixes(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+async def read_prefixes(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot:
     """Read the records under these prefixes of `Keys`. Raises StoreError."""
     for _ in range(_TRIES - 1):
         try:
-            return await _read(store, keys, names)
+            return await _read(store, keys, prefixes)
         except Compacted:
             continue
-    return await _read(store, keys, names)
+    return await _read(store, keys, prefixes)
 
 
-async def read_available(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+async def read_available(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot:
     """Like `read_prefixes`, but list the streams as unreadable if their store is unavailable. Raises StoreError."""
     try:
-        return await read_prefixes(store, keys, names)
+        return await read_prefixes(store, keys, prefixes)
     except RequestStoreUnavailable:
-        snapshot = await read_prefixes(store, keys, tuple(name for name in names if name != "streams"))
+        snapshot = await read_prefixes(store, keys, tuple(prefix for prefix in prefixes if prefix != "streams"))
         snapshot.unreadable += (keys.streams,)
         return snapshot
 
 
-async def _read(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+async def _read(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot:
     revision = 0
     filling = _Filling(Snapshot())
-    for name in names:
-        result = await store.range(getattr(keys, name), revision=revision)
-        revision = revision or result.revision
-        for kv in result.kvs:
+    for prefix in prefixes:
+        listing = await store.range(getattr(keys, prefix), revision=revision)
+        revision = revision or listing.revision
+        for kv in listing.kvs:
             try:
                 change(filling.snapshot, keys.parts(kv.key), kv.value, kv.mod_revision)
             except BadRecord:
@@ -103,21 +103,21 @@ def pick(documents: list[Doc], kind: Kind, names: list[str]) -> tuple[list[Doc],
     if not names:
         return documents, None
     by_name = {str(d["metadata"]["name"]): d for d in documents}
-    wanted = list(dict.fromkeys(names))
-    found = [by_name[n] for n in wanted if n in by_name]
-    missing = [n for n in wanted if n not in by_name]
+    unique_names = list(dict.fromkeys(names))
+    picked = [by_name[n] for n in unique_names if n in by_name]
+    missing = [n for n in unique_names if n not in by_name]
     if not missing:
-        return found, None
-    near = nearest(missing[0], list(by_name))
-    return found, NotFound(
+        return picked, None
+    suggestion = nearest(missing[0], list(by_name))
+    return picked, NotFound(
         "\n".join(f"{kind.value}/{name} not found" for name in missing),
-        hint=f"did you mean {kind.value}/{near}?" if near else f"infctl get {kind.plural}",
+        hint=f"did you mean {kind.value}/{suggestion}?" if suggestion else f"infctl get {kind.plural}",
     )
 
 
 def first_of(errors: Iterable[NotFound | None]) -> NotFound | None:
     """Combine the errors into one, with the hint of the first."""
-    found = [error for error in errors if error is not None]
-    if not found:
+    present = [error for error in errors if error is not None]
+    if not present:
         return None
-    return NotFound("\n".join(error.message for error in found), hint=found[0].hint)
+    return NotFound("\n".join(error.message for error in present), hint=present[0].hint)

@@ -22,7 +22,7 @@ from infctl.view.state.snapshot import Snapshot
 
 T = TypeVar("T", bound=msgspec.Struct)
 Parts = tuple[str, ...]
-MAX_LINE = 256 << 20  # bytes; a large cluster's initial state is one line
+MAX_LINE_BYTES = 256 << 20  # bytes; a large cluster's initial state is one line
 
 
 class RecordingHeader(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -52,7 +52,7 @@ class Recorder:
         self._put: dict[str, bytes] = {}
         self._gone: dict[str, None] = {}
         self._cleared: dict[str, None] = {}
-        self._said: tuple[str, tuple[str, ...]] | None = None
+        self._last_availability: tuple[str, tuple[str, ...]] | None = None
         self._write(RecordingHeader(api_version="infctl/v1", kind="Tape", cluster=cluster, origin=origin))
 
     def tap(self, parts: Parts, value: bytes | None) -> None:
@@ -70,10 +70,10 @@ class Recorder:
 
     def mark(self, at: datetime, revision: int, away: str, missing: tuple[str, ...]) -> None:
         """Write the buffered changes with this timestamp, if there are any."""
-        if not (self._put or self._gone or self._cleared) and self._said == (away, missing):
+        if not (self._put or self._gone or self._cleared) and self._last_availability == (away, missing):
             return
-        self._said = (away, missing)
-        put = {key: raw for key, value in self._put.items() if (raw := _fit(key, value)) is not None}
+        self._last_availability = (away, missing)
+        put = {key: raw for key, value in self._put.items() if (raw := _redact_record(key, value)) is not None}
         self._write(
             RecordingFrame(
                 at=at.isoformat(timespec="milliseconds"),
@@ -97,14 +97,14 @@ class Recorder:
         self._file.flush()
 
 
-def _fit(key: str, value: bytes) -> msgspec.Raw | None:
+def _redact_record(key: str, value: bytes) -> msgspec.Raw | None:
     """Return the record, redacted if necessary; None if it is not JSON."""
     try:
-        found = msgspec.json.decode(value)
+        record = msgspec.json.decode(value)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
     has_specs = key.endswith(("/spec", "/plan")) or (key.startswith("pools/") and key.endswith("/status"))
-    return msgspec.Raw(msgspec.json.encode(redacted(found)) if has_specs else value)
+    return msgspec.Raw(msgspec.json.encode(redacted(record)) if has_specs else value)
 
 
 class Recording:
@@ -117,20 +117,20 @@ class Recording:
         except OSError as error:
             raise ConfigError(f"{path}: {error.strerror}") from None
         try:
-            self.head = self._line(1, self._file.readline(MAX_LINE), RecordingHeader)
+            self.head = self._decode_line(1, self._file.readline(MAX_LINE_BYTES), RecordingHeader)
         except ConfigError:
             self.close()
             raise
 
     def moments(self) -> Iterator[RecordingFrame]:
-        for number, line in enumerate(iter(lambda: self._file.readline(MAX_LINE), b""), 2):
+        for number, line in enumerate(iter(lambda: self._file.readline(MAX_LINE_BYTES), b""), 2):
             if line.strip():
-                yield self._line(number, line, RecordingFrame)
+                yield self._decode_line(number, line, RecordingFrame)
 
     def close(self) -> None:
         self._file.close()
 
-    def _line(self, number: int, line: bytes, kind: type[T]) -> T:
+    def _decode_line(self, number: int, line: bytes, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(line, type=kind)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -138,20 +138,20 @@ class Recording:
             raise ConfigError(f"{self._path}, line {number}: not a recording: {error}", hint=hint) from None
 
 
-def apply(snapshot: Snapshot, moment: RecordingFrame) -> frozenset[Parts]:
+def apply(snapshot: Snapshot, frame: RecordingFrame) -> frozenset[Parts]:
     """Apply a frame to the snapshot; return the changed keys as tuples of parts."""
     changed: set[Parts] = set()
-    for name in moment.cleared:
+    for name in frame.cleared:
         for field in FIELDS.get(name, ()):
             getattr(snapshot, field).clear()
         changed.add((name,))
-    values: dict[str, bytes | None] = {**dict.fromkeys(moment.gone), **{k: bytes(v) for k, v in moment.put.items()}}
+    values: dict[str, bytes | None] = {**dict.fromkeys(frame.gone), **{k: bytes(v) for k, v in frame.put.items()}}
     for key, value in values.items():
         parts = tuple(key.split("/"))
         try:
-            change(snapshot, parts, value, moment.revision)
+            change(snapshot, parts, value, frame.revision)
         except BadRecord:
             continue
         changed.add(parts)
-    snapshot.revision = max(snapshot.revision, moment.revision)
+    snapshot.revision = max(snapshot.revision, frame.revision)
     return frozenset(changed)

@@ -20,9 +20,9 @@ class StoreLiveness:
 
     def take(self, item: WatchItem) -> None:
         """Update the state from the next watch item."""
-        before = self.away
+        previous_outage = self.away
         self.away = item.reason if isinstance(item, Interrupted) else ""
-        if self.away and not before:
+        if self.away and not previous_outage:
             self._on_progress(f"etcd is unreachable ({self.away}); operations already started continue")
-        elif before and not self.away:
+        elif previous_outage and not self.away:
             self._on_progress("reconnected to etcd")

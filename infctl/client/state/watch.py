@@ -23,7 +23,7 @@ Parts = tuple[str, ...]
 # called for each put or delete (None); a single part means that the whole prefix was cleared
 Tap = Callable[[Parts, bytes | None], None]
 BATCH_SIZE = 100  # records decoded between yields to the event loop, to keep the UI responsive
-LAST = frozenset({"streams"})  # by far the largest prefix, so it is loaded last
+LOADED_LAST = frozenset({"streams"})  # by far the largest prefix, so it is loaded last
 POLLED = frozenset({"streams", "events"})  # with Valkey, so their age says nothing about etcd
 RETRY_S = 1.0  # seconds between retries while etcd is unreachable
 
@@ -38,14 +38,14 @@ class LiveSnapshot:
         self._tap = tap
         self._synced_at: dict[str, float] = {}
         self._changed: set[Parts] = set()
-        self._away: dict[str, str] = {}
+        self._outages: dict[str, str] = {}
         self._updated = asyncio.Event()
-        self._only_last = asyncio.Event()  # set when only `LAST` prefixes are missing
+        self._only_last = asyncio.Event()  # set when only `LOADED_LAST` prefixes are missing
         self._error: BaseException | None = None
 
     @property
     def away(self) -> str:
-        return next(iter(self._away.values()), "")
+        return next(iter(self._outages.values()), "")
 
     @property
     def current_at(self) -> float:
@@ -69,34 +69,34 @@ class LiveSnapshot:
     async def gather(self, store: Store, keys: Keys, name: str) -> None:
         """Read a prefix, retrying while etcd is unreachable, then watch it until cancelled."""
         try:
-            if name in LAST and not self.missing <= LAST:
+            if name in LOADED_LAST and not self.missing <= LOADED_LAST:
                 await self._only_last.wait()
             while True:
                 try:
-                    listed = await store.range(getattr(keys, name))
+                    listing = await store.range(getattr(keys, name))
                     break
                 except RequestStoreUnavailable as error:  # the watch lists the streams once it can
                     self.request_store_away = error.message
-                    listed = RangeResult((), self.snapshot.revision)
+                    listing = RangeResult((), self.snapshot.revision)
                     break
                 except StoreUnavailable as error:
-                    self._away[name] = error.message
+                    self._outages[name] = error.message
                     self._updated.set()
                     await asyncio.sleep(RETRY_S)
-            for first in range(0, len(listed.kvs), BATCH_SIZE):
-                self._fill(keys, listed.kvs[first : first + BATCH_SIZE])
+            for first in range(0, len(listing.kvs), BATCH_SIZE):
+                self._fill(keys, listing.kvs[first : first + BATCH_SIZE])
                 await asyncio.sleep(0)
         except Exception as error:
             self._error = error
             self._updated.set()
             return
-        self._away.pop(name, None)
+        self._outages.pop(name, None)
         self.missing.discard(name)
-        if self.missing <= LAST:
+        if self.missing <= LOADED_LAST:
             self._only_last.set()
         self._synced_at[name] = time.monotonic()
-        revision = listed.revision
-        del listed  # free the listing; this coroutine runs for as long as the watch
+        revision = listing.revision
+        del listing  # free the listing; this coroutine runs for as long as the watch
         self.snapshot.revision = max(self.snapshot.revision, revision)
         self._updated.set()
         await self.follow(store, keys, name, revision)
@@ -106,7 +106,7 @@ class LiveSnapshot:
         watch = store.watch(getattr(keys, name), start_revision=revision + 1)
         try:
             async for item in watch:
-                self._take(keys, name, item)
+                self._apply_item(keys, name, item)
         except Exception as error:
             self._error = error
             self._updated.set()
@@ -114,8 +114,8 @@ class LiveSnapshot:
             if (close := getattr(watch, "aclose", None)) is not None:
                 await close()
 
-    def _take(self, keys: Keys, name: str, item: WatchItem) -> None:
-        heard = ""
+    def _apply_item(self, keys: Keys, name: str, item: WatchItem) -> None:
+        ended_outage = ""
         if isinstance(item, Interrupted) and item.is_request_store:
             self.request_store_away = item.reason
             self._updated.set()
@@ -124,12 +124,12 @@ class LiveSnapshot:
             self.request_store_away = ""
             self._updated.set()
         if not isinstance(item, Interrupted):
-            heard = self._away.pop(name, "")
+            ended_outage = self._outages.pop(name, "")
             self._synced_at[name] = time.monotonic()
         match item:
             case Events(events, revision):
                 for event in events:
-                    self._change(keys.parts(event.key), event.value, event.mod_revision)
+                    self._apply_change(keys.parts(event.key), event.value, event.mod_revision)
                 self.snapshot.revision = max(self.snapshot.revision, revision)
             case Relist(kvs, revision):
                 for field in FIELDS[name]:
@@ -140,15 +140,15 @@ class LiveSnapshot:
                 self._changed.add((name,))
                 self.snapshot.revision = max(self.snapshot.revision, revision)
             case Interrupted(reason):
-                self._away[name] = reason
-        if self._changed or heard or isinstance(item, Interrupted):
+                self._outages[name] = reason
+        if self._changed or ended_outage or isinstance(item, Interrupted):
             self._updated.set()
 
     def _fill(self, keys: Keys, kvs: Sequence[KeyValue]) -> None:
         for kv in kvs:
-            self._change(keys.parts(kv.key), kv.value, kv.mod_revision)
+            self._apply_change(keys.parts(kv.key), kv.value, kv.mod_revision)
 
-    def _change(self, parts: Parts, value: bytes | None, revision: int) -> None:
+    def _apply_change(self, parts: Parts, value: bytes | None, revision: int) -> None:
         if self._tap is not None:
             self._tap(parts, value)
         try:
@@ -162,8 +162,8 @@ class LiveSnapshot:
 async def following(store: Store, keys: Keys, names: Sequence[str]) -> AsyncIterator[LiveSnapshot]:
     """Read these prefixes of `Keys` at one revision, then watch them. Raises StoreError."""
     live = LiveSnapshot(await read_prefixes(store, keys, tuple(names)))
-    read = live.snapshot.revision
-    async with _background({name: live.follow(store, keys, name, read) for name in names}):
+    revision = live.snapshot.revision
+    async with _run_in_background({name: live.follow(store, keys, name, revision) for name in names}):
         yield live
 
 
@@ -174,12 +174,12 @@ async def gathering(
     """Start with an empty snapshot and load each prefix in the background; `next_changes` raises any errors."""
     live = LiveSnapshot(Snapshot(), tap)
     live.missing.update(names)
-    async with _background({name: live.gather(store, keys, name) for name in names}):
+    async with _run_in_background({name: live.gather(store, keys, name) for name in names}):
         yield live
 
 
 @asynccontextmanager
-async def _background(loops: dict[str, Coroutine[None, None, None]]) -> AsyncIterator[None]:
+async def _run_in_background(loops: dict[str, Coroutine[None, None, None]]) -> AsyncIterator[None]:
     tasks = [asyncio.create_task(loop, name=f"watch {name}") for name, loop in loops.items()]
     try:
         yield

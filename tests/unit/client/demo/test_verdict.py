@@ -38,7 +38,7 @@ def seen(**verdict: Any) -> Observations:
 
 def test_a_kept_promise() -> None:
     outcome = assemble("sim", "kill-rank", 20, seen())
-    assert outcome.kept
+    assert outcome.passed
     report = outcome.report.to_dict()
     assert report == {
         "engine": "sim", "fault": "kill-rank", "tokens": 20, "lost": 0, "repeated": 0, "exact": True,
@@ -61,14 +61,14 @@ def test_a_kept_promise() -> None:
 )
 def test_each_thing_that_speaks_against_it(verdict: dict[str, Any], words: str) -> None:
     outcome = assemble("sim", "kill-rank", 20, seen(**verdict))
-    assert not outcome.kept
+    assert not outcome.passed
     assert any(words in problem for problem in outcome.problems)
 
 
 def test_no_verdict_and_no_migration_are_no_success() -> None:
     nothing = seen()
     nothing.verdict = []
-    assert not assemble("sim", "kill-rank", 20, nothing).kept
+    assert not assemble("sim", "kill-rank", 20, nothing).passed
     unmoved = seen()
     unmoved.events = []
     outcome = assemble("sim", "kill-rank", 20, unmoved)

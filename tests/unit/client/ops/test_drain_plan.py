@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
-from infctl.cli.progress import show_plan, watch_it
+from infctl.cli.progress import show_plan, watch_intent
 from infctl.client.ops.drain_plan import make_plan
-from infctl.client.ops.intent_result import ended
+from infctl.client.ops.intent_result import combine_statuses
 from infctl.client.ops.intents import find_open, write_intent
 from infctl.domain.errors import NotFound
 from infctl.domain.operations.intents import IntentKind
@@ -64,7 +64,7 @@ async def test_the_plan_of_a_node_names_groups_of_other_owners_and_daemons_that_
 async def test_what_every_group_waits_for_is_said_again_and_again(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("infctl.cli.progress.SAY_AGAIN", 0.05)
+    monkeypatch.setattr("infctl.cli.progress.REPEAT_PROGRESS_S", 0.05)
     store = MemoryStore()
     await store.put(K.group_spec("y"), encode(group("y", "b")))
     written = await write_intent(store, K, IntentKind.DRAIN, "group/y", parameters={})
@@ -72,7 +72,7 @@ async def test_what_every_group_waits_for_is_said_again_and_again(
     status = IntentStatus(intent=written.intent.intent, executor="node/b", state="running", groups=lines)
     key = K.intent_status(written.intent.intent, "b")
     await store.put(key, encode(status))
-    watching = asyncio.create_task(watch_it(store, K, written, 60.0, "drain", ""))
+    watching = asyncio.create_task(watch_intent(store, K, written, 60.0, "drain", ""))
     said = ""
     async with asyncio.timeout(20):
         while min(said.count(f"waiting for Rule of {name}") for name in ("x", "y")) < 3:
@@ -85,11 +85,11 @@ async def test_what_every_group_waits_for_is_said_again_and_again(
 async def test_who_follows_a_drain_is_told_that_etcd_is_away_and_stays(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("infctl.cli.progress.SAY_AGAIN", 0.05)
+    monkeypatch.setattr("infctl.cli.progress.REPEAT_PROGRESS_S", 0.05)
     store = MemoryStore()
     await store.put(K.group_spec("y"), encode(group("y", "b")))
     written = await write_intent(store, K, IntentKind.DRAIN, "group/y", parameters={})
-    watching = asyncio.create_task(watch_it(store, K, written, 60.0, "drain", ""))
+    watching = asyncio.create_task(watch_intent(store, K, written, 60.0, "drain", ""))
     said = ""
 
     async def until_said(words: str) -> None:
@@ -209,7 +209,7 @@ def status(node: str, outcome: str, message: str = "", **fields: Any) -> IntentS
 )  # fmt: skip
 def test_the_worst_of_several_ends_decides(said: list[IntentStatus], outcome: str, message: str) -> None:
     for statuses in (said, said[::-1]):
-        found = ended(statuses)
+        found = combine_statuses(statuses)
         assert found.outcome == outcome
         assert set(found.message.split("; ")) == set(message.split("; "))
         assert found.cut == sum(s.cut for s in said)
@@ -218,5 +218,5 @@ def test_the_worst_of_several_ends_decides(said: list[IntentStatus], outcome: st
 def test_a_rule_is_why_only_where_it_was_the_worst() -> None:
     guarded = status("a", "failed", "MinReady: no")
     bug = status("b", "failed", "a bug")
-    assert ended([status("b", "drained"), guarded]).guarded
-    assert not ended([guarded, bug]).guarded
+    assert combine_statuses([status("b", "drained"), guarded]).guarded
+    assert not combine_statuses([guarded, bug]).guarded

@@ -8,7 +8,7 @@ from contextlib import aclosing
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
-from infctl.cli.stream_batch import meant_by, to_confirm
+from infctl.cli.stream_batch import add_addresses, confirmation_word
 from infctl.client.ops import stream_batch
 from infctl.client.ops.stream_batch import BatchRequest, carry_out
 from infctl.domain.errors import UsageError
@@ -119,7 +119,7 @@ def test_streams_are_meant_by_every_word_for_their_kind_and_confirmed_by_one_tha
     for words, name in (
         (["g/a"], "group/a"), (["hosts/n"], "node/n"), (["group/a", "node/n"], "streams"), (["s/r2"], "streams"),
     ):  # fmt: skip
-        assert to_confirm(meant_by(words, StreamFilter())) == name
+        assert confirmation_word(add_addresses(words, StreamFilter())) == name
     for word in ("a", "pool/p", "group/"):
         with pytest.raises(UsageError):
-            meant_by([word], StreamFilter())
+            add_addresses([word], StreamFilter())

@@ -56,9 +56,9 @@ async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_aw
         while len(changed) < 2:
             changed |= await live.next_changes()
         assert changed == {("pools", "x", "spec"), ("pools", "y", "spec")}
-        live._take(K, "pools", Interrupted("no member answers"))
+        live._apply_item(K, "pools", Interrupted("no member answers"))
         assert (await live.next_changes(), live.away) == (frozenset(), "no member answers")
-        live._take(K, "pools", Relist((), 99))
+        live._apply_item(K, "pools", Relist((), 99))
         assert (await live.next_changes(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
 
 
