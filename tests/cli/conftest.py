@@ -41,16 +41,16 @@ UUIDS = ["GPU-8a3f21c0-0000-0000-0000-000000000001", "GPU-8a3f9d11-0000-0000-000
 
 def gpus() -> list[GpuRecord]:
     """One that is well, and one that is gone, of the same make."""
-    made = {"model": "NVIDIA H200", "memory_total": 141 * 2**30, "since": AT, "groups": ["a"]}
+    common = {"model": "NVIDIA H200", "memory_total": 141 * 2**30, "since": AT, "groups": ["a"]}
     finding = FindingRecord(id="n1-f7", key="xid-79", fault_class="reboot", source="kernel-log", count=3, first_at=AT,
                             last_at=AT, evidence="Xid 79: GPU has fallen off the bus.")  # fmt: skip
-    follows = FindingRecord(id="n1-f8", key="xid-45", fault_class="app", cause="n1-f7", settled=False, first_at=AT)
+    derived = FindingRecord(id="n1-f8", key="xid-45", fault_class="app", cause="n1-f7", settled=False, first_at=AT)
     return [
         GpuRecord(name=UUIDS[0].lower(), uuid=UUIDS[0], pci="00000000:18:00", index=0, state="ok", recovery_action=0,
-                  **made),
+                  **common),
         GpuRecord(name=UUIDS[1].lower(), uuid=UUIDS[1], pci="00000000:2a:00", index=1, state="lost", reason="xid-79",
                   message="GPU has fallen off the bus", action="Reboot the node.", held=True, recovery_action=2,
-                  findings=[follows, finding], **made),
+                  findings=[derived, finding], **common),
     ]  # fmt: skip
 
 
@@ -116,9 +116,9 @@ def infctl(endpoint: str, tmp_path: Path) -> Run:
 
     def run(*words: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
         clean = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
-        full = {**clean, "HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path / "config"),
+        full_env = {**clean, "HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path / "config"),
                 "INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": "golden", "TZ": "UTC", **env}  # fmt: skip
         argv = [sys.executable, "-m", "infctl.cli.entry", *words]
-        return subprocess.run(argv, capture_output=True, text=True, timeout=60, env=full, input=stdin)
+        return subprocess.run(argv, capture_output=True, text=True, timeout=60, env=full_env, input=stdin)
 
     return run

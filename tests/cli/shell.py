@@ -17,7 +17,7 @@ _END = b"\0end\0"
 
 
 @dataclass(frozen=True)
-class Shown:
+class CommandOutput:
     """A command's exit code and output. On a terminal, all output is in `out`."""
 
     code: int
@@ -33,32 +33,32 @@ class Shell:
     env: dict[str, str]
 
     def run(self, *words):
-        done = subprocess.run(
+        process = subprocess.run(
             [*INFCTL, *words], input="", capture_output=True, text=True, timeout=TIMEOUT, cwd=self.folder, env=self.env
         )
-        return Shown(done.returncode, done.stdout, done.stderr)
+        return CommandOutput(process.returncode, process.stdout, process.stderr)
 
     def on_terminal(self, *words, typed=""):
         """Run on a terminal where `typed` is already queued, without echo."""
-        ours, theirs = pty.openpty()
-        termios.tcsetwinsize(theirs, (40, COLUMNS))
-        modes = termios.tcgetattr(theirs)
+        master, slave = pty.openpty()
+        termios.tcsetwinsize(slave, (40, COLUMNS))
+        modes = termios.tcgetattr(slave)
         modes[3] &= ~termios.ECHO
-        termios.tcsetattr(theirs, termios.TCSANOW, modes)
-        os.write(ours, typed.encode())
-        streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
+        termios.tcsetattr(slave, termios.TCSANOW, modes)
+        os.write(master, typed.encode())
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), slave)
         process = subprocess.Popen([*INFCTL, *words], cwd=self.folder, env=self.env, start_new_session=True, **streams)
         try:
-            seen, until = b"", time.monotonic() + TIMEOUT
-            while not seen.endswith(_END):
-                assert time.monotonic() < until, f"infctl {' '.join(words)} did not exit; it shows {seen!r}"
-                if select.select([ours], [], [], 0.02)[0]:
-                    seen += os.read(ours, 65536)
+            output, deadline = b"", time.monotonic() + TIMEOUT
+            while not output.endswith(_END):
+                assert time.monotonic() < deadline, f"infctl {' '.join(words)} did not exit; it shows {output!r}"
+                if select.select([master], [], [], 0.02)[0]:
+                    output += os.read(master, 65536)
                 elif process.returncode is None and process.poll() is not None:
-                    os.write(theirs, _END)  # the kernel may deliver the last output after the exit code
-            return Shown(process.returncode, seen.removesuffix(_END).decode().replace("\r\n", "\n"))
+                    os.write(slave, _END)  # the kernel may deliver the last output after the exit code
+            return CommandOutput(process.returncode, output.removesuffix(_END).decode().replace("\r\n", "\n"))
         finally:
             process.kill()
             process.wait()
-            os.close(ours)
-            os.close(theirs)
+            os.close(master)
+            os.close(slave)

@@ -20,8 +20,8 @@ spec: {pool: p, node: n, engine: sim, modelPath: /m, maxRunning: 4, maxQueued: 8
 """
 
 
-def stored(endpoint: str, key: str, value: bytes | None = None) -> KeyValue | None:
-    async def ask() -> KeyValue | None:
+def stored_kv(endpoint: str, key: str, value: bytes | None = None) -> KeyValue | None:
+    async def put_and_get() -> KeyValue | None:
         store = EtcdStore([endpoint])
         try:
             if value is not None:
@@ -30,7 +30,7 @@ def stored(endpoint: str, key: str, value: bytes | None = None) -> KeyValue | No
         finally:
             await store.close()
 
-    return asyncio.run(ask())
+    return asyncio.run(put_and_get())
 
 
 def test_default_canary_prompt_changes_no_existing_pool(infctl: Run, endpoint: str) -> None:
@@ -42,7 +42,7 @@ def test_default_canary_prompt_changes_no_existing_pool(infctl: Run, endpoint: s
             "spec": {"model": name, "canary": canary},
         }
         assert infctl("apply", "-f", "-", stdin=json.dumps(document), INFCTL_CLUSTER="prompts").returncode == 0
-        return json.loads(stored(endpoint, Keys("prompts").pool_spec(name)).value)["canary_prompt"]
+        return json.loads(stored_kv(endpoint, Keys("prompts").pool_spec(name)).value)["canary_prompt"]
 
     legacy = "The quick brown fox jumps over"
     default = apply("new")
@@ -64,12 +64,12 @@ def test_created_unchanged_configured(infctl: Run, tmp_path: Path) -> None:
     changed = GROUP.replace("maxRunning: 4", "maxRunning: 5")
     dry = infctl("apply", "-f", "-", "--dry-run", stdin=changed, **env)
     assert dry.stdout == "group/g configured (at the next launch: maxRunning) (dry run)\n"
-    done = infctl("apply", "-f", "-", stdin=changed, **env)
-    assert done.stdout == "group/g configured (at the next launch: maxRunning)\n"
-    (item,) = json.loads(infctl("get", "group/g", "-o", "json", **env).stdout)["items"]
-    assert item["spec"]["maxRunning"] == 5
-    told = infctl("get", "events", "--no-headers", **env).stdout
-    assert [line.split()[1:3] for line in told.splitlines()] == [
+    process = infctl("apply", "-f", "-", stdin=changed, **env)
+    assert process.stdout == "group/g configured (at the next launch: maxRunning)\n"
+    (group,) = json.loads(infctl("get", "group/g", "-o", "json", **env).stdout)["items"]
+    assert group["spec"]["maxRunning"] == 5
+    events = infctl("get", "events", "--no-headers", **env).stdout
+    assert [line.split()[1:3] for line in events.splitlines()] == [
         ["spec.created", "pool/p"],
         ["spec.created", "group/g"],
         ["spec.configured", "group/g"],
@@ -81,8 +81,8 @@ def test_output_groups_changes_by_when_they_take_effect(infctl: Run) -> None:
     infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env)
     pool = POOL.replace("model: m", "model: m2, minReady: 0, budgets: {disruptions: 2}")
     group = GROUP.replace("node: n", "node: n2, drain: {killGraceSeconds: 5}, env: {A: x}")
-    done = infctl("apply", "-f", "-", stdin=f"{pool}---\n{group}", **env)
-    assert done.stdout == (
+    process = infctl("apply", "-f", "-", stdin=f"{pool}---\n{group}", **env)
+    assert process.stdout == (
         "pool/p configured (now: minReady, budgets.disruptions; at the next launch: model)\n"
         "group/g configured (now: drain.killGraceSeconds; the group moves: node; at the next launch: env.A)\n"
     )
@@ -92,27 +92,29 @@ def test_output_groups_changes_by_when_they_take_effect(infctl: Run) -> None:
 
 def test_surprising_setting_is_a_note_not_an_error(infctl: Run) -> None:
     group = GROUP.replace("engine: sim", "python: /py, role: prefill")
-    done = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{group}", INFCTL_CLUSTER="apply7")
-    assert done.returncode == 0
-    assert done.stdout == "pool/p created\ngroup/g created\n"
-    assert done.stderr == (
+    process = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{group}", INFCTL_CLUSTER="apply7")
+    assert process.returncode == 0
+    assert process.stdout == "pool/p created\ngroup/g created\n"
+    assert process.stderr == (
         "note: <stdin>:9: spec.maxQueued: SGLang ignores the queue cap of a prefill worker (only gateways enforce it)\n"
     )
 
 
 def test_a_group_needs_its_pool(infctl: Run) -> None:
-    done = infctl("apply", "-f", "-", stdin=GROUP, INFCTL_CLUSTER="apply2")
-    assert (done.returncode, done.stdout) == (5, "")
-    assert "PoolNotFound" in done.stderr
+    process = infctl("apply", "-f", "-", stdin=GROUP, INFCTL_CLUSTER="apply2")
+    assert (process.returncode, process.stdout) == (5, "")
+    assert "PoolNotFound" in process.stderr
 
 
 def test_one_bad_file_stops_all_before_the_first_write(infctl: Run, tmp_path: Path) -> None:
     (tmp_path / "good.yaml").write_text(POOL)
     (tmp_path / "bad.yaml").write_text(GROUP.replace("maxQueued: 8", "maxQueud: 8"))
-    done = infctl("apply", "-f", str(tmp_path / "good.yaml"), "-f", str(tmp_path / "bad.yaml"), INFCTL_CLUSTER="apply3")
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "bad.yaml:4: spec.maxQueued: required, but missing" in done.stderr
-    assert "bad.yaml:4: spec.maxQueud: unknown key (did you mean maxQueued?)" in done.stderr
+    process = infctl(
+        "apply", "-f", str(tmp_path / "good.yaml"), "-f", str(tmp_path / "bad.yaml"), INFCTL_CLUSTER="apply3"
+    )
+    assert (process.returncode, process.stdout) == (2, "")
+    assert "bad.yaml:4: spec.maxQueued: required, but missing" in process.stderr
+    assert "bad.yaml:4: spec.maxQueud: unknown key (did you mean maxQueued?)" in process.stderr
     assert infctl("get", "pools", "-o", "name", INFCTL_CLUSTER="apply3").stdout == ""
 
 
@@ -120,12 +122,12 @@ def test_fields_of_a_newer_version_survive(infctl: Run, endpoint: str) -> None:
     env = {"INFCTL_CLUSTER": "apply4"}
     key = Keys("apply4").pool_spec("p")
     infctl("apply", "-f", "-", stdin=POOL, **env)
-    before = stored(endpoint, key)
+    before = stored_kv(endpoint, key)
     assert before is not None
-    stored(endpoint, key, json.dumps({**json.loads(before.value), "from_the_future": [1]}).encode())
+    stored_kv(endpoint, key, json.dumps({**json.loads(before.value), "from_the_future": [1]}).encode())
     assert infctl("apply", "-f", "-", stdin=POOL, **env).stdout == "pool/p unchanged\n"
     infctl("apply", "-f", "-", stdin=POOL.replace("model: m", "model: m2"), **env)
-    after = stored(endpoint, key)
+    after = stored_kv(endpoint, key)
     assert after is not None
     value = json.loads(after.value)
     assert (value["model"], value["from_the_future"]) == ("m2", [1])
@@ -134,12 +136,12 @@ def test_fields_of_a_newer_version_survive(infctl: Run, endpoint: str) -> None:
 def test_an_unreadable_record_can_be_replaced_or_deleted(infctl: Run, endpoint: str) -> None:
     keys = Keys("apply5")
     env = {"INFCTL_CLUSTER": "apply5"}
-    stored(endpoint, keys.pool_spec("p"), b"not json")
+    stored_kv(endpoint, keys.pool_spec("p"), b"not json")
     for name in "gh":  # what 0.1.0 stored for `deadlineSeconds: .inf`
-        stored(endpoint, keys.group_spec(name), b'{"drain": {"deadline": null}}')
+        stored_kv(endpoint, keys.group_spec(name), b'{"drain": {"deadline": null}}')
     assert "infctl delete group/h removes it" in infctl("get", "groups", **env).stderr
-    done = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env)
-    assert "group/g configured (replaces an unreadable record: " in done.stdout
+    process = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env)
+    assert "group/g configured (replaces an unreadable record: " in process.stdout
     assert infctl("delete", "group/h", "--confirm", "h", **env).returncode == 0
     listed = infctl("get", "pools,groups", "-o", "name", **env)
     assert (listed.stdout, listed.stderr) == ("pool/p\ngroup/g\n", "")

@@ -25,7 +25,7 @@ def certs(tmp_path, capsys):
     return call
 
 
-def accepted(folder, holder, name):
+def is_accepted(folder, holder, name):
     pem = folder / f"{holder}.pem"
     try:
         try_files(TlsFiles(pem.with_name("ca.pem"), pem, pem.with_suffix(".key")), name, "test", mutual=True)
@@ -48,7 +48,7 @@ def test_each_certificate_is_valid_for_its_names_only(certs, tmp_path, monkeypat
     assert certs(HOST) == (0, ["created"] * 6, "")
     names = ("a", "10.0.0.1", "10.0.0.2", "fd00::1", "llm.example.com", "gateway.infctl", "amy")
     holders = ("a/etcd", "a/daemon", "a/gateway", "amy/user")
-    assert {holder: [name for name in names if accepted(tmp_path, holder, name)] for holder in holders} == {
+    assert {holder: [name for name in names if is_accepted(tmp_path, holder, name)] for holder in holders} == {
         "a/etcd": ["a", "10.0.0.1"],
         "a/daemon": ["a", "10.0.0.1", "fd00::1"],
         "a/gateway": ["a", "10.0.0.1", "llm.example.com", "gateway.infctl"],
@@ -64,7 +64,7 @@ def test_only_outdated_certificates_are_reissued_and_keys_stay(certs, tmp_path, 
     keys = contents(tmp_path, "*.key")
     assert certs(HOST)[1] == ["unchanged"] * 5 and contents(tmp_path) == before
     assert certs("--etcd a=10.0.0.2 --user amy")[1] == ["renewed", "unchanged"]
-    assert accepted(tmp_path, "a/etcd", "10.0.0.2") and not accepted(tmp_path, "a/etcd", "10.0.0.1")
+    assert is_accepted(tmp_path, "a/etcd", "10.0.0.2") and not is_accepted(tmp_path, "a/etcd", "10.0.0.1")
     assert certs("--user amy --renew")[1] == ["renewed"]
 
     class Later(datetime):
@@ -78,11 +78,11 @@ def test_only_outdated_certificates_are_reissued_and_keys_stay(certs, tmp_path, 
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="no openssl to make a CA with")
-def test_a_ca_of_your_own_signs_also_when_saved_on_windows(certs, tmp_path):
+def test_own_ca_with_bom_and_crlf_signs(certs, tmp_path):
     Authority(tmp_path)
     for path in (tmp_path / "ca.pem", tmp_path / "ca.key"):
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
-    assert certs("--etcd a") == (0, ["created"], "") and accepted(tmp_path, "a/etcd", "a")
+    assert certs("--etcd a") == (0, ["created"], "") and is_accepted(tmp_path, "a/etcd", "a")
 
 
 @pytest.mark.parametrize("damage", ["missing key", "missing certificate", "empty key", "other key"])

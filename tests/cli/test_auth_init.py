@@ -33,11 +33,11 @@ pytestmark = [
     pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),
     pytest.mark.skipif(not HAVE_OPENSSL, reason="no openssl to make certificates with"),
 ]
-K = Keys("default")
-HIDDEN = (K.prompts, K.tokens, K.secrets, K.peer_key)
+KEYS = Keys("default")
+HIDDEN = (KEYS.prompts, KEYS.tokens, KEYS.secrets, KEYS.peer_key)
 
 
-async def allowed(store: EtcdStore, *, read: str = "", write: str = "") -> bool:
+async def is_allowed(store: EtcdStore, *, read: str = "", write: str = "") -> bool:
     try:
         await (store.range(read) if read else store.put(write, b"{}"))
     except StoreDenied:
@@ -50,22 +50,22 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
     for name in ("server", "root", *Role):
         authority.issue(name)
 
-    async def infctl(who: str, *words: str) -> tuple[int, str, str]:
-        files = authority.files(who)
-        named = {"CA": files.ca, "CERT": files.cert, "KEY": files.key}
-        env = {**os.environ, "HOME": str(tmp_path)} | {f"INFCTL_ETCD_{k}": str(v) for k, v in named.items()}
+    async def infctl(user: str, *words: str) -> tuple[int, str, str]:
+        files = authority.files(user)
+        tls_files = {"CA": files.ca, "CERT": files.cert, "KEY": files.key}
+        env = {**os.environ, "HOME": str(tmp_path)} | {f"INFCTL_ETCD_{k}": str(v) for k, v in tls_files.items()}
         argv = [sys.executable, "-m", "infctl.cli.entry", *words, "--endpoints", endpoint]
-        done = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=60)
-        return done.returncode, done.stdout, done.stderr
+        process = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=60)
+        return process.returncode, process.stdout, process.stderr
 
     async with tls_etcd(BINARIES[0], tmp_path / "etcd", authority, "server") as endpoint:
         root = EtcdStore([endpoint], tls=authority.files("root"))
         await answering(root)
         spec = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)
         for key, record in (
-            (K.pool_spec("p"), PoolSpec(name="p", model="m")),
-            (K.group_spec("a"), spec),
-            (K.node_status("n1"), NodeStatus(node="n1")),
+            (KEYS.pool_spec("p"), PoolSpec(name="p", model="m")),
+            (KEYS.group_spec("a"), spec),
+            (KEYS.node_status("n1"), NodeStatus(node="n1")),
         ):
             await root.put(key, encode(record))
         users = [word for role in Role for word in ("--user", f"{role}={role}")]
@@ -75,38 +75,41 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
             await asyncio.to_thread(etcdctl, endpoint, authority.files("root"), *line.split())
         assert await infctl("root", "auth", "init", *users) == (0, "unchanged\n", "")
         # what somebody granted by hand is taken back
-        extra = f"role grant-permission infctl-default-viewer --prefix=true read {K.prompts}"
+        extra = f"role grant-permission infctl-default-viewer --prefix=true read {KEYS.prompts}"
         await asyncio.to_thread(etcdctl, endpoint, authority.files("root"), *extra.split())
         assert await infctl("root", "auth", "init") == (0, "role infctl-default-viewer changed\n", "")
 
         gateway = EtcdStore([endpoint], tls=authority.files("gateway"))
-        guard = Compactor(gateway, K, "auto")
-        await guard.check(1, is_due=False)
-        assert guard.compacts, "nobody else's keys were there"
+        compactor = Compactor(gateway, KEYS, "auto")
+        await compactor.check(1, is_due=False)
+        assert compactor.compacts, "nobody else's keys were there"
         gateway._status_denied = True  # as on releases that reserve the call for root
         status = await gateway.status()
-        own = await root.status()
-        assert (status.version, status.cluster_id) == (own.version, own.cluster_id) and status.db_size_in_use
+        root_status = await root.status()
+        assert (status.version, status.cluster_id) == (
+            root_status.version,
+            root_status.cluster_id,
+        ) and status.db_size_in_use
         await root.put("/another-program", b"")
         await infctl("root", "auth", "init")
-        await (guard := Compactor(gateway, K, "auto")).check(1, is_due=False)
-        assert not guard.compacts
+        await (compactor := Compactor(gateway, KEYS, "auto")).check(1, is_due=False)
+        assert not compactor.compacts
         await gateway.close()
 
         assert (await infctl("viewer", "get", "groups", "-o", "name"))[:2] == (0, "group/a\n")
-        looked = json.loads((await infctl("viewer", "doctor", "-o", "json"))[1])["checks"]
-        assert {"alarms", "versions", "orphans"} <= {check["check"] for check in looked}
-        assert [check for check in looked if "permission" in check["message"]] == []
+        checks = json.loads((await infctl("viewer", "doctor", "-o", "json"))[1])["checks"]
+        assert {"alarms", "versions", "orphans"} <= {check["check"] for check in checks}
+        assert [check for check in checks if "permission" in check["message"]] == []
         drain = ("drain", "group/a", "--yes", "--no-wait")
         code, out, err = await infctl("viewer", *drain)
         assert (code, out) == (77, "") and "StorePermissionDenied" in err
-        assert (await root.range(K.intents)).kvs == ()
+        assert (await root.range(KEYS.intents)).kvs == ()
         assert (await infctl("operator", *drain))[0] == 0
         assert (await infctl("operator", "cordon", "node/n1"))[:2] == (0, "node/n1 cordoned\n")
         assert (await infctl("viewer", "auth", "init"))[0] == 77
 
         stores = {role: EtcdStore([endpoint], tls=authority.files(role)) for role in Role}
-        reads = {role: [await allowed(store, read=key) for key in HIDDEN] for role, store in stores.items()}
+        reads = {role: [await is_allowed(store, read=key) for key in HIDDEN] for role, store in stores.items()}
         assert reads == {
             Role.VIEWER: [False] * 4,
             Role.OPERATOR: [False] * 4,
@@ -114,14 +117,14 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
             Role.DAEMON: [False, False, True, False],
             Role.GATEWAY: [True] * 4,
         }
-        specs = {role: await allowed(store, write=K.group_spec("b")) for role, store in stores.items()}
-        assert [role for role, may in specs.items() if may] == [Role.ADMIN, Role.DAEMON]
-        assert not await allowed(stores[Role.GATEWAY], write=K.endpoint("a"))
-        assert not await allowed(stores[Role.ADMIN], write="/infctl/v1/other/policy")
+        specs = {role: await is_allowed(store, write=KEYS.group_spec("b")) for role, store in stores.items()}
+        assert [role for role, can_write in specs.items() if can_write] == [Role.ADMIN, Role.DAEMON]
+        assert not await is_allowed(stores[Role.GATEWAY], write=KEYS.endpoint("a"))
+        assert not await is_allowed(stores[Role.ADMIN], write="/infctl/v1/other/policy")
 
         gateway = stores[Role.GATEWAY]
         key = ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
-        ledger = ToolLedger(gateway, K, LedgerSpace(gateway, K, ToolSettings(), make_budget(gateway)))
+        ledger = ToolLedger(gateway, KEYS, LedgerSpace(gateway, KEYS, ToolSettings(), make_budget(gateway)))
         await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
         await ledger.renew(key, "amy", "c")
         await ledger.record(key, "amy", "c", State.UNKNOWN, ToolData())

@@ -27,20 +27,20 @@ TREE = json.loads(Path(WORDS).read_text())
 FILES = {"bash": "infctl.bash", "zsh": "_infctl", "fish": "infctl.fish"}
 
 
-def some_names(kind: str, where: dict[str, str]) -> list[str]:
+def fake_names(kind: str, cluster_flags: dict[str, str]) -> list[str]:
     return (
         {"group": ["a", "new"], "node": ["n1"], "gpu": ["gpu-8a3f"]}.get(kind, [])
-        if not where
-        else list(where.values())
+        if not cluster_flags
+        else list(cluster_flags.values())
     )
 
 
 def offered(*words: str, bash: bool = False) -> list[str]:
-    return [word for word, _ in offers(TREE, list(words), some_names, bash=bash)]
+    return [word for word, _ in offers(TREE, list(words), fake_names, bash=bash)]
 
 
 @pytest.mark.parametrize(
-    ("words", "found"),
+    ("words", "expected"),
     [
         (["di"], ["diff"]),
         (["dev", ""], ["up", "status", "down"]),
@@ -90,8 +90,8 @@ def offered(*words: str, bash: bool = False) -> list[str]:
         ([], list(TREE["commands"])),
     ],
 )
-def test_candidates(words: list[str], found: list[str]) -> None:
-    assert offered(*words) == found
+def test_candidates(words: list[str], expected: list[str]) -> None:
+    assert offered(*words) == expected
 
 
 def test_bash_gets_the_part_behind_the_equals_sign() -> None:
@@ -99,78 +99,78 @@ def test_bash_gets_the_part_behind_the_equals_sign() -> None:
 
 
 def test_every_command_and_option_is_known() -> None:
-    told = {word for word, _ in offers(TREE, ["get", "-"], some_names)}
-    assert {"-o", "--output", "--context", "--for", "-h"} <= told
-    assert all(text for _, text in offers(TREE, ["get", "-"], some_names))
+    options = {word for word, _ in offers(TREE, ["get", "-"], fake_names)}
+    assert {"-o", "--output", "--context", "--for", "-h"} <= options
+    assert all(text for _, text in offers(TREE, ["get", "-"], fake_names))
 
 
 # names from a store
 
 
-def ask(infctl: Run, *words: str, **env: str) -> list[str]:
-    done = infctl("__complete", "zsh", "--", *words, **env)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout.splitlines()
+def complete(infctl: Run, *words: str, **env: str) -> list[str]:
+    process = infctl("__complete", "zsh", "--", *words, **env)
+    assert (process.returncode, process.stderr) == (0, "")
+    return process.stdout.splitlines()
 
 
-def found(infctl: Run, *words: str, **env: str) -> list[str]:
+def wait_for_names(infctl: Run, *words: str, **env: str) -> list[str]:
     """What is offered once the store has answered in time: on a busy machine a quarter of a second is over soon."""
-    until = time.monotonic() + 60
-    while not (names := ask(infctl, *words, **env)):
-        assert time.monotonic() < until, words
+    deadline = time.monotonic() + 60
+    while not (names := complete(infctl, *words, **env)):
+        assert time.monotonic() < deadline, words
     return names
 
 
 def test_names_come_from_the_store(infctl: Run, tmp_path: Path) -> None:
     cache = {"XDG_CACHE_HOME": str(tmp_path / "cache")}
-    assert found(infctl, "get", "groups", "", **cache) == ["a", "new"]
-    assert found(infctl, "get", "nodes", "", **cache) == ["n1", "n2"]
-    assert found(infctl, "gpu", "show", "", **cache) == [uuid.lower() for uuid in UUIDS]
-    assert found(infctl, "describe", "stream/", **cache) == ["stream/r2"]
-    assert ask(infctl, "get", "groups", "", INFCTL_CLUSTER="empty", **cache) == []
+    assert wait_for_names(infctl, "get", "groups", "", **cache) == ["a", "new"]
+    assert wait_for_names(infctl, "get", "nodes", "", **cache) == ["n1", "n2"]
+    assert wait_for_names(infctl, "gpu", "show", "", **cache) == [uuid.lower() for uuid in UUIDS]
+    assert wait_for_names(infctl, "describe", "stream/", **cache) == ["stream/r2"]
+    assert complete(infctl, "get", "groups", "", INFCTL_CLUSTER="empty", **cache) == []
 
 
 def test_cached_names_are_used_while_etcd_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    asked: list[str] = []
+    prefixes: list[str] = []
 
-    def answers(endpoint: str, prefix: str, until: float, tls: object) -> list[str]:
-        asked.append(prefix)
+    def read_ok(endpoint: str, prefix: str, deadline: float, tls: object) -> list[str]:
+        prefixes.append(prefix)
         return ["a", "new"]
 
-    def away(endpoint: str, prefix: str, until: float, tls: object) -> list[str]:
-        asked.append(prefix)
+    def read_fails(endpoint: str, prefix: str, deadline: float, tls: object) -> list[str]:
+        prefixes.append(prefix)
         raise OSError
 
-    monkeypatch.setattr(names, "read_names", away)
+    monkeypatch.setattr(names, "read_names", read_fails)
     assert names.known_names("group", "h:1,h:2") == []
-    monkeypatch.setattr(names, "read_names", answers)
+    monkeypatch.setattr(names, "read_names", read_ok)
     assert names.known_names("group", "h:1,h:2") == ["a", "new"]
-    monkeypatch.setattr(names, "read_names", away)
-    (kept,) = (tmp_path / "infctl" / "complete").iterdir()
-    asked.clear()
-    os.utime(kept, (time.time() - 1, time.time() - 1))
-    assert (names.known_names("group", "h:1,h:2"), asked) == (["a", "new"], [])
-    os.utime(kept, (time.time() - 300, time.time() - 300))
+    monkeypatch.setattr(names, "read_names", read_fails)
+    (cache_file,) = (tmp_path / "infctl" / "complete").iterdir()
+    prefixes.clear()
+    os.utime(cache_file, (time.time() - 1, time.time() - 1))
+    assert (names.known_names("group", "h:1,h:2"), prefixes) == (["a", "new"], [])
+    os.utime(cache_file, (time.time() - 300, time.time() - 300))
     assert names.known_names("group", "h:1,h:2") == ["a", "new"]
-    assert asked == ["/infctl/v1/default/groups/"] * 2
+    assert prefixes == ["/infctl/v1/default/groups/"] * 2
     assert names.known_names("group", "h:1", cluster="other") == []
     assert names.known_names("pool", "h:1,h:2") == []
-    os.utime(kept, (time.time() - 700, time.time() - 700))
+    os.utime(cache_file, (time.time() - 700, time.time() - 700))
     assert names.known_names("group", "h:1,h:2") == []
 
 
 def test_failures_produce_no_output(infctl: Run, tmp_path: Path) -> None:
-    assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="") == []
-    assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="not an endpoint") == []
-    assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="https://127.0.0.1:1") == []
+    assert complete(infctl, "get", "groups", "", INFCTL_ENDPOINTS="") == []
+    assert complete(infctl, "get", "groups", "", INFCTL_ENDPOINTS="not an endpoint") == []
+    assert complete(infctl, "get", "groups", "", INFCTL_ENDPOINTS="https://127.0.0.1:1") == []
     (tmp_path / "config" / "infctl").mkdir(parents=True)
     (tmp_path / "config" / "infctl" / "config.toml").write_text("[[[")
-    assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="") == []
-    assert ask(infctl, "config", "use-context", "") == []
+    assert complete(infctl, "get", "groups", "", INFCTL_ENDPOINTS="") == []
+    assert complete(infctl, "config", "use-context", "") == []
     for words in ([], ["zsh"], ["zsh", "--"], ["csh", "--", "'"], ["bash", "get"]):
-        done = infctl("__complete", *words)
-        assert (done.returncode, done.stderr) == (0, "")
+        process = infctl("__complete", *words)
+        assert (process.returncode, process.stderr) == (0, "")
 
 
 @pytest.fixture
@@ -243,8 +243,8 @@ def test_a_tab_press_loads_little() -> None:
         "print(' '.join(sys.modules), file=sys.stderr)"
     )
     env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "INFCTL_ENDPOINTS": "127.0.0.1:1"}
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, env=env)
-    loaded = set(done.stderr.split())
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, env=env)
+    loaded = set(process.stderr.split())
     assert "infctl.client.names" in loaded
     assert loaded & {"typer", "rich", "grpc", "msgspec", "pydantic", "yaml", "asyncio", "ssl", "http.client"} == set()
 
@@ -254,12 +254,12 @@ def test_a_tab_press_loads_little() -> None:
 
 @pytest.mark.parametrize("shell", SCRIPTS)
 def test_shipped_scripts_are_current(infctl: Run, shell: str) -> None:
-    done = infctl("completion", shell)
-    assert (done.returncode, done.stderr) == (0, "")
+    process = infctl("completion", shell)
+    assert (process.returncode, process.stderr) == (0, "")
     path = ROOT / "completions" / FILES[shell]
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
-        path.write_text(done.stdout)
-    assert done.stdout == path.read_text()
+        path.write_text(process.stdout)
+    assert process.stdout == path.read_text()
 
 
 CASES = (
@@ -288,11 +288,17 @@ def home(endpoint: str, tmp_path: Path, infctl: Run) -> dict[str, str]:
     (tmp_path / "here").mkdir()
     (tmp_path / "here" / "cluster.yaml").touch()
     env = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
-    mine = {"PATH": f"{tmp_path / 'bin'}:{env['PATH']}", "HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path / "k"),
-            "XDG_CONFIG_HOME": str(tmp_path / "c"), "TERM": "dumb", "INFCTL_ENDPOINTS": endpoint,
-            "INFCTL_CLUSTER": "golden"}  # fmt: skip
-    assert found(infctl, "get", "groups", "", XDG_CACHE_HOME=mine["XDG_CACHE_HOME"])
-    return {**env, **mine}
+    overrides = {
+        "PATH": f"{tmp_path / 'bin'}:{env['PATH']}",
+        "HOME": str(tmp_path),
+        "XDG_CACHE_HOME": str(tmp_path / "k"),
+        "XDG_CONFIG_HOME": str(tmp_path / "c"),
+        "TERM": "dumb",
+        "INFCTL_ENDPOINTS": endpoint,
+        "INFCTL_CLUSTER": "golden",
+    }
+    assert wait_for_names(infctl, "get", "groups", "", XDG_CACHE_HOME=overrides["XDG_CACHE_HOME"])
+    return {**env, **overrides}
 
 
 def installed(shell: str) -> str:
@@ -308,8 +314,8 @@ def test_tab_in_bash(home: dict[str, str], tmp_path: Path) -> None:
     argv = [installed("bash"), "--norc", "--noprofile", "-i"]
     setup = f"cd {tmp_path / 'here'}; PS1='> '; bind 'set enable-bracketed-paste off'; source {script('bash')}"
     with Keyboard(argv, home, setup) as keyboard:
-        for typed, becomes in CASES:
-            assert keyboard.complete(typed) == becomes
+        for typed, completed in CASES:
+            assert keyboard.complete(typed) == completed
 
 
 @pytest.mark.timeout(240)
@@ -318,17 +324,20 @@ def test_tab_in_zsh(home: dict[str, str], tmp_path: Path) -> None:
     argv = [installed("zsh"), "-f", "-i"]
     setup = f"cd {tmp_path / 'here'}; PROMPT='> '; autoload -U compinit; compinit -u -D; source {script('zsh')}"
     with Keyboard(argv, home, setup) as keyboard:
-        for typed, becomes in CASES:
-            assert keyboard.complete(typed).rstrip() == becomes.rstrip()
+        for typed, completed in CASES:
+            assert keyboard.complete(typed).rstrip() == completed.rstrip()
 
 
 @pytest.mark.timeout(240)
 def test_completions_of_fish(home: dict[str, str], tmp_path: Path) -> None:
     """Fish says itself what it would offer for a line."""
     program = installed("fish")
-    for typed, becomes in CASES:
+    for typed, completed in CASES:
         code = f"source {script('fish')}; complete -C '{typed}'"
-        done = subprocess.run([program, "--no-config", "-c", code], capture_output=True, text=True, timeout=60,
+        process = subprocess.run([program, "--no-config", "-c", code], capture_output=True, text=True, timeout=60,
                               env=home, cwd=tmp_path / "here")  # fmt: skip
-        word = becomes.split()[-1] if becomes.strip() != typed.strip() else ""
-        assert (done.stderr, [line.split("\t")[0] for line in done.stdout.splitlines()]) == ("", [word] if word else [])
+        word = completed.split()[-1] if completed.strip() != typed.strip() else ""
+        assert (process.stderr, [line.split("\t")[0] for line in process.stdout.splitlines()]) == (
+            "",
+            [word] if word else [],
+        )

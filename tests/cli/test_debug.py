@@ -14,7 +14,7 @@ from infctl.store.records import GroupSpec, RoleSpec, Secret
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 
-K = Keys("bundled")
+KEYS = Keys("bundled")
 
 
 def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, tmp_path: Path) -> None:
@@ -24,19 +24,19 @@ def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, 
 
     async def prepare() -> None:
         async with store_on(endpoint) as store:
-            await store.put(K.group_spec("a"), encode(spec))
-            await store.put(K.secret("a"), encode(Secret(launch="a-x", api_key="hush-3")))
-            await store.put(K.prompt("r1"), b'{"text": "hush-4"}')
-            await store.put(K.segment("r1", 1, 0), b'{"text": "hush-5"}')
-            await store.put(K.peer_key, b"hush-6")
-            await store.put(K.pool_status("p"), encode(PoolStatus(pool="p", state="failed", history=[earlier])))
-            await store.put(K.controller_leader, encode(Leader(node="n")))
+            await store.put(KEYS.group_spec("a"), encode(spec))
+            await store.put(KEYS.secret("a"), encode(Secret(launch="a-x", api_key="hush-3")))
+            await store.put(KEYS.prompt("r1"), b'{"text": "hush-4"}')
+            await store.put(KEYS.segment("r1", 1, 0), b'{"text": "hush-5"}')
+            await store.put(KEYS.peer_key, b"hush-6")
+            await store.put(KEYS.pool_status("p"), encode(PoolStatus(pool="p", state="failed", history=[earlier])))
+            await store.put(KEYS.controller_leader, encode(Leader(node="n")))
 
     asyncio.run(prepare())
     file = tmp_path / "out.tar.gz"
-    done = infctl("debug", "bundle", "-f", str(file), INFCTL_CLUSTER="bundled")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith(f"{file}  ") and file.stat().st_mode & 0o077 == 0
+    process = infctl("debug", "bundle", "-f", str(file), INFCTL_CLUSTER="bundled")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout.startswith(f"{file}  ") and file.stat().st_mode & 0o077 == 0
     with tarfile.open(file) as tar:
         texts = {Path(m.name).name: tar.extractfile(m).read().decode() for m in tar.getmembers()}  # type: ignore[union-attr]
     assert "hush" not in "".join(texts.values())
@@ -50,7 +50,7 @@ def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, 
 
 def test_bundle_without_etcd_lists_missing_data(infctl: Run, tmp_path: Path) -> None:
     file = tmp_path / "out.tar.gz"
-    done = infctl("debug", "bundle", "-f", str(file), "--endpoints", "127.0.0.1:1")
-    assert done.returncode == 0
-    assert "warning: missing from the bundle: all etcd data" in done.stderr
+    process = infctl("debug", "bundle", "-f", str(file), "--endpoints", "127.0.0.1:1")
+    assert process.returncode == 0
+    assert "warning: missing from the bundle: all etcd data" in process.stderr
     assert infctl("debug", "bundle", "-f", str(tmp_path / "no" / "x")).returncode == 1

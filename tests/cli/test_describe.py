@@ -22,7 +22,7 @@ from tests.support.processes.command import Run
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 # one minute and a bit after everything in the golden cluster, seen from two hours east
 NOW = datetime(2026, 1, 2, 5, 5, 30, tzinfo=timezone(timedelta(hours=2), "EET"))
-PLACE = ClusterTarget(endpoints=(), cluster="golden", origin="a test")
+CLUSTER_TARGET = ClusterTarget(endpoints=(), cluster="golden", origin="a test")
 
 
 @pytest.fixture
@@ -34,10 +34,10 @@ async def store() -> MemoryStore:
 
 
 async def text_of(store: MemoryStore, kind: Kind, names: list[str], now: datetime = NOW) -> str:
-    found = await describe(store, K, PLACE, {kind: names}, now)
+    description = await describe(store, K, CLUSTER_TARGET, {kind: names}, now)
     out = std_io.StringIO()
     with contextlib.redirect_stdout(out):
-        for page in found.pages:
+        for page in description.pages:
             print_page(page)
             out.write("\n")
     return out.getvalue()
@@ -64,11 +64,11 @@ async def test_times_are_local_and_show_their_zone(store: MemoryStore) -> None:
 
 
 async def test_missing_name_suggests_a_similar_one(store: MemoryStore) -> None:
-    found = await describe(store, K, PLACE, {Kind.GROUP: ["a", "nwe"], Kind.NODE: ["n2", "x"]}, NOW)
-    assert [page.address for page in found.pages] == ["group/a", "node/n2"]
-    assert found.missing is not None
-    assert found.missing.message == "group/nwe not found\nnode/x not found"
-    assert found.missing.hint == "did you mean group/new?"
+    description = await describe(store, K, CLUSTER_TARGET, {Kind.GROUP: ["a", "nwe"], Kind.NODE: ["n2", "x"]}, NOW)
+    assert [page.address for page in description.pages] == ["group/a", "node/n2"]
+    assert description.missing is not None
+    assert description.missing.message == "group/nwe not found\nnode/x not found"
+    assert description.missing.hint == "did you mean group/new?"
 
 
 @pytest.mark.parametrize(
@@ -84,26 +84,30 @@ async def test_missing_name_suggests_a_similar_one(store: MemoryStore) -> None:
         (["event/e1"], ["event/e1  launch.failed: rank 1: signal 9"]),
     ],
 )
-def test_the_command(infctl: Run, words: list[str], heads: list[str]) -> None:
-    done = infctl("describe", *words)
-    assert (done.returncode, done.stderr) == (0, "")
-    told = [line for line in done.stdout.splitlines() if line and line.split("/")[0] in list(Kind)]
-    assert len(told) == len(heads)
-    for line, head in zip(told, heads, strict=True):
+def test_describe_command(infctl: Run, words: list[str], heads: list[str]) -> None:
+    process = infctl("describe", *words)
+    assert (process.returncode, process.stderr) == (0, "")
+    headings = [line for line in process.stdout.splitlines() if line and line.split("/")[0] in list(Kind)]
+    assert len(headings) == len(heads)
+    for line, head in zip(headings, heads, strict=True):
         assert line.startswith(head)
-    assert done.stdout.count("\nEvents") == done.stdout.count("\nNext\n") == len(heads)
+    assert process.stdout.count("\nEvents") == process.stdout.count("\nNext\n") == len(heads)
 
 
 def test_usage_error_exits_2_and_missing_name_5(infctl: Run) -> None:
     assert infctl("describe").returncode == 2
     assert infctl("describe", "grop/a").returncode == 2
-    done = infctl("describe", "group/b")
-    assert (done.returncode, done.stdout) == (5, "")
-    done = infctl("describe", "group/b", "node/n1")
-    assert (done.returncode, done.stdout.splitlines()[0]) == (5, "node/n1  Ready: 2 groups placed here")
-    assert done.stderr.startswith("error: group/b not found\n")
-    done = infctl("describe", "streams", INFCTL_CLUSTER="empty")
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "no streams in cluster empty (INFCTL_ENDPOINTS)\n")
+    process = infctl("describe", "group/b")
+    assert (process.returncode, process.stdout) == (5, "")
+    process = infctl("describe", "group/b", "node/n1")
+    assert (process.returncode, process.stdout.splitlines()[0]) == (5, "node/n1  Ready: 2 groups placed here")
+    assert process.stderr.startswith("error: group/b not found\n")
+    process = infctl("describe", "streams", INFCTL_CLUSTER="empty")
+    assert (process.returncode, process.stdout, process.stderr) == (
+        0,
+        "",
+        "no streams in cluster empty (INFCTL_ENDPOINTS)\n",
+    )
 
 
 def test_control_characters_in_records_are_escaped(infctl: Run, endpoint: str) -> None:
@@ -127,6 +131,6 @@ def test_control_characters_in_records_are_escaped(infctl: Run, endpoint: str) -
 
     asyncio.run(write())
     for words in (["describe", "stream/r1"], ["describe", "event/e1"], ["get", "streams,events", "-o", "wide"]):
-        done = infctl(*words, INFCTL_CLUSTER="bad")
-        assert (done.returncode, done.stderr) == (0, "")
-        assert all(c.isprintable() or c == "\n" for c in done.stdout)
+        process = infctl(*words, INFCTL_CLUSTER="bad")
+        assert (process.returncode, process.stderr) == (0, "")
+        assert all(c.isprintable() or c == "\n" for c in process.stdout)

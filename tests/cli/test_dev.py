@@ -36,12 +36,12 @@ def dev(tmp_path: Path) -> Iterator[Run]:
 
 
 def pids(dev: Run) -> dict[str, int]:
-    found = {}
+    pids_by_name = {}
     for line in dev("dev", "status").stdout.splitlines():
         words = line.split()
         if words[1] == "pid":
-            found[words[0]] = int(words[2])
-    return found
+            pids_by_name[words[0]] = int(words[2])
+    return pids_by_name
 
 
 def test_up_is_idempotent_and_down_cleans_up(dev: Run, tmp_path: Path) -> None:
@@ -51,27 +51,29 @@ def test_up_is_idempotent_and_down_cleans_up(dev: Run, tmp_path: Path) -> None:
     assert "simulated" in up.stderr
     gateway = up.stdout.split()[1]
     body = json.dumps({"model": "demo", "prompt": "The", "max_tokens": 3}).encode()
-    with urllib.request.urlopen(f"{gateway}/v1/completions", body, timeout=30) as answer:
-        assert json.load(answer)["usage"]["completion_tokens"] == 3
+    with urllib.request.urlopen(f"{gateway}/v1/completions", body, timeout=30) as response:
+        assert json.load(response)["usage"]["completion_tokens"] == 3
     # the context that it wrote is enough for every other command
     groups = json.loads(dev("get", "groups", "-o", "json").stdout)["items"]
     assert [(g["metadata"]["name"], g["status"]["phase"]) for g in groups] == [("a", "Ready"), ("b", "Ready")]
     before = pids(dev)
     assert set(before) == {"etcd", "noded", "gateway"}
-    again = dev("dev", "up")
-    assert again.returncode == 0, again.stderr
+    second_up = dev("dev", "up")
+    assert second_up.returncode == 0, second_up.stderr
     assert pids(dev) == before
     other = dev("dev", "up", "--engine", "sglang", XDG_CACHE_HOME=str(tmp_path / "empty"))
     assert other.returncode in (2, 6)
     # a daemon that was killed leaves its engines alone; down finds them all the same
     states = (tmp_path / "s" / "infctl" / "dev" / "node" / "groups").glob("*.json")
-    held = [json.loads(state.read_text())["container"].partition(":")[2] for state in states]
+    containers = [json.loads(state.read_text())["container"].partition(":")[2] for state in states]
     os.kill(before["noded"], signal.SIGKILL)
     down = dev("dev", "down")
     assert down.returncode == 0, down.stderr
     assert "gateway, etcd, 8 engine processes" in down.stdout
     assert living(tmp_path) == []
-    assert len(held) == 2 and not any(Path(place).exists() for place in held if place.startswith("/"))
+    assert len(containers) == 2 and not any(
+        Path(container).exists() for container in containers if container.startswith("/")
+    )
     assert dev("dev", "down").stdout == "nothing was running\n"
     assert dev("get", "groups").returncode == 2  # the context is gone
 

@@ -11,7 +11,7 @@ import yaml
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.keys import Keys
 from infctl.view.schema import FOLDER
-from tests.cli.test_apply import stored
+from tests.cli.test_apply import stored_kv
 from tests.cli.test_get import golden
 from tests.support.processes.command import Run
 
@@ -40,78 +40,78 @@ NEW_GROUP = (
 BOTH = f"{NEW_POOL}---\n{NEW_GROUP}"
 
 
-def start(infctl: Run, cluster: str) -> dict[str, str]:
+def apply_initial(infctl: Run, cluster: str) -> dict[str, str]:
     env = {"INFCTL_CLUSTER": cluster}
     assert infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env).returncode == 0
     return env
 
 
 def revision(endpoint: str) -> int:
-    async def ask() -> int:
+    async def read_revision() -> int:
         store = EtcdStore([endpoint])
         try:
             return (await store.range(Keys("diff").root)).revision
         finally:
             await store.close()
 
-    return asyncio.run(ask())
+    return asyncio.run(read_revision())
 
 
-def test_a_change_is_shown_in_canonical_form_and_nothing_is_written(infctl: Run, endpoint: str) -> None:
-    env = start(infctl, "diff1")
+def test_diff_is_canonical_and_writes_nothing(infctl: Run, endpoint: str) -> None:
+    env = apply_initial(infctl, "diff1")
     before = revision(endpoint)
-    done = infctl("diff", "-f", "-", stdin=BOTH, **env)
-    assert (done.returncode, done.stderr) == (1, "")
-    golden("diff/changed.txt", done.stdout)
+    process = infctl("diff", "-f", "-", stdin=BOTH, **env)
+    assert (process.returncode, process.stderr) == (1, "")
+    golden("diff/changed.txt", process.stdout)
     assert revision(endpoint) == before
 
 
 def test_json_lists_each_field_and_when_it_takes_effect(infctl: Run) -> None:
-    env = start(infctl, "diff2")
-    done = infctl("diff", "-f", "-", "-o", "json", stdin=BOTH, **env)
-    assert (done.returncode, done.stderr) == (1, "")
-    golden("diff/changed.json", done.stdout)
+    env = apply_initial(infctl, "diff2")
+    process = infctl("diff", "-f", "-", "-o", "json", stdin=BOTH, **env)
+    assert (process.returncode, process.stderr) == (1, "")
+    golden("diff/changed.json", process.stdout)
     as_yaml = infctl("diff", "-f", "-", "-o", "yaml", stdin=BOTH, **env)
-    assert yaml.safe_load(as_yaml.stdout) == json.loads(done.stdout)
-    jsonschema.validate(json.loads(done.stdout), json.loads((FOLDER / "diff.json").read_text()))
+    assert yaml.safe_load(as_yaml.stdout) == json.loads(process.stdout)
+    jsonschema.validate(json.loads(process.stdout), json.loads((FOLDER / "diff.json").read_text()))
 
 
 def test_new_objects_are_shown_whole(infctl: Run) -> None:
-    done = infctl("diff", "-f", "-", stdin=f"{POOL}---\n{GROUP}", INFCTL_CLUSTER="diff3")
-    assert (done.returncode, done.stderr) == (1, "")
-    golden("diff/new.txt", done.stdout)
+    process = infctl("diff", "-f", "-", stdin=f"{POOL}---\n{GROUP}", INFCTL_CLUSTER="diff3")
+    assert (process.returncode, process.stderr) == (1, "")
+    golden("diff/new.txt", process.stdout)
 
 
 def test_nothing_to_change_is_exit_code_0_and_silence(infctl: Run) -> None:
-    env = start(infctl, "diff4")
+    env = apply_initial(infctl, "diff4")
     # written otherwise, and the same in canonical form
     same = GROUP.replace("node: n", "hosts: [{node: n}]\n  tensorParallel: 1\n  drain: {killGraceSeconds: 30}")
-    done = infctl("diff", "-f", "-", stdin=same, **env)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    process = infctl("diff", "-f", "-", stdin=same, **env)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "", "")
     (item,) = json.loads(infctl("diff", "-f", "-", "-o", "json", stdin=same, **env).stdout)["items"]
     assert (item["outcome"], item["changes"]) == ("unchanged", [])
 
 
 def test_after_applying_there_is_no_difference(infctl: Run, endpoint: str) -> None:
-    env = start(infctl, "diff5")
+    env = apply_initial(infctl, "diff5")
     key = Keys("diff5").group_spec("g")
-    have = stored(endpoint, key)
-    assert have is not None
-    value = json.loads(have.value)
+    kv = stored_kv(endpoint, key)
+    assert kv is not None
+    value = json.loads(kv.value)
     # what a newer version wrote beside ours, also inside
     newer = {**value, "from_the_future": 1, "restart": {**value["restart"], "patience": 2}}
-    stored(endpoint, key, json.dumps(newer).encode())
+    stored_kv(endpoint, key, json.dumps(newer).encode())
     assert infctl("diff", "-f", "-", stdin=GROUP, **env).returncode == 0
     assert infctl("apply", "-f", "-", stdin=BOTH, **env).returncode == 0
     assert infctl("diff", "-f", "-", stdin=BOTH, **env).returncode == 0
-    after = stored(endpoint, key)
+    after = stored_kv(endpoint, key)
     assert after is not None
-    found = json.loads(after.value)
-    assert (found["from_the_future"], found["restart"]["patience"], found["restart"]["attempts"]) == (1, 2, 9)
+    record = json.loads(after.value)
+    assert (record["from_the_future"], record["restart"]["patience"], record["restart"]["attempts"]) == (1, 2, 9)
 
 
 def test_colour_only_when_enabled(infctl: Run) -> None:
-    env = start(infctl, "diff6")
+    env = apply_initial(infctl, "diff6")
     coloured = infctl("diff", "-f", "-", stdin=NEW_POOL, FORCE_COLOR="1", **env).stdout
     assert "\x1b[31m-  minReady: 1\x1b[0m" in coloured
     assert "\x1b[32m+  minReady: 2\x1b[0m" in coloured
@@ -125,21 +125,21 @@ def test_errors_are_never_exit_code_1(infctl: Run, endpoint: str) -> None:
     assert infctl("diff", "-f", "-", stdin=GROUP, INFCTL_CLUSTER="diff7").returncode == 5
     assert infctl("diff", "-f", "-", "-o", "table", stdin=GROUP, INFCTL_CLUSTER="diff7").returncode == 2
     assert infctl("diff", "-f", "-", stdin=GROUP, INFCTL_ENDPOINTS="127.0.0.1:1").returncode == 3
-    stored(endpoint, Keys("diff7").pool_spec("p"), b"not json")
+    stored_kv(endpoint, Keys("diff7").pool_spec("p"), b"not json")
     unreadable = infctl("diff", "-f", "-", stdin=POOL, INFCTL_CLUSTER="diff7")
     assert (unreadable.returncode, unreadable.stdout) == (7, "")
     assert "BadRecord" in unreadable.stderr
 
 
-def test_a_policy_is_a_document_like_the_others(infctl: Run) -> None:
+def test_policy_diff(infctl: Run) -> None:
     head = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec:\n"
     policy = f"{head}  xids: [{{number: 94, class: app, reason: our model survives it}}]\n"
     env = {"INFCTL_CLUSTER": "diff8"}
-    done = infctl("apply", "-f", "-", stdin=policy, **env)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "policy/default created\n", "")
-    done = infctl("diff", "-f", "-", stdin=f"{policy}  gpuReset: {{enabled: true}}\n", **env)
-    assert (done.returncode, done.stderr) == (1, "")
-    golden("diff/policy.txt", done.stdout)
-    done = infctl("apply", "-f", "-", stdin=f"{policy}  gpuReset: {{enabled: true}}\n", **env)
-    assert done.stdout == "policy/default configured (now: gpuReset.enabled)\n"
+    process = infctl("apply", "-f", "-", stdin=policy, **env)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "policy/default created\n", "")
+    process = infctl("diff", "-f", "-", stdin=f"{policy}  gpuReset: {{enabled: true}}\n", **env)
+    assert (process.returncode, process.stderr) == (1, "")
+    golden("diff/policy.txt", process.stdout)
+    process = infctl("apply", "-f", "-", stdin=f"{policy}  gpuReset: {{enabled: true}}\n", **env)
+    assert process.stdout == "policy/default configured (now: gpuReset.enabled)\n"
     assert infctl("diff", "-f", "-", stdin=policy.replace("app", "apps"), **env).returncode == 2

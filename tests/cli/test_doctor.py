@@ -9,14 +9,14 @@ from tests.support.processes.command import Run
 
 
 def test_doctor_reports_problems_and_fixes(infctl: Run) -> None:
-    done = infctl("doctor", "-o", "json")
-    report = json.loads(done.stdout)
+    process = infctl("doctor", "-o", "json")
+    report = json.loads(process.stdout)
     shipped("cluster-report.json").validate(report)
     answers = {check["check"]: check["answer"] for check in report["checks"]}
     assert (answers["alarms"], answers["space"]) == ("ok", "ok")
     # the records of the golden cluster are old, and none has a lease
     assert (answers["clocks"], answers["stale keys"]) == ("bad", "warn")
-    assert (done.returncode, report["answer"], done.stderr) == (1, "bad", "")
+    assert (process.returncode, report["answer"], process.stderr) == (1, "bad", "")
     table = infctl("doctor")
     assert table.returncode == 1
     assert "\nBAD " in table.stdout and "\nWhat to do\n" in table.stdout
@@ -24,6 +24,6 @@ def test_doctor_reports_problems_and_fixes(infctl: Run) -> None:
 
 
 def test_unreachable_etcd_exits_3(infctl: Run) -> None:
-    done = infctl("doctor", "--endpoints", "127.0.0.1:1")
-    assert done.returncode == 3
-    assert "127.0.0.1:1 is not responding" in done.stdout
+    process = infctl("doctor", "--endpoints", "127.0.0.1:1")
+    assert process.returncode == 3
+    assert "127.0.0.1:1 is not responding" in process.stdout

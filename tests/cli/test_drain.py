@@ -16,11 +16,11 @@ from infctl.store.records import NodeStatus
 from tests.support.processes.command import Run
 from tests.support.store.etcd import store_on
 
-WHERE = {"INFCTL_CLUSTER": "golden"}
+CLUSTER_ENV = {"INFCTL_CLUSTER": "golden"}
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "message"),
     [
         (("drain", "group/a"), 2, "pass --yes"),
         (("restart", "group/a"), 2, "pass --yes"),
@@ -39,31 +39,31 @@ WHERE = {"INFCTL_CLUSTER": "golden"}
         (("drain", "group/a", "--yes", "--deadline", "0s"), 2, "90s, 15m or 2h"),
     ],
 )
-def test_invalid_requests_are_rejected(infctl: Run, words: tuple[str, ...], code: int, said: str) -> None:
-    done = infctl(*words, **WHERE)
-    assert (done.returncode, done.stdout) == (code, "")
-    assert said in done.stderr
+def test_invalid_requests_are_rejected(infctl: Run, words: tuple[str, ...], code: int, message: str) -> None:
+    process = infctl(*words, **CLUSTER_ENV)
+    assert (process.returncode, process.stdout) == (code, "")
+    assert message in process.stderr
 
 
 def test_plan_shows_deadlines_and_blocking_rules(infctl: Run) -> None:
-    done = infctl("drain", "group/a", **WHERE)
-    first, times, group, *_ = done.stderr.splitlines()
+    process = infctl("drain", "group/a", **CLUSTER_ENV)
+    first, times, group, *_ = process.stderr.splitlines()
     assert first == "drain group/a: 1 group, no streams in flight"
     assert "SIGTERM" in times and "SIGKILL" in times and "15m00s in total" in times
     assert group == "  group/a: ready, no streams; waits for MinReady: pool/p needs 2 ready, 0 would be left"
 
 
 def test_a_node_with_a_lost_gpu_stays_cordoned_after_a_check(infctl: Run) -> None:
-    for node, said in (("n1", "n1 stays cordoned: gpu/gpu-8a3f9d11-0000-0000-0000-000000000002 is lost (xid-79)"),
+    for node, message in (("n1", "n1 stays cordoned: gpu/gpu-8a3f9d11-0000-0000-0000-000000000002 is lost (xid-79)"),
                        ("n2", "n2 stays cordoned: its daemon is not responding")):  # fmt: skip
-        done = infctl("uncordon", f"node/{node}", "--after-check", **WHERE)
-        assert (done.returncode, done.stdout) == (6, "")
-        assert said in done.stderr
+        process = infctl("uncordon", f"node/{node}", "--after-check", **CLUSTER_ENV)
+        assert (process.returncode, process.stdout) == (6, "")
+        assert message in process.stderr
 
 
 def test_cordon_works_without_a_daemon_and_is_audited(infctl: Run, endpoint: str) -> None:
     keys = Keys("cordon1")
-    where = {"INFCTL_CLUSTER": "cordon1"}
+    env = {"INFCTL_CLUSTER": "cordon1"}
     status = NodeStatus(node="n1", cpus=1)
 
     async def prepare() -> None:
@@ -77,13 +77,13 @@ def test_cordon_works_without_a_daemon_and_is_audited(infctl: Run, endpoint: str
         return [(decode(Intent, a.value).kind, decode(IntentStatus, b.value).outcome, bool(a.lease)) for a, b in pairs]
 
     asyncio.run(prepare())
-    assert infctl("cordon", "node/n1", "-m", "fan", **where).stdout == "node/n1 cordoned\n"
-    assert infctl("cordon", "node/n1", **where).stdout == "node/n1 already cordoned\n"
-    (node,) = json.loads(infctl("get", "nodes", "-o", "json", **where).stdout)["items"]
+    assert infctl("cordon", "node/n1", "-m", "fan", **env).stdout == "node/n1 cordoned\n"
+    assert infctl("cordon", "node/n1", **env).stdout == "node/n1 already cordoned\n"
+    (node,) = json.loads(infctl("get", "nodes", "-o", "json", **env).stdout)["items"]
     assert (node["spec"]["cordoned"], node["spec"]["reason"]) == (True, "fan")
-    assert "node.cordoned" in infctl("get", "events", "--for", "node/n1", **where).stdout
-    assert infctl("uncordon", "node/n1", **where).stdout == "node/n1 uncordoned\n"
-    assert infctl("uncordon", "node/n1", **where).stdout == "node/n1 was not cordoned\n"
+    assert "node.cordoned" in infctl("get", "events", "--for", "node/n1", **env).stdout
+    assert infctl("uncordon", "node/n1", **env).stdout == "node/n1 uncordoned\n"
+    assert infctl("uncordon", "node/n1", **env).stdout == "node/n1 was not cordoned\n"
     assert asyncio.run(intents()) == [("cordon", "cordoned", True), ("uncordon", "uncordoned", True)]
 
 

@@ -46,37 +46,37 @@ DOCS = Path(__file__).parents[2] / "docs"
     ],
 )
 def test_error_format(infctl: Run, words: list[str], code: int, first: str, hint: str) -> None:
-    done = infctl(*words)
-    assert done.returncode == code, done.stderr
-    assert done.stdout == ""
-    lines = done.stderr.splitlines()
-    told = [line for line in lines if line.startswith("error: ")]
-    assert len(told) == 1
-    assert told[0].startswith(f"error: {first}")
+    process = infctl(*words)
+    assert process.returncode == code, process.stderr
+    assert process.stdout == ""
+    lines = process.stderr.splitlines()
+    error_lines = [line for line in lines if line.startswith("error: ")]
+    assert len(error_lines) == 1
+    assert error_lines[0].startswith(f"error: {first}")
     assert any(re.fullmatch(r"  reason: [A-Z][A-Za-z]+", line) for line in lines)
     assert not hint or any(line.startswith("  hint: ") and hint in line for line in lines)
 
 
 def test_json_error_is_one_line(infctl: Run) -> None:
-    done = infctl("get", "group/b", "-o", "json")
-    assert (done.returncode, done.stdout) == (5, "")
-    (line,) = done.stderr.splitlines()
+    process = infctl("get", "group/b", "-o", "json")
+    assert (process.returncode, process.stdout) == (5, "")
+    (line,) = process.stderr.splitlines()
     assert json.loads(line) == {
         "error": {"reason": "NotFound", "message": "group/b not found", "hint": "infctl get groups", "exitCode": 5}
     }
 
 
 def test_an_unreachable_store_is_3(infctl: Run) -> None:
-    done = infctl("get", "nodes", "--endpoints", "127.0.0.1:1")
-    assert (done.returncode, done.stdout) == (3, "")
-    assert "StoreUnavailable" in done.stderr
+    process = infctl("get", "nodes", "--endpoints", "127.0.0.1:1")
+    assert (process.returncode, process.stdout) == (3, "")
+    assert "StoreUnavailable" in process.stderr
 
 
 def test_missing_cluster_gives_a_hint(infctl: Run) -> None:
-    done = infctl("get", "nodes", INFCTL_ENDPOINTS="")
-    assert done.returncode == 2
-    assert "reason: NoCluster" in done.stderr
-    assert "infctl dev up" in done.stderr
+    process = infctl("get", "nodes", INFCTL_ENDPOINTS="")
+    assert process.returncode == 2
+    assert "reason: NoCluster" in process.stderr
+    assert "infctl dev up" in process.stderr
 
 
 @pytest.mark.cold_start
@@ -86,10 +86,10 @@ def test_a_broken_pipe_is_141_and_silent(words: list[str]) -> None:
     os.close(reader)
     try:
         argv = [sys.executable, "-m", "infctl.cli.entry", *words]
-        done = subprocess.run(argv, stdout=writer, stderr=subprocess.PIPE, timeout=30)
+        process = subprocess.run(argv, stdout=writer, stderr=subprocess.PIPE, timeout=30)
     finally:
         os.close(writer)
-    assert (done.returncode, done.stderr) == (141, b"")
+    assert (process.returncode, process.stderr) == (141, b"")
 
 
 @pytest.mark.cold_start
@@ -97,14 +97,14 @@ def test_a_broken_pipe_is_141_and_silent(words: list[str]) -> None:
 def test_full_disk_is_reported(words: list[str]) -> None:
     with open("/dev/full", "w") as full:
         argv = [sys.executable, "-m", "infctl.cli.entry", *words]
-        done = subprocess.run(argv, stdout=full, stderr=subprocess.PIPE, text=True, timeout=30)
-    said = "error: cannot write output: No space left on device\n  reason: NotWritten\n"
-    assert (done.returncode, done.stderr) == (1, said)
+        process = subprocess.run(argv, stdout=full, stderr=subprocess.PIPE, text=True, timeout=30)
+    message = "error: cannot write output: No space left on device\n  reason: NotWritten\n"
+    assert (process.returncode, process.stderr) == (1, message)
 
 
 def test_the_table_of_exit_codes_is_the_documented_one(infctl: Run) -> None:
-    told = infctl("help", "exit-codes").stdout
+    table = infctl("help", "exit-codes").stdout
     page = (DOCS / "reference" / "exit-codes.md").read_text()
     for code, text in EXIT_CODES:
-        assert f"{code:>4}  {text}" in told
+        assert f"{code:>4}  {text}" in table
         assert f"| {code} | {text} |" in page

@@ -29,32 +29,32 @@ Infctl = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    authority = Authority(tmp_path_factory.mktemp("tls") / "ours")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    ca = Authority(tmp_path_factory.mktemp("tls") / "ours")
     for name in ("server", "client", "other"):
-        authority.issue(name)
-    authority.issue("old", expired=True)
-    (authority.folder / "text.pem").write_text("no certificate\n")
-    authority.lock("client", "secret", "locked.key")
-    Authority(authority.folder / "foreign").issue("client")
-    return authority
+        ca.issue(name)
+    ca.issue("old", expired=True)
+    (ca.folder / "text.pem").write_text("no certificate\n")
+    ca.lock("client", "secret", "locked.key")
+    Authority(ca.folder / "foreign").issue("client")
+    return ca
 
 
 @pytest.fixture(scope="module")
-def etcd(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def etcd(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """host:port; the server lives in a loop of its own, in a thread."""
     folder = tmp_path_factory.mktemp("etcd")
-    found: list[str] = []
+    endpoints: list[str] = []
     up = threading.Event()
     down = threading.Event()
 
     async def serve() -> None:
-        async with tls_etcd(BINARIES[0], folder, ours, "server") as endpoint:
-            store = EtcdStore([endpoint], tls=ours.files("client"))
+        async with tls_etcd(BINARIES[0], folder, authority, "server") as endpoint:
+            store = EtcdStore([endpoint], tls=authority.files("client"))
             await answering(store)
             await store.put(Keys("default").pool_spec("p"), encode(PoolSpec(name="p", model="llama")))
             await store.close()
-            found.append(endpoint)
+            endpoints.append(endpoint)
             up.set()
             await asyncio.to_thread(down.wait)
 
@@ -62,7 +62,7 @@ def etcd(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     thread.start()
     try:
         assert up.wait(100)
-        yield found[0]
+        yield endpoints[0]
     finally:
         down.set()
         thread.join(20)
@@ -72,62 +72,66 @@ def etcd(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def infctl(etcd: str, tmp_path: Path) -> Infctl:
     def run(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
         clean = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
-        full = {**clean, "HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path / "c"), **env}
+        full_env = {**clean, "HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path / "c"), **env}
         argv = [sys.executable, "-m", "infctl.cli.entry", *words]
-        return subprocess.run(argv, capture_output=True, text=True, timeout=30, env=full)
+        return subprocess.run(argv, capture_output=True, text=True, timeout=30, env=full_env)
 
     return run
 
 
-def given(folder: Path, ca: str, cert: str, key: str) -> dict[str, str]:
+def tls_env(folder: Path, ca: str, cert: str, key: str) -> dict[str, str]:
     words = {"INFCTL_ETCD_CA": ca, "INFCTL_ETCD_CERT": cert, "INFCTL_ETCD_KEY": key}
     return {name: str(folder / word) for name, word in words.items() if word}
 
 
-def test_tls_variables_apply_to_the_endpoints_flag(infctl: Infctl, etcd: str, ours: Authority) -> None:
-    files = given(ours.folder, "ca.pem", "client.pem", "client.key")
-    done = infctl("get", "pools", "-o", "name", "--endpoints", etcd, **files)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "pool/p\n", "")
+def test_tls_variables_apply_to_the_endpoints_flag(infctl: Infctl, etcd: str, authority: Authority) -> None:
+    files = tls_env(authority.folder, "ca.pem", "client.pem", "client.key")
+    process = infctl("get", "pools", "-o", "name", "--endpoints", etcd, **files)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "pool/p\n", "")
     again = infctl("get", "pools", "-o", "name", INFCTL_ENDPOINTS=f"https://{etcd}", **files)
     assert (again.returncode, again.stdout) == (0, "pool/p\n")
 
 
-def test_context_tls_paths_are_relative_to_its_file(infctl: Infctl, etcd: str, ours: Authority, tmp_path: Path) -> None:
+def test_context_tls_paths_are_relative_to_its_file(
+    infctl: Infctl, etcd: str, authority: Authority, tmp_path: Path
+) -> None:
     folder = tmp_path / "c" / "infctl"
     folder.mkdir(parents=True)
     for name in ("ca.pem", "client.pem", "client.key"):
-        (folder / name).write_bytes((ours.folder / name).read_bytes())
+        (folder / name).write_bytes((authority.folder / name).read_bytes())
     text = f'current = "prod"\n[contexts.prod]\nendpoints = ["{etcd}"]\ncluster = "default"\nca = "ca.pem"\n'
     (folder / "config.toml").write_text(text + 'cert = "client.pem"\nkey = "client.key"\n')
-    wrong = given(ours.folder / "foreign", "ca.pem", "client.pem", "client.key")
-    done = infctl("get", "pools", "-o", "name", **wrong)
-    assert (done.returncode, done.stdout) == (0, "pool/p\n"), done.stderr
+    wrong = tls_env(authority.folder / "foreign", "ca.pem", "client.pem", "client.key")
+    process = infctl("get", "pools", "-o", "name", **wrong)
+    assert (process.returncode, process.stdout) == (0, "pool/p\n"), process.stderr
     view = json.loads(infctl("config", "view", "-o", "json").stdout)
-    told = {"ca": str(folder / "ca.pem"), "cert": str(folder / "client.pem"), "key": str(folder / "client.key")}
-    assert view["effective"]["etcdTls"] == view["contexts"][0]["spec"]["etcdTls"] == {**told, "serverName": None}
+    paths = {"ca": str(folder / "ca.pem"), "cert": str(folder / "client.pem"), "key": str(folder / "client.key")}
+    assert view["effective"]["etcdTls"] == view["contexts"][0]["spec"]["etcdTls"] == {**paths, "serverName": None}
     assert f"as {folder}/client.pem (context prod)" in infctl("config", "view").stdout
 
 
-def test_a_tab_press_gets_names_over_tls(infctl: Infctl, etcd: str, ours: Authority, tmp_path: Path) -> None:
-    files = given(ours.folder, "ca.pem", "client.pem", "client.key")
+def test_a_tab_press_gets_names_over_tls(infctl: Infctl, etcd: str, authority: Authority, tmp_path: Path) -> None:
+    files = tls_env(authority.folder, "ca.pem", "client.pem", "client.key")
     script = (
         "from infctl.client import names; names.DEADLINE = 10.0; "
         f"print(names.known_names('pool', {etcd!r}), names.known_names('pool', 'https://{etcd}'))"
     )
     env = {**os.environ, **files, "HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, env=env)
-    assert done.stdout == "['p'] ['p']\n", done.stderr
+    process = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, env=env)
+    assert process.stdout == "['p'] ['p']\n", process.stderr
 
 
-def test_doctor_reports_expiring_client_and_server_certificates(infctl: Infctl, etcd: str, ours: Authority) -> None:
+def test_doctor_reports_expiring_client_and_server_certificates(
+    infctl: Infctl, etcd: str, authority: Authority
+) -> None:
     """Those of these tests live for two days."""
-    done = infctl(
-        "doctor", "--endpoints", etcd, "-o", "json", **given(ours.folder, "ca.pem", "client.pem", "client.key")
+    process = infctl(
+        "doctor", "--endpoints", etcd, "-o", "json", **tls_env(authority.folder, "ca.pem", "client.pem", "client.key")
     )
-    checks = [c for c in json.loads(done.stdout)["checks"] if c["check"] == "certificates"]
-    said = {c["message"].partition(" expires")[0] for c in checks if c["answer"] == "bad"}
-    assert said == {str(ours.folder / "ca.pem"), str(ours.folder / "client.pem"), f"etcd {etcd}"}
-    assert done.returncode == 1
+    checks = [c for c in json.loads(process.stdout)["checks"] if c["check"] == "certificates"]
+    expiring = {c["message"].partition(" expires")[0] for c in checks if c["answer"] == "bad"}
+    assert expiring == {str(authority.folder / "ca.pem"), str(authority.folder / "client.pem"), f"etcd {etcd}"}
+    assert process.returncode == 1
 
 
 @pytest.mark.parametrize(
@@ -140,12 +144,12 @@ def test_doctor_reports_expiring_client_and_server_certificates(infctl: Infctl, 
     ],
 )
 def test_tls_failures_have_specific_reasons(
-    infctl: Infctl, etcd: str, ours: Authority, ca: str, cert: str, key: str, reason: str, message: str, hint: str
+    infctl: Infctl, etcd: str, authority: Authority, ca: str, cert: str, key: str, reason: str, message: str, hint: str
 ) -> None:
-    done = infctl("get", "pools", "--endpoints", etcd, **given(ours.folder, ca, cert, key))
-    assert (done.returncode, done.stdout) == (3, "")
-    assert f"  reason: {reason}\n" in done.stderr
-    assert message in done.stderr and hint in done.stderr.partition("hint: ")[2]
+    process = infctl("get", "pools", "--endpoints", etcd, **tls_env(authority.folder, ca, cert, key))
+    assert (process.returncode, process.stdout) == (3, "")
+    assert f"  reason: {reason}\n" in process.stderr
+    assert message in process.stderr and hint in process.stderr.partition("hint: ")[2]
 
 
 @pytest.mark.parametrize(
@@ -161,9 +165,9 @@ def test_tls_failures_have_specific_reasons(
     ],
 )
 def test_invalid_tls_files_are_configuration_errors(
-    infctl: Infctl, etcd: str, ours: Authority, ca: str, cert: str, key: str, message: str
+    infctl: Infctl, etcd: str, authority: Authority, ca: str, cert: str, key: str, message: str
 ) -> None:
-    done = infctl("get", "pools", "--endpoints", etcd, **given(ours.folder, ca, cert, key))
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "error: TLS for etcd (--endpoints): " in done.stderr and message in done.stderr
-    assert "PRIVATE" not in done.stderr
+    process = infctl("get", "pools", "--endpoints", etcd, **tls_env(authority.folder, ca, cert, key))
+    assert (process.returncode, process.stdout) == (2, "")
+    assert "error: TLS for etcd (--endpoints): " in process.stderr and message in process.stderr
+    assert "PRIVATE" not in process.stderr

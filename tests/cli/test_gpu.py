@@ -38,7 +38,7 @@ def with_store(endpoint: str, body: Body) -> None:
     asyncio.run(run())
 
 
-def written(endpoint: str, cluster: str, **more: Record) -> Keys:
+def write_cluster(endpoint: str, cluster: str, **node_records: Record) -> Keys:
     """Two GPUs on n1, and what a fault of the second led to; among it things that have nothing to do with it."""
     keys = Keys(cluster)
 
@@ -56,7 +56,7 @@ def written(endpoint: str, cluster: str, **more: Record) -> Keys:
         keys.event("e0"): event("00.000", "fault.written", "group/a", "n1-f3"),
         keys.event("e6"): event("04.250", "fault.written", "group/z", "other"),
         keys.event("e7"): event("04.260", "gpu.finding-opened", f"gpu/{NAMES[0]}", "n1-f9"),
-        **{getattr(keys, name)("n1"): record for name, record in more.items()},
+        **{getattr(keys, name)("n1"): record for name, record in node_records.items()},
     }
 
     async def put(store: EtcdStore) -> None:
@@ -68,10 +68,10 @@ def written(endpoint: str, cluster: str, **more: Record) -> Keys:
 
 
 def test_the_timeline_goes_from_the_gpu_to_the_streams(infctl: Run, endpoint: str) -> None:
-    env = {"INFCTL_CLUSTER": written(endpoint, "gpu1").cluster}
-    done = infctl("gpu", "events", "n1/1", "--no-headers", **env)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert [tuple(line.split()[2:4]) for line in done.stdout.splitlines()] == [
+    env = {"INFCTL_CLUSTER": write_cluster(endpoint, "gpu1").cluster}
+    process = infctl("gpu", "events", "n1/1", "--no-headers", **env)
+    assert (process.returncode, process.stderr) == (0, "")
+    assert [tuple(line.split()[2:4]) for line in process.stdout.splitlines()] == [
         ("fault.written", "group/a"),
         ("gpu.finding-closed", f"gpu/{NAMES[1]}"),
         ("gpu.finding-opened", f"gpu/{NAMES[1]}"),
@@ -82,22 +82,22 @@ def test_the_timeline_goes_from_the_gpu_to_the_streams(infctl: Run, endpoint: st
     document = json.loads(infctl("gpu", "events", "gpu-8a3f9", "--fault", "n1-f7", "-o", "json", **env).stdout)
     assert document["kind"] == "EventList"
     assert [item["metadata"]["name"] for item in document["items"]] == ["e2", "e3", "e4", "e5"]
-    done = infctl("gpu", "events", "n1/1", "--fault", "n1-f99", **env)
-    assert (done.returncode, done.stdout) == (0, "")
-    assert "no events for gpu/" in done.stderr
+    process = infctl("gpu", "events", "n1/1", "--fault", "n1-f99", **env)
+    assert (process.returncode, process.stdout) == (0, "")
+    assert "no events for gpu/" in process.stderr
 
 
-def snapshot() -> Snapshot:
-    s = Snapshot()
+def make_snapshot() -> Snapshot:
+    snapshot = Snapshot()
     moved = GpuRecord(name=NAMES[0], uuid=UUIDS[0], pci="00000000:99:00", index=7)
     twin = GpuRecord(name="n2-pci-00000000-18-00", pci="00000000:18:00", index=0)
-    s.node_status = {
+    snapshot.node_status = {
         "n1": NodeStatus(node="n1", gpus=gpus()),
         "n2": NodeStatus(node="n2", gpus=[twin]),
         "old": NodeStatus(node="old", gpus=[moved]),
     }
-    s.node_leases = {n: NodeLease(node=n, boot_id="b", incarnation="i") for n in ("n1", "n2")}
-    return s
+    snapshot.node_leases = {n: NodeLease(node=n, boot_id="b", incarnation="i") for n in ("n1", "n2")}
+    return snapshot
 
 
 @pytest.mark.parametrize(
@@ -118,34 +118,34 @@ def snapshot() -> Snapshot:
     ],
 )
 def test_gpu_lookup(word: str, at: tuple[str, int]) -> None:
-    found = find_gpu(snapshot(), word)
-    assert (found.node, found.record.index) == at
+    gpu = find_gpu(make_snapshot(), word)
+    assert (gpu.node, gpu.record.index) == at
 
 
 @pytest.mark.parametrize("word", ["gpu-8a3f", "18:00", "gpu"])
 def test_ambiguous_gpu_lists_the_matches(word: str) -> None:
     with pytest.raises(UsageError, match=r"matches [23] GPUs") as caught:
-        find_gpu(snapshot(), word)
+        find_gpu(make_snapshot(), word)
     assert "(n1/0)" in caught.value.message
 
 
 @pytest.mark.parametrize("word", ["", "gpu-", "gpu/", "n1/9", "n9/0", "n1/", "99:99", "x" * 300, "n1/00000000000000"])
 def test_unknown_gpu_is_not_found(word: str) -> None:
     with pytest.raises(NotFound, match="no GPU"):
-        find_gpu(snapshot(), word)
+        find_gpu(make_snapshot(), word)
 
 
 def test_gpus_of_an_unresponsive_node_are_unknown(infctl: Run, endpoint: str) -> None:
-    env = {"INFCTL_CLUSTER": written(endpoint, "gpu2").cluster}
+    env = {"INFCTL_CLUSTER": write_cluster(endpoint, "gpu2").cluster}
     items = json.loads(infctl("get", "gpus", "-o", "json", **env).stdout)["items"]
     assert [(i["status"]["state"], i["status"]["reason"]) for i in items] == [("unknown", "LeaseGone")] * 2
     assert len(items[1]["status"]["findings"]) == 2
-    done = infctl("gpu", "show", "n1/1", **env)
-    assert done.returncode == 0
-    assert done.stdout.startswith(
+    process = infctl("gpu", "show", "n1/1", **env)
+    assert process.returncode == 0
+    assert process.stdout.startswith(
         f"gpu/{NAMES[1]}  unknown: the daemon on node/n1 is not responding; last reported state: lost"
     )
-    assert done.stderr == "note: no sample: the daemon on node/n1 is not responding\n"
+    assert process.stderr == "note: no sample: the daemon on node/n1 is not responding\n"
 
 
 def test_ls_is_get_gpus(infctl: Run) -> None:
@@ -189,7 +189,7 @@ SAMPLE: dict[str, Any] = {
 }
 
 
-async def shown(endpoint: str, infctl: Run, cluster: str, body: Any, status: int = 200) -> tuple[int, str, str]:
+async def run_show(endpoint: str, infctl: Run, cluster: str, body: Any, status: int = 200) -> tuple[int, str, str]:
     """`gpu show n1/1` where the daemon of n1 answers so."""
 
     async def answer(request: web.Request) -> web.Response:
@@ -205,15 +205,15 @@ async def shown(endpoint: str, infctl: Run, cluster: str, body: Any, status: int
     port = runner.addresses[0][1]
     lease = NodeLease(node="n1", boot_id="b", incarnation="i", address=f"127.0.0.1:{port}")
     try:
-        await asyncio.to_thread(written, endpoint, cluster, node_lease=lease)
-        done = await asyncio.to_thread(infctl, "gpu", "show", "n1/1", INFCTL_CLUSTER=cluster)
-        return done.returncode, done.stdout, done.stderr
+        await asyncio.to_thread(write_cluster, endpoint, cluster, node_lease=lease)
+        process = await asyncio.to_thread(infctl, "gpu", "show", "n1/1", INFCTL_CLUSTER=cluster)
+        return process.returncode, process.stdout, process.stderr
     finally:
         await runner.cleanup()
 
 
 async def test_show_has_the_sample_of_the_daemon(infctl: Run, endpoint: str) -> None:
-    code, out, err = await shown(endpoint, infctl, "gpu3", SAMPLE)
+    code, out, err = await run_show(endpoint, infctl, "gpu3", SAMPLE)
     assert (code, err) == (0, "")
     assert out.startswith(f"gpu/{NAMES[1]}  lost: xid-79: GPU has fallen off the bus\n")
     lines = [" ".join(line.split()) for line in out.splitlines()]
@@ -248,7 +248,7 @@ async def test_show_has_the_sample_of_the_daemon(infctl: Run, endpoint: str) -> 
     ids=["no-object", "other-types", "no-gpu", "old-daemon", "no-token"],
 )
 async def test_daemon_error_is_only_a_note(infctl: Run, endpoint: str, body: Any, status: int, note: str) -> None:
-    code, out, err = await shown(endpoint, infctl, "gpu4", body, status)
+    code, out, err = await run_show(endpoint, infctl, "gpu4", body, status)
     assert code == 0
     assert out.startswith(f"gpu/{NAMES[1]}  lost")
     assert err.startswith("note: no sample: ")
@@ -257,8 +257,8 @@ async def test_daemon_error_is_only_a_note(infctl: Run, endpoint: str, body: Any
 
 def test_clear_writes_an_intent_and_prints_its_outcome(infctl: Run, endpoint: str) -> None:
     lease = NodeLease(node="n1", boot_id="b", incarnation="i", address="127.0.0.1:1")
-    keys = written(endpoint, "gpu5", node_lease=lease)
-    seen: list[Intent] = []
+    keys = write_cluster(endpoint, "gpu5", node_lease=lease)
+    intents: list[Intent] = []
 
     async def daemon(store: EtcdStore) -> None:
         command_ = asyncio.to_thread(
@@ -266,35 +266,35 @@ def test_clear_writes_an_intent_and_prints_its_outcome(infctl: Run, endpoint: st
         )
         running = asyncio.ensure_future(command_)
         async with asyncio.timeout(60):
-            while not seen:
-                seen.extend(decode(Intent, kv.value) for kv in (await store.range(keys.intents)).kvs)
+            while not intents:
+                intents.extend(decode(Intent, kv.value) for kv in (await store.range(keys.intents)).kvs)
                 await asyncio.sleep(0.05)
-            status = IntentStatus(intent=seen[0].intent, executor="node/n1", state="done", outcome="cleared",
+            status = IntentStatus(intent=intents[0].intent, executor="node/n1", state="done", outcome="cleared",
                                   message="n1-f7")  # fmt: skip
-            await store.put(keys.intent_status(seen[0].intent, "n1"), encode(status))
-            done = await running
-        assert (done.returncode, done.stdout) == (0, f"gpu/{NAMES[1]} cleared (n1-f7)\n")
+            await store.put(keys.intent_status(intents[0].intent, "n1"), encode(status))
+            process = await running
+        assert (process.returncode, process.stdout) == (0, f"gpu/{NAMES[1]} cleared (n1-f7)\n")
 
     with_store(endpoint, daemon)
-    (intent,) = seen
+    (intent,) = intents
     assert (intent.kind, intent.target, intent.executors) == ("clear", f"gpu/{NAMES[1]}", ["n1"])
     assert intent.parameters == {"pci": "00000000:2a:00", "finding": "n1-f7"}
     assert (intent.reason, bool(intent.actor), intent.not_after_ms > 0) == ("card reseated", True, True)
 
 
 def test_clear_rejects_invalid_requests(infctl: Run, endpoint: str) -> None:
-    env = {"INFCTL_CLUSTER": written(endpoint, "gpu6").cluster}
-    done = infctl("gpu", "clear", "n1/1", "--finding", "n1-f1", "-m", "x", **env)
-    assert (done.returncode, done.stdout) == (5, "")
-    assert "no open finding n1-f1" in done.stderr
-    assert "n1-f7" in done.stderr
+    env = {"INFCTL_CLUSTER": write_cluster(endpoint, "gpu6").cluster}
+    process = infctl("gpu", "clear", "n1/1", "--finding", "n1-f1", "-m", "x", **env)
+    assert (process.returncode, process.stdout) == (5, "")
+    assert "no open finding n1-f1" in process.stderr
+    assert "n1-f7" in process.stderr
     assert infctl("gpu", "clear", "n1/0", "-m", "x", **env).returncode == 5
     assert infctl("gpu", "clear", "n1/1", **env).returncode == 2
     assert infctl("gpu", "clear", "n1/1", "-m", " ", **env).returncode == 2
     assert infctl("gpu", "clear", "gpu-8a3f", "-m", "x", **env).returncode == 2
-    done = infctl("gpu", "clear", "n1/1", "-m", "x", "--no-wait", **env)
-    assert done.stdout.startswith(f"gpu/{NAMES[1]} clear requested (intent ")
-    assert "the daemon on node/n1 is not responding" in done.stderr
+    process = infctl("gpu", "clear", "n1/1", "-m", "x", "--no-wait", **env)
+    assert process.stdout.startswith(f"gpu/{NAMES[1]} clear requested (intent ")
+    assert "the daemon on node/n1 is not responding" in process.stderr
 
 
 def test_unknown_throttle_bits_are_shown_in_hex() -> None:

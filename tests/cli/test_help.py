@@ -21,9 +21,9 @@ from tests.support.processes.command import Run
 FOLDER = Path(pages.__file__).parent / "help"
 
 
-def commands(tree: Any, above: Context | None = None) -> Iterator[tuple[list[str], Any, Context]]:
+def commands(tree: Any, parent: Context | None = None) -> Iterator[tuple[list[str], Any, Context]]:
     """Every command of the tree, with the words that lead to it."""
-    context = Context(tree, parent=above, info_name=tree.name, terminal_width=pages.WIDTH, **tree.context_settings)
+    context = Context(tree, parent=parent, info_name=tree.name, terminal_width=pages.WIDTH, **tree.context_settings)
     words = context.command_path.split()[1:]
     yield words, tree, context
     if isinstance(tree, LazyGroup):
@@ -31,11 +31,13 @@ def commands(tree: Any, above: Context | None = None) -> Iterator[tuple[list[str
             yield from commands(tree.get_command(context, word), context)
 
 
-def every() -> list[tuple[list[str], Any, Context]]:
+def all_commands() -> list[tuple[list[str], Any, Context]]:
     return list(commands(build()))
 
 
-@pytest.mark.parametrize(("words", "command", "context"), every(), ids=lambda x: ".".join(x) if type(x) is list else "")
+@pytest.mark.parametrize(
+    ("words", "command", "context"), all_commands(), ids=lambda x: ".".join(x) if type(x) is list else ""
+)
 def test_each_help_page_is_current(words: list[str], command: Any, context: Context) -> None:
     """After a change of a command or an option, INFCTL_UPDATE_GOLDEN=1 writes its page anew."""
     text = command.get_help(context) + "\n"
@@ -48,8 +50,8 @@ def test_each_help_page_is_current(words: list[str], command: Any, context: Cont
 
 
 def test_no_page_of_a_removed_command() -> None:
-    have = {p.name for p in FOLDER.iterdir()} - {Path(complete.WORDS).name}
-    assert have == {Path(pages.file_of(words)).name for words, _, _ in every()}
+    page_files = {p.name for p in FOLDER.iterdir()} - {Path(complete.WORDS).name}
+    assert page_files == {Path(pages.file_of(words)).name for words, _, _ in all_commands()}
 
 
 def test_completion_words_are_current() -> None:
@@ -65,7 +67,7 @@ def test_the_manual_holds_every_page() -> None:
     head, mark, _ = path.read_text().partition("INFCTL_UPDATE_GOLDEN=1. -->\n")
     sections = [
         f"\n## `{' '.join(['infctl', *words])}`\n\n```\n{Path(pages.file_of(words)).read_text()}```\n"
-        for words, _, _ in every()
+        for words, _, _ in all_commands()
     ]
     text = head + mark + "".join(sections)
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
@@ -75,23 +77,25 @@ def test_the_manual_holds_every_page() -> None:
 
 def test_the_man_page_holds_every_command(infctl: Run) -> None:
     """It is made of the pages as they are on disk, so those have to be right first."""
-    done = infctl("help", "man")
-    assert (done.returncode, done.stderr) == (0, "")
+    process = infctl("help", "man")
+    assert (process.returncode, process.stderr) == (0, "")
     path = Path(__file__).parents[2] / "docs" / "infctl.1"
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
-        path.write_text(done.stdout)
-    assert done.stdout == path.read_text()
-    heads = {line[4:].replace("\\-", "-") for line in done.stdout.splitlines() if line.startswith(".SS ")}
-    assert heads == {" ".join(["infctl", *words]) for words, _, _ in every() if words}
+        path.write_text(process.stdout)
+    assert process.stdout == path.read_text()
+    heads = {line[4:].replace("\\-", "-") for line in process.stdout.splitlines() if line.startswith(".SS ")}
+    assert heads == {" ".join(["infctl", *words]) for words, _, _ in all_commands() if words}
 
 
 def test_groups_print_their_page_without_arguments(infctl: Run) -> None:
-    assert {" ".join(words) for words, command, _ in every() if isinstance(command, LazyGroup)} == set(pages.GROUPS)
+    assert {" ".join(words) for words, command, _ in all_commands() if isinstance(command, LazyGroup)} == set(
+        pages.GROUPS
+    )
     for group in pages.GROUPS:
         bare = infctl(*group.split())
-        asked = infctl(*group.split(), "--help")
+        with_flag = infctl(*group.split(), "--help")
         assert (bare.returncode, bare.stderr) == (0, "")
-        assert bare.stdout == asked.stdout
+        assert bare.stdout == with_flag.stdout
 
 
 def test_only_help_is_answered_with_a_page() -> None:
@@ -102,9 +106,9 @@ def test_only_help_is_answered_with_a_page() -> None:
 def test_narrow_terminal_falls_back_to_the_command_tree(infctl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("infctl.cli.io.width", lambda default=0: 60)
     assert pages.page(["--help"]) is None
-    done = infctl("get", "-o", "json", "--help")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == Path(pages.file_of(["get"])).read_text()
+    process = infctl("get", "-o", "json", "--help")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout == Path(pages.file_of(["get"])).read_text()
 
 
 def test_help_takes_a_command_or_a_topic(infctl: Run) -> None:
@@ -112,21 +116,21 @@ def test_help_takes_a_command_or_a_topic(infctl: Run) -> None:
     assert infctl("help", "kinds").stdout.startswith("nodes ")
 
 
-LATE = {
+SLOW_MODULES = {
     *("typer", "rich", "textual", "grpc", "google", "pydantic", "msgspec", "yaml", "aiohttp", "httpx", "structlog"),
     *("psutil", "asyncio", "socket", "ssl", "typing", "dataclasses", "inspect", "json", "importlib.metadata"),
 }
 
 
-def loaded(*words: str) -> set[str]:
+def loaded_modules(*words: str) -> set[str]:
     """The modules that are there once the command is done."""
     code = (
         "import sys\nbefore = set(sys.modules)\nfrom infctl.cli.entry import run\n"
         f"run({list(words)!r})\n"
         "print(' '.join(set(sys.modules) - before), file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
-    return set(done.stderr.splitlines()[-1].split())
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
+    return set(process.stderr.splitlines()[-1].split())
 
 
 @pytest.mark.parametrize(
@@ -134,9 +138,9 @@ def loaded(*words: str) -> set[str]:
     [[], ["--help"], ["-h"], ["get", "--help"], ["dev"], ["dev", "up", "-h"], ["version"], ["version", "--short"]],
 )
 def test_help_and_version_load_next_to_nothing(words: list[str]) -> None:
-    found = loaded(*words)
-    assert found & LATE == set()
-    assert {m for m in found if m.startswith("infctl")} <= {
+    modules = loaded_modules(*words)
+    assert modules & SLOW_MODULES == set()
+    assert {m for m in modules if m.startswith("infctl")} <= {
         *("infctl", "infctl.cli", "infctl.cli.entry", "infctl.cli.io", "infctl.cli.pages"),
         *("infctl.view", "infctl.view.printable"),
     }
@@ -146,17 +150,17 @@ def test_help_and_version_load_next_to_nothing(words: list[str]) -> None:
 def test_small_commands_load_no_client(words: list[str]) -> None:
     # what prints JSON is msgspec
     allowed = {"typer", "typing", "dataclasses", "inspect", "json", *(["msgspec"] if "json" in words else [])}
-    assert loaded(*words) & (LATE - allowed) == set()
+    assert loaded_modules(*words) & (SLOW_MODULES - allowed) == set()
 
 
 def test_a_list_loads_only_what_it_shows(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("INFCTL_ENDPOINTS", endpoint)
-    found = loaded("get", "groups")
-    late = {"pydantic", "yaml", "aiohttp", "httpx", "structlog", "psutil", "textual", "rich", "tomllib", "shlex"}
-    assert found & late == set()
-    assert found & {"infctl.view.describe", "infctl.view.explain", "infctl.config.context"} == set()
+    modules = loaded_modules("get", "groups")
+    slow = {"pydantic", "yaml", "aiohttp", "httpx", "structlog", "psutil", "textual", "rich", "tomllib", "shlex"}
+    assert modules & slow == set()
+    assert modules & {"infctl.view.describe", "infctl.view.explain", "infctl.config.context"} == set()
 
 
 def test_a_command_loads_no_other_command() -> None:
-    found = {m for m in loaded("version", "-o", "json") if m.startswith("infctl.cli.commands.")}
-    assert found == {"infctl.cli.commands.version"}
+    modules = {m for m in loaded_modules("version", "-o", "json") if m.startswith("infctl.cli.commands.")}
+    assert modules == {"infctl.cli.commands.version"}

@@ -35,8 +35,8 @@ GPU = "gpu-8a3f9d11-0000-0000-0000-000000000002"
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "token").chmod(0o600)
-    async with serving(tmp_path, token_file=tmp_path / "token") as made:
-        made.log.write_text("engine says 10.0.0.7\n")
+    async with serving(tmp_path, token_file=tmp_path / "token") as daemon:
+        daemon.log.write_text("engine says 10.0.0.7\n")
         for n, id_ in enumerate(("n1-f7", "n1:f8")):
             finding = Finding(
                 id=id_, pci="00000000:2a:00", key="xid-79", fault_class=FaultClass.REBOOT, count=3, boot_id="b",
@@ -44,9 +44,9 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
             )  # fmt: skip
             path = save(tmp_path, Incident(finding=finding, node="n1", saved_at=AT.replace("05.", f"0{5 + n}."),
                                            gpu=GpuRecord(name=GPU, pci="00000000:2a:00", model="NVIDIA H200"),
-                                           launches=("a-abcdefgh",), logs={"a": made.log}))  # fmt: skip
+                                           launches=("a-abcdefgh",), logs={"a": daemon.log}))  # fmt: skip
             os.utime(path, (n, n))
-        yield made
+        yield daemon
 
 
 class Command:
@@ -68,7 +68,7 @@ class Command:
         return process.returncode or 0, out, err.decode()
 
 
-async def leased(endpoint: str, cluster: str, **addresses: str) -> None:
+async def write_leases(endpoint: str, cluster: str, **addresses: str) -> None:
     store = EtcdStore([endpoint])
     keys = Keys(cluster)
     try:
@@ -82,7 +82,7 @@ async def leased(endpoint: str, cluster: str, **addresses: str) -> None:
 @pytest.fixture
 async def incident(endpoint: str, daemon: Daemon, tmp_path: Path) -> Command:
     cluster = f"inc-{tmp_path.name.replace('_', '-').lower()}"
-    await leased(endpoint, cluster, n1=daemon.url)
+    await write_leases(endpoint, cluster, n1=daemon.url)
     return Command(endpoint, tmp_path, cluster)
 
 
@@ -116,19 +116,19 @@ async def test_show_prints_the_summary(incident: Command) -> None:
 
 @pytest.mark.parametrize("id_", ["n1-f7", "n1:f8"])
 async def test_export_is_byte_identical(incident: Command, id_: str) -> None:
-    there = (incident.folder / "incidents" / f"{id_}.tar.gz").read_bytes()
+    original = (incident.folder / "incidents" / f"{id_}.tar.gz").read_bytes()
     code, out, err = await incident("export", id_)
     assert (code, err) == (0, "")
     assert out.decode().startswith(f"{id_}.tar.gz  ")
     path = incident.folder / f"{id_}.tar.gz"
-    assert path.read_bytes() == there
+    assert path.read_bytes() == original
     assert path.stat().st_mode & 0o777 == 0o600
     with tarfile.open(path) as tar:
         content = tar.extractfile("group-a.log")
         assert content is not None
         assert content.read() == b"engine says <ip-1>\n"
     code, out, err = await incident("export", id_, "-f", "-")
-    assert (code, out, err) == (0, there, "")
+    assert (code, out, err) == (0, original, "")
     assert gzip.decompress(out)
 
 
@@ -142,7 +142,7 @@ async def test_failed_export_leaves_no_file(incident: Command) -> None:
 
 
 async def test_unreachable_daemon_is_a_partial_failure(incident: Command, endpoint: str) -> None:
-    await leased(endpoint, incident.env["INFCTL_CLUSTER"], n2="127.0.0.1:1", n3="")
+    await write_leases(endpoint, incident.env["INFCTL_CLUSTER"], n2="127.0.0.1:1", n3="")
     code, out, err = await incident("ls", "--no-headers")
     assert code == 7
     assert [line.split()[0] for line in out.decode().splitlines()] == ["n1:f8", "n1-f7"]
@@ -161,8 +161,8 @@ async def test_fault_bundle_includes_the_gpu_incident(incident: Command, endpoin
             fault_id="f1", group="a", launch="a-abcdefgh", generation=1, reason="xid", by="node/n1", caused_by="n1-f7"
         )
         await store.put(keys.fault("a", notice.launch), encode(notice))
-        found = EventRecord(at=AT, kind="gpu.finding", subject=f"gpu/{GPU}", actor="node/n1", fault_id="n1-f7")
-        await store.put(keys.event("e1"), encode(found))
+        event = EventRecord(at=AT, kind="gpu.finding", subject=f"gpu/{GPU}", actor="node/n1", fault_id="n1-f7")
+        await store.put(keys.event("e1"), encode(event))
     finally:
         await store.close()
     code, out, err = await incident("export", "fault/f1")
@@ -181,7 +181,7 @@ async def test_ambiguous_id_requires_a_node(incident: Command, endpoint: str, tm
         finding = Finding(id="n1-f7", pci="", key="driver-silent", fault_class=FaultClass.INFO, source=Source.NVML,
                           evidence="", first_at=0.0, last_at=0.0, boot_id="b")  # fmt: skip
         save(tmp_path / "b", Incident(finding=finding, node="lies", saved_at=AT))
-        await leased(endpoint, incident.env["INFCTL_CLUSTER"], n2=other.url)
+        await write_leases(endpoint, incident.env["INFCTL_CLUSTER"], n2=other.url)
         code, _, err = await incident("show", "n1-f7")
         assert code == 2
         assert "several nodes have an incident n1-f7: n1, n2" in err
@@ -193,9 +193,9 @@ async def test_routes_require_the_token_and_reject_other_paths(daemon: Daemon) -
     for path in ("", "/n1-f7", "/n1-f7/bundle"):
         assert (await ask(f"{daemon.url}/v1/incidents{path}"))[0] == 401
     assert (await ask(f"{daemon.url}/v1/incidents", TOKEN))[0] == 200
-    told: dict[str, Any] = (await ask(f"{daemon.url}/v1/incidents/n1-f7", TOKEN))[1]
-    assert (told["id"], told["node"], told["finding"]["class"]) == ("n1-f7", "n1", "reboot")
-    for odd in ("x", "..%2f..%2ftoken", "%2e%2e", "a%00b", "..%2ftoken%00", "n1-f7%0a"):
-        for end in ("", "/bundle"):
-            assert (await ask(f"{daemon.url}/v1/incidents/{odd}{end}", TOKEN))[0] == 404
+    document: dict[str, Any] = (await ask(f"{daemon.url}/v1/incidents/n1-f7", TOKEN))[1]
+    assert (document["id"], document["node"], document["finding"]["class"]) == ("n1-f7", "n1", "reboot")
+    for bad_id in ("x", "..%2f..%2ftoken", "%2e%2e", "a%00b", "..%2ftoken%00", "n1-f7%0a"):
+        for suffix in ("", "/bundle"):
+            assert (await ask(f"{daemon.url}/v1/incidents/{bad_id}{suffix}", TOKEN))[0] == 404
     assert (await ask(f"{daemon.url}/v1/incidents/x", "wrong" * 8))[0] == 401

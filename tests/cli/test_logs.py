@@ -23,23 +23,23 @@ from tests.support.network.net import free_ports
 
 GOLDEN = Path(__file__).parent / "golden" / "logs"
 AT = "2026-01-02T03:04:05.678Z"
-K = Keys("logs")
+KEYS = Keys("logs")
 OLDER = "a-cdefgh23"
 
 
 @pytest.fixture
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
     """One launch that runs, one that a rank's death ended, one that could not be started."""
-    async with serving(tmp_path) as made:
+    async with serving(tmp_path) as daemon:
         write(tmp_path, ExitRecord(group="a", launch=OLDER, generation=2, reason="spawn-failed", ended_at=AT,
                             message="model path /m does not exist"))  # fmt: skip
         write(tmp_path, ExitRecord(group="a", launch=OLD, generation=3, reason="process-exited",
                             process="sim::scheduler_TP1",
                             message="sim::scheduler_TP1 (pid 4321) ended: signal 9", signal=9,
                             ended_at="2026-01-02T04:04:05.678Z"))  # fmt: skip
-        made.log.write_text(f"args: api_key={KEY}\n\x1b[31mred\x1b[0m\n" + "".join(f"line {n}\n" for n in range(5)))
+        daemon.log.write_text(f"args: api_key={KEY}\n\x1b[31mred\x1b[0m\n" + "".join(f"line {n}\n" for n in range(5)))
         (tmp_path / "logs" / f"{OLD}.log").write_text("Traceback\nout of luck\n")
-        yield made
+        yield daemon
 
 
 class Logs:
@@ -51,17 +51,17 @@ class Logs:
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
         self.env |= {"INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": "logs", "HOME": str(folder)}
 
-    async def written(self, address: str | None) -> None:
+    async def write_records(self, address: str | None) -> None:
         spec = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)
         ended = LaunchRecord(launch=LAUNCH, group="a", node="n1", ended_at=AT, ended_by="node/n1", ended_why="hang")
-        await self.store.put(K.group_spec("a"), encode(spec))
-        await self.store.put(K.group_generation("a"), encode(Generation(generation=4, launch=LAUNCH, owner="n1")))
-        await self.store.put(K.group_launch("a", LAUNCH), encode(ended))
+        await self.store.put(KEYS.group_spec("a"), encode(spec))
+        await self.store.put(KEYS.group_generation("a"), encode(Generation(generation=4, launch=LAUNCH, owner="n1")))
+        await self.store.put(KEYS.group_launch("a", LAUNCH), encode(ended))
         if address is None:
-            await self.store.txn([], [Delete(K.node_lease("n1"))])
+            await self.store.txn([], [Delete(KEYS.node_lease("n1"))])
         else:
             lease = NodeLease(node="n1", boot_id="b", incarnation="i", address=address)
-            await self.store.put(K.node_lease("n1"), encode(lease))
+            await self.store.put(KEYS.node_lease("n1"), encode(lease))
 
     async def start(self, *words: str, **env: str) -> asyncio.subprocess.Process:
         argv = [sys.executable, "-m", "infctl.cli.entry", "logs", *words]
@@ -107,12 +107,12 @@ async def logs(endpoint: str, tmp_path: Path) -> AsyncIterator[Logs]:
     ],
 )
 async def test_output(logs: Logs, daemon: Daemon, name: str, words: list[str]) -> None:
-    await logs.written(daemon.url)
+    await logs.write_records(daemon.url)
     await logs.golden(name, *words)
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (["a"], "hint: infctl logs group/a"),
         (["node/n1"], "node/n1 has no engine log"),
@@ -121,24 +121,24 @@ async def test_output(logs: Logs, daemon: Daemon, name: str, words: list[str]) -
         (["group/a", "-n", "10001"], "10001 is not in the range 0<=x<=10000"),
     ],
 )
-def test_invalid_arguments_are_usage_errors(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_usage_errors(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["logs", *words]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 async def test_unreachable_daemon_error_gives_the_log_location(logs: Logs, daemon: Daemon) -> None:
-    await logs.written(None)
+    await logs.write_records(None)
     await logs.golden("node-away", "group/a")
-    await logs.written("")
+    await logs.write_records("")
     await logs.golden("no-api", "group/a")
     (port,) = free_ports(1)
-    await logs.written(f"127.0.0.1:{port}")
+    await logs.write_records(f"127.0.0.1:{port}")
     await logs.golden("unreachable", "group/a", hide=str(port))
 
 
 async def test_daemon_of_another_node_is_rejected(logs: Logs, daemon: Daemon) -> None:
     daemon.facts.node = "n2"
-    await logs.written(daemon.url)
+    await logs.write_records(daemon.url)
     await logs.golden("other-node", "group/a", hide=str(daemon.port))
 
 
@@ -154,11 +154,11 @@ async def test_a_token_comes_from_the_environment_or_the_context(logs: Logs, tmp
     )
     async with serving(tmp_path, token_file=file) as daemon:
         daemon.log.write_text("line\n")
-        await logs.written(daemon.url)
+        await logs.write_records(daemon.url)
         await logs.golden("unauthorized", "group/a")
         assert (await logs("group/a", INFCTL_READ_TOKEN_FILE=str(file)))[:2] == (0, "line\n")
-        where = {"XDG_CONFIG_HOME": str(tmp_path / "config")}
-        assert (await logs("group/a", "--context", "x", **where))[:2] == (0, "line\n")
+        env = {"XDG_CONFIG_HOME": str(tmp_path / "config")}
+        assert (await logs("group/a", "--context", "x", **env))[:2] == (0, "line\n")
         wrong = tmp_path / "wrong"
         wrong.write_text("0123456789abcdeX")
         wrong.chmod(0o644)
@@ -170,7 +170,7 @@ async def test_a_token_comes_from_the_environment_or_the_context(logs: Logs, tmp
 
 
 async def test_follow_ends_with_the_launch_and_prints_its_exit(logs: Logs, daemon: Daemon) -> None:
-    await logs.written(daemon.url)
+    await logs.write_records(daemon.url)
     process = await logs.start("group/a", "-f", "-n", "1")
     assert process.stdout is not None
     assert await asyncio.wait_for(process.stdout.readline(), 60) == b"line 4\n"

@@ -36,9 +36,9 @@ from infctl.view.kinds import Kind
 
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 NOW = datetime(2026, 1, 2, 3, 5, 30, tzinfo=UTC)
-PLACE = ClusterTarget(endpoints=(), cluster="golden", origin="a test")
+CLUSTER_TARGET = ClusterTarget(endpoints=(), cluster="golden", origin="a test")
 AT = "2026-01-02T03:04:05.678Z"
-K = Keys("hosts")
+KEYS = Keys("hosts")
 LAUNCH = "g-abcdefgh"
 SPEC = GroupSpec(name="g", pool="p", node="a", engine="sim", model_path="/m", tp=6, max_running=4, max_queued=8,
                  hosts=[Host(node=n, gpus=["0", "1"]) for n in ("a", "b", "c")])  # fmt: skip
@@ -54,20 +54,20 @@ def cluster() -> dict[str, Record]:
     plan = LaunchPlan(launch=LAUNCH, group="g", owner="a", spec=SPEC, served_model="llama", revision="r",
                       leader="10.0.0.1", rendezvous=12260, url="http://10.0.0.1:12000", at=AT)  # fmt: skip
     leases = {
-        K.node_lease(n): NodeLease(node=n, boot_id="x", incarnation="i", started_at=AT, engines_at="10.0.0.9")
+        KEYS.node_lease(n): NodeLease(node=n, boot_id="x", incarnation="i", started_at=AT, engines_at="10.0.0.9")
         for n in ("a", "b", "d")
     }
     return {
         **leases,
-        K.pool_spec("p"): PoolSpec(name="p", model="llama"),
-        K.group_spec("g"): SPEC,
-        K.group_generation("g"): Generation(generation=3, launch=LAUNCH, owner="a", at=AT),
-        K.group_status("g"): GroupStatus(group="g", node="a", phase="loading", generation=3, launch=LAUNCH, pid=4002,
+        KEYS.pool_spec("p"): PoolSpec(name="p", model="llama"),
+        KEYS.group_spec("g"): SPEC,
+        KEYS.group_generation("g"): Generation(generation=3, launch=LAUNCH, owner="a", at=AT),
+        KEYS.group_status("g"): GroupStatus(group="g", node="a", phase="loading", generation=3, launch=LAUNCH, pid=4002,
                                          processes=4, message="waits for other hosts: b is loading, c has not begun",
                                          updated_at=AT),
-        K.launch_plan("g", LAUNCH): plan,
-        K.group_rank("g", LAUNCH, "a"): part("a"),
-        K.group_rank("g", LAUNCH, "b"): part("b", "loading", 1),
+        KEYS.launch_plan("g", LAUNCH): plan,
+        KEYS.group_rank("g", LAUNCH, "a"): part("a"),
+        KEYS.group_rank("g", LAUNCH, "b"): part("b", "loading", 1),
     }  # fmt: skip
 
 
@@ -80,17 +80,17 @@ async def store() -> MemoryStore:
 
 
 async def page(store: MemoryStore, kind: Kind, name: str) -> str:
-    found = await describe(store, K, PLACE, {kind: [name]}, NOW)
+    description = await describe(store, KEYS, CLUSTER_TARGET, {kind: [name]}, NOW)
     out = std_io.StringIO()
     with contextlib.redirect_stdout(out):
-        for one in found.pages:
-            print_page(one)
+        for page in description.pages:
+            print_page(page)
     return out.getvalue()
 
 
 async def group(store: MemoryStore) -> Doc:
-    (found,) = documents(await read_snapshot(store, K, [Kind.GROUP]), Kind.GROUP)
-    return found
+    (document,) = documents(await read_snapshot(store, KEYS, [Kind.GROUP]), Kind.GROUP)
+    return document
 
 
 @pytest.mark.parametrize("width", [0, 80], ids=["pipe", "80"])
@@ -109,11 +109,11 @@ async def test_pages_of_several_hosts(
 
 async def test_a_document_has_every_host_of_the_launch_that_runs(store: MemoryStore) -> None:
     newer = msgspec.structs.replace(SPEC, tp=2, hosts=[Host(node="a"), Host(node="d")])
-    await store.put(K.group_spec("g"), encode(newer))
-    found = await group(store)
-    assert [h["node"] for h in found["spec"]["hosts"]] == ["a", "d"], "wanted at the next launch"
-    said = {h["node"]: (h["nodeRank"], h["heard"], h["state"], h["ranks"]) for h in found["status"]["hosts"]}
-    assert said == {"a": (0, True, "loaded", 2), "b": (1, True, "loading", 1), "c": (2, False, None, None)}
+    await store.put(KEYS.group_spec("g"), encode(newer))
+    document = await group(store)
+    assert [h["node"] for h in document["spec"]["hosts"]] == ["a", "d"], "wanted at the next launch"
+    hosts = {h["node"]: (h["nodeRank"], h["heard"], h["state"], h["ranks"]) for h in document["status"]["hosts"]}
+    assert hosts == {"a": (0, True, "loaded", 2), "b": (1, True, "loading", 1), "c": (2, False, None, None)}
     assert "Members of groups" in await page(store, Kind.NODE, "b"), "until then b has a part"
     assert "Members of groups" not in await page(store, Kind.NODE, "d")
 
@@ -126,18 +126,18 @@ async def test_wide_table_shows_each_hosts_state(store: MemoryStore) -> None:
 
 
 async def test_node_lists_groups_with_ranks_on_it(store: MemoryStore) -> None:
-    nodes = {d["metadata"]["name"]: d for d in documents(await read_snapshot(store, K, [Kind.NODE]), Kind.NODE)}
+    nodes = {d["metadata"]["name"]: d for d in documents(await read_snapshot(store, KEYS, [Kind.NODE]), Kind.NODE)}
     assert {n: d["status"]["groups"] for n, d in nodes.items()} == {"a": ["g"], "b": ["g"], "d": []}
 
 
 async def test_stuck_member_shows_what_blocks_it(store: MemoryStore) -> None:
-    await store.put(K.group_rank("g", LAUNCH, "b"), encode(part("b", "stuck", 1, "pid 7 waits in nvidia_ioctl")))
+    await store.put(KEYS.group_rank("g", LAUNCH, "b"), encode(part("b", "stuck", 1, "pid 7 waits in nvidia_ioctl")))
     text = await page(store, Kind.GROUP, "g")
     assert "pid 7 waits in nvidia_ioctl" in text and "Processes on b survived SIGKILL" in text
 
 
 async def test_host_without_a_member_record_is_awaited(store: MemoryStore) -> None:
-    await store.put(K.node_lease("c"), encode(NodeLease(node="c", boot_id="x", incarnation="i")))
+    await store.put(KEYS.node_lease("c"), encode(NodeLease(node="c", boot_id="x", incarnation="i")))
     text = await page(store, Kind.GROUP, "g")
     assert (
         "Waiting for c: its daemon has not started its ranks, or has stopped them.\n    $ infctl describe node/c"
@@ -149,10 +149,10 @@ async def test_log_hint_names_the_failed_host(store: MemoryStore) -> None:
     notice = FaultNotice(fault_id="f", group="g", launch=LAUNCH, generation=3, reason="process-exited", by="node/b",
                          at=AT, at_ms=1.0)  # fmt: skip
     status = GroupStatus(group="g", node="a", phase="backoff", generation=3, launch=LAUNCH, reason="process-exited")
-    await store.put(K.group_status("g"), encode(status))
-    await store.put(K.fault("g", LAUNCH), encode(notice))
+    await store.put(KEYS.group_status("g"), encode(status))
+    await store.put(KEYS.fault("g", LAUNCH), encode(notice))
     for node in ("a", "b"):
-        await store.txn([], [Delete(K.group_rank("g", LAUNCH, node))])
+        await store.txn([], [Delete(KEYS.group_rank("g", LAUNCH, node))])
     text = await page(store, Kind.GROUP, "g")
     assert (
         f"infctl logs group/g --host b --launch {LAUNCH} (logs/{LAUNCH}.log under the daemon's stateDir on b)" in text

@@ -32,10 +32,10 @@ def doctor(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
 @pytest.fixture
 def host(tmp_path: Path) -> Path:
     """A host with one GPU on its bus, a loaded module and an empty kernel log."""
-    at = tmp_path / "host/sys/bus/pci/devices/0000:1b:00.0"
-    at.mkdir(parents=True)
-    (at / "vendor").write_text("0x10de\n")
-    (at / "class").write_text("0x030200\n")
+    device = tmp_path / "host/sys/bus/pci/devices/0000:1b:00.0"
+    device.mkdir(parents=True)
+    (device / "vendor").write_text("0x10de\n")
+    (device / "class").write_text("0x030200\n")
     (tmp_path / "host/proc/driver/nvidia").mkdir(parents=True)
     (tmp_path / "host/proc/driver/nvidia/version").write_text("NVRM version: NVIDIA UNIX  580.65.06  Release\n")
     (tmp_path / "host/dmesg").write_text("")
@@ -50,18 +50,18 @@ def child(folder: Path, body: str) -> str:
 
 
 def sample(**changes: Any) -> str:
-    made = {"kind": "sample", "sample": {"at": 1.0, "driver": "580.65.06", "gpus": [GPU | changes]}}
+    message = {"kind": "sample", "sample": {"at": 1.0, "driver": "580.65.06", "gpus": [GPU | changes]}}
     # it stays, as the real one does, until its standard input ends
-    return f"print(json.dumps({made!r}), flush=True)\nsys.stdin.read()"
+    return f"print(json.dumps({message!r}), flush=True)\nsys.stdin.read()"
 
 
-def ask(host: Path, body: str, *more: str, deadline: float = 20.0) -> tuple[int, dict[str, Any]]:
+def run_doctor_module(host: Path, body: str, *more: str, deadline: float = 20.0) -> tuple[int, dict[str, Any]]:
     """The daemon's module itself: (exit code, report)."""
     argv = [sys.executable, "-m", "infctl_daemon.gpu.doctor", "--json", f"--deadline={deadline}", "--root", str(host),
             "--kernel-log", str(host / "dmesg"), "--child", child(host, body),
             "--state-dir", str(host), *more]  # fmt: skip
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=50)
-    return done.returncode, json.loads(done.stdout)
+    process = subprocess.run(argv, capture_output=True, text=True, timeout=50)
+    return process.returncode, json.loads(process.stdout)
 
 
 def answers(report: dict[str, Any]) -> dict[str, str]:
@@ -71,11 +71,11 @@ def answers(report: dict[str, Any]) -> dict[str, str]:
 def test_host_without_nvidia_exits_0() -> None:
     if Path("/proc/driver/nvidia/version").exists():
         pytest.skip("this host has an NVIDIA driver")
-    done = doctor(INFCTL_ENDPOINTS="127.0.0.1:1")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "no NVIDIA GPU on this host" in done.stdout
-    made = doctor("-o", "json")
-    document = json.loads(made.stdout)
+    process = doctor(INFCTL_ENDPOINTS="127.0.0.1:1")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert "no NVIDIA GPU on this host" in process.stdout
+    as_json = doctor("-o", "json")
+    document = json.loads(as_json.stdout)
     jsonschema.Draft202012Validator(json.loads((FOLDER / "host-report.json").read_text())).validate(document)
     assert document["answer"] == "unknown"
     assert doctor("-o", "yaml").stdout.startswith("apiVersion: infctl/v1\n")
@@ -89,10 +89,10 @@ def test_a_wrong_command_line_is_refused(words: list[str]) -> None:
 
 
 def test_a_healthy_gpu_is_ok_and_its_child_is_gone(host: Path) -> None:
-    code, report = ask(host, sample())
-    found = answers(report)
+    code, report = run_doctor_module(host, sample())
+    by_check = answers(report)
     assert (code, report["answer"]) == (0, "ok"), report
-    assert {"driver", "nvml", "gpu-count", "gpu", "recovery-action", "kernel-log", "stuck-process"} <= set(found)
+    assert {"driver", "nvml", "gpu-count", "gpu", "recovery-action", "kernel-log", "stuck-process"} <= set(by_check)
     assert not any("child.py" in procfs.title(int(pid)) and str(host) in procfs.title(int(pid)) for pid in pids())
 
 
@@ -102,9 +102,9 @@ def pids() -> list[str]:
 
 def test_hung_driver_is_bad_and_other_checks_still_run(host: Path) -> None:
     (host / "dmesg").write_text("NVRM: Xid (PCI:0000:1b:00): 79, pid=1, GPU has fallen off the bus.\n")
-    code, report = ask(host, "time.sleep(600)", deadline=1.5)
-    found = answers(report)
-    assert (code, found["nvml"], found["kernel-log"], found["driver"]) == (1, "bad", "bad", "ok")
+    code, report = run_doctor_module(host, "time.sleep(600)", deadline=1.5)
+    by_check = answers(report)
+    assert (code, by_check["nvml"], by_check["kernel-log"], by_check["driver"]) == (1, "bad", "bad", "ok")
 
 
 @pytest.mark.parametrize(
@@ -120,13 +120,13 @@ def test_hung_driver_is_bad_and_other_checks_still_run(host: Path) -> None:
     ids=["asks-for-reboot", "lost", "mismatch", "junk", "crash", "not-the-one-on-the-bus"],
 )
 def test_driver_results_are_reported(host: Path, body: str, check: str, answer: str) -> None:
-    code, report = ask(host, body)
+    code, report = run_doctor_module(host, body)
     assert (code, answers(report)[check]) == (1 if answer == "bad" else 0, answer)
 
 
 def test_missing_kernel_log_is_unknown(host: Path) -> None:
     (host / "dmesg").unlink()
-    code, report = ask(host, sample())
+    code, report = run_doctor_module(host, sample())
     assert (code, answers(report)["kernel-log"]) == (0, "unknown")
 
 
@@ -134,12 +134,12 @@ FAKE = Path(__file__).parent.parent / "support/gpu/fake_torch"
 
 
 def test_a_canary_does_not_run_beside_a_process_on_the_gpu(host: Path) -> None:
-    _, report = ask(
+    _, report = run_doctor_module(
         host, sample(owners=[{"pid": os.getpid(), "memory": 2**34}]), "--canary", "3", "--python", "/nowhere"
     )
-    found = [check for check in report["checks"] if check["check"].startswith("canary")]
-    assert [(c["check"], c["answer"]) for c in found] == [("canary-2", "unknown"), ("canary-3", "unknown")]
-    assert all(f"in use by pid {os.getpid()}" in c["message"] for c in found)
+    canaries = [check for check in report["checks"] if check["check"].startswith("canary")]
+    assert [(c["check"], c["answer"]) for c in canaries] == [("canary-2", "unknown"), ("canary-3", "unknown")]
+    assert all(f"in use by pid {os.getpid()}" in c["message"] for c in canaries)
 
 
 def test_a_canary_that_fails_is_bad_and_names_the_gpu(host: Path) -> None:
@@ -148,7 +148,7 @@ def test_a_canary_that_fails_is_bad_and_names_the_gpu(host: Path) -> None:
         '#!/bin/sh\necho \'{"phase": "context"}\'\necho \'{"ok": false, "why": "wrong product"}\'\nexit 1\n'
     )
     python.chmod(0o755)
-    code, report = ask(host, sample(), "--canary", "2", "--python", str(python))
+    code, report = run_doctor_module(host, sample(), "--canary", "2", "--python", str(python))
     (check,) = [check for check in report["checks"] if check["check"] == "canary-2"]
     assert (code, check["answer"], check["gpu"], check["message"]) == (1, "bad", GPU["pci"], "wrong product")
 
@@ -165,30 +165,30 @@ async def test_cancelling_the_doctor_stops_its_children(host: Path) -> None:
     """As by Ctrl-C; what it started goes with it."""
     more = ("--root", str(host), "--child", child(host, "time.sleep(600)"), "--kernel-log", str(host / "dmesg"))
     task = asyncio.create_task(examine(DoctorOptions(deadline=60.0, more=more)))
-    until = time.monotonic() + 60.0
-    while not ours(host):
-        assert time.monotonic() < until
+    deadline = time.monotonic() + 60.0
+    while not running_children(host):
+        assert time.monotonic() < deadline
         await asyncio.sleep(0.05)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    until = time.monotonic() + 60.0
-    while ours(host):
-        assert time.monotonic() < until
+    deadline = time.monotonic() + 60.0
+    while running_children(host):
+        assert time.monotonic() < deadline
         await asyncio.sleep(0.05)
 
 
-def ours(host: Path) -> list[str]:
+def running_children(host: Path) -> list[str]:
     """Children of the doctor that still run."""
-    found = []
+    children = []
     for pid in pids():
         try:
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         except OSError:
             continue
         if str(host / "child.py").encode() in words:
-            found.append(pid)
-    return found
+            children.append(pid)
+    return children
 
 
 @pytest.mark.parametrize("out", [b"", b"[]", b'{"host": 1}', b'{"host": "h", "checks": [{}], "answer": "ok"}', b"\xff"])

@@ -28,8 +28,8 @@ async def test_password_login_renews_an_invalid_token(tmp_path: Path) -> None:
     password.write_text("open sesame\n")
 
     def run(*argv: str, **env: str) -> tuple[int, str, str]:
-        done = subprocess.run(argv, env={**os.environ, **env}, capture_output=True, text=True, timeout=60)
-        return done.returncode, done.stdout, done.stderr
+        process = subprocess.run(argv, env={**os.environ, **env}, capture_output=True, text=True, timeout=60)
+        return process.returncode, process.stdout, process.stderr
 
     async def infctl(*words: str) -> tuple[int, str, str]:
         argv = (sys.executable, "-m", "infctl.cli.entry", *words, "--context", "prod")

@@ -52,19 +52,19 @@ def edit(endpoint: str, tmp_path: Path) -> Edit:
 
 
 def test_get_output_can_be_applied(infctl: Run, endpoint: str) -> None:
-    where = {"INFCTL_CLUSTER": "policy1"}
-    fresh = infctl("policy", "get", **where)
+    env = {"INFCTL_CLUSTER": "policy1"}
+    fresh = infctl("policy", "get", **env)
     assert (fresh.returncode, fresh.stderr) == (0, "no policy is set; showing the defaults\n")
     put(endpoint, "policy1", Policy(xids=[RULE], gpu_reset=GpuResetPolicy(enabled=True)))
-    shown = infctl("policy", "get", **where)
-    assert (shown.returncode, shown.stderr) == (0, "")
-    assert yaml.safe_load(shown.stdout)["spec"]["xids"][0]["number"] == 94
-    assert infctl("apply", "-f", "-", stdin=shown.stdout, **where).stdout == "policy/default unchanged\n"
-    assert infctl("policy", "edit", **where).returncode == 2  # no terminal
+    process = infctl("policy", "get", **env)
+    assert (process.returncode, process.stderr) == (0, "")
+    assert yaml.safe_load(process.stdout)["spec"]["xids"][0]["number"] == 94
+    assert infctl("apply", "-f", "-", stdin=process.stdout, **env).stdout == "policy/default unchanged\n"
+    assert infctl("policy", "edit", **env).returncode == 2  # no terminal
 
 
 def test_edit_shows_a_diff_prompts_and_is_audited(infctl: Run, edit: Edit, tmp_path: Path) -> None:
-    where = {"INFCTL_CLUSTER": "policy2"}
+    env = {"INFCTL_CLUSTER": "policy2"}
     # an interrupt in the editor, as C-g of emacs is one, ends nothing
     with edit("policy2", "kill -INT $PPID; sed -i 's/enabled: false/enabled: true/' \"$1\"") as terminal:
         terminal.answer("Save these changes?", "y")
@@ -72,11 +72,11 @@ def test_edit_shows_a_diff_prompts_and_is_audited(infctl: Run, edit: Edit, tmp_p
     assert code == 0, terminal.seen
     assert "+    enabled: true" in out
     assert out.endswith("policy/default configured\n")
-    assert "enabled: true" in infctl("policy", "get", **where).stdout
+    assert "enabled: true" in infctl("policy", "get", **env).stdout
     assert list((tmp_path / "texts").iterdir()) == []
-    deed = infctl("events", "--audit", "--no-headers", **where).stdout
-    assert "policy/default" in deed
-    assert "drill: changed: gpuReset.enabled" in deed
+    audit_log = infctl("events", "--audit", "--no-headers", **env).stdout
+    assert "policy/default" in audit_log
+    assert "drill: changed: gpuReset.enabled" in audit_log
     with edit("policy2", "true") as terminal:
         assert terminal.end() == (0, "policy/default unchanged\n")
 
@@ -86,8 +86,8 @@ def test_invalid_or_conflicting_edit_is_rejected_and_saved(edit: Edit, endpoint:
         assert terminal.end() == (2, "")
     assert "spec.gpuReset.perDay" in terminal.seen
     assert "your edits are saved in" in terminal.seen
-    (kept,) = (tmp_path / "texts").iterdir()
-    assert "perDay: 99" in kept.read_text()
+    (saved_file,) = (tmp_path / "texts").iterdir()
+    assert "perDay: 99" in saved_file.read_text()
 
     with edit("policy3", "sed -i 's/enabled: false/enabled: true/' \"$1\"") as terminal:
         terminal.wait_for("Save these changes?")
@@ -101,10 +101,10 @@ def test_invalid_or_conflicting_edit_is_rejected_and_saved(edit: Edit, endpoint:
 def test_edit_writes_to_the_context_it_read_from(infctl: Run, edit: Edit, endpoint: str, tmp_path: Path) -> None:
     contexts = tmp_path / "infctl" / "config.toml"
     contexts.parent.mkdir()
-    places = "".join(
+    sections = "".join(
         f'[contexts.{name}]\nendpoints = ["{endpoint}"]\ncluster = "{name}"\n' for name in ("here", "there")
     )
-    contexts.write_text(f'current = "here"\n{places}')
+    contexts.write_text(f'current = "here"\n{sections}')
     script = f"sed -i 's/enabled: false/enabled: true/' \"$1\"; sed -i 's/current = .*/current = \"there\"/' {contexts}"
     with edit("", script) as terminal:
         terminal.answer("Save these changes?", "y")

@@ -22,7 +22,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.replica_records import Autoscale, RolloutPolicy
 from infctl.store.spec_hash import template_hash
-from tests.cli.test_apply import GROUP, POOL, stored
+from tests.cli.test_apply import GROUP, POOL, stored_kv
 from tests.cli.test_schemas import shipped
 from tests.support.store.etcd import store_on
 
@@ -40,7 +40,7 @@ def revision(number: int, state: str = "complete") -> PoolRevision:
     return PoolRevision(number=number, template_hash=template_hash(pool), roles=pool.roles, state=state)
 
 
-class Place:
+class RolloutCluster:
     """A cluster of its own in the shared etcd, whose pool `p` has completed revisions 1 and 2."""
 
     def __init__(self, endpoint: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -56,13 +56,13 @@ class Place:
         return (code, *self._capsys.readouterr())
 
     def put(self, key: str, record: Record) -> None:
-        stored(self.endpoint, key, encode(record))
+        stored_kv(self.endpoint, key, encode(record))
 
     def apply(self, pool: PoolSpec) -> None:
         self.put(self.keys.pool_spec("p"), pool)
 
     def report(self, state: str = "complete", *, ready: int = 3, groups: int = 3, **fields: Any) -> None:
-        spec, control = (stored(self.endpoint, key("p")) for key in (self.keys.pool_spec, self.keys.pool_rollout))
+        spec, control = (stored_kv(self.endpoint, key("p")) for key in (self.keys.pool_spec, self.keys.pool_rollout))
         assert spec is not None
         status = PoolStatus(
             pool="p",
@@ -88,51 +88,53 @@ class Place:
 
     @property
     def spec(self) -> PoolSpec:
-        kv = stored(self.endpoint, self.keys.pool_spec("p"))
+        kv = stored_kv(self.endpoint, self.keys.pool_spec("p"))
         assert kv is not None
         return decode(PoolSpec, kv.value)
 
     @property
     def control(self) -> RolloutControl:
-        kv = stored(self.endpoint, self.keys.pool_rollout("p"))
+        kv = stored_kv(self.endpoint, self.keys.pool_rollout("p"))
         return decode(RolloutControl, kv.value) if kv else RolloutControl()
 
 
 @pytest.fixture
-def place(endpoint: str, request: pytest.FixtureRequest, capsys: Any, monkeypatch: Any, tmp_path: Any) -> Place:
+def cluster(
+    endpoint: str, request: pytest.FixtureRequest, capsys: Any, monkeypatch: Any, tmp_path: Any
+) -> RolloutCluster:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    return Place(endpoint, f"rollout-{abs(hash(request.node.name))}", capsys)
+    return RolloutCluster(endpoint, f"rollout-{abs(hash(request.node.name))}", capsys)
 
 
-def test_status_succeeds_only_for_the_latest_spec(place: Place) -> None:
-    assert place("rollout status pool/p") == (0, "pool/p complete: 3 ready\n", "")
-    place.apply(version(3))
-    code, out, err = place("rollout status pool/p --no-wait")
+def test_status_succeeds_only_for_the_latest_spec(cluster: RolloutCluster) -> None:
+    assert cluster("rollout status pool/p") == (0, "pool/p complete: 3 ready\n", "")
+    cluster.apply(version(3))
+    code, out, err = cluster("rollout status pool/p --no-wait")
     assert (code, out) == (4, "") and "waiting for the controller" in err
-    place.report("progressing", ready=2)
-    assert place("rollout status pool/p --timeout 0.1s")[0] == 4
-    place.revert()
-    code, out, err = place("rollout status pool/p -o json")
+    cluster.report("progressing", ready=2)
+    assert cluster("rollout status pool/p --timeout 0.1s")[0] == 4
+    cluster.revert()
+    code, out, err = cluster("rollout status pool/p -o json")
     assert code == 1 and "RolloutFailed" in err and "p-3 crashed" in err
     shipped("pools.json").validate(json.loads(out))
 
 
-def test_the_controller_can_be_paused_and_every_command_says_so(place: Place) -> None:
-    assert place("controller status")[0] == 0
-    assert place("controller pause -m switches")[:2] == (0, "controller paused\n")
-    assert place("controller pause")[:2] == (0, "controller is already paused\n")
-    code, out, _ = place("controller status -o json")
+def test_controller_pause_is_reported(cluster: RolloutCluster) -> None:
+    assert cluster("controller status")[0] == 0
+    assert cluster("controller pause -m switches")[:2] == (0, "controller paused\n")
+    assert cluster("controller pause")[:2] == (0, "controller is already paused\n")
+    code, out, _ = cluster("controller status -o json")
     shipped("controller.json").validate(json.loads(out))
     assert (code, json.loads(out)["state"], json.loads(out)["pause"]["reason"]) == (1, "paused", "switches")
     for line in ("scale pool/p --replicas 4 --detach", "rollout status pool/p --no-wait"):
-        assert "controller: paused by " in place(line)[2]
-    assert json.loads(place("controller resume -o json")[1])["state"] == "running"
-    audit = place("events --audit")[1]
+        assert "controller: paused by " in cluster(line)[2]
+    assert json.loads(cluster("controller resume -o json")[1])["state"] == "running"
+    audit = cluster("events --audit")[1]
     assert all(word in audit for word in ("controller.paused", "switches", "pool.scaled", "controller.resumed"))
 
 
-def test_scale_guards_and_confirms_what_removes_groups(place: Place) -> None:
-    for line, code, said in (
+def test_scale_guards_and_confirms_what_removes_groups(cluster: RolloutCluster) -> None:
+    for line, code, message in (
         ("--replicas 2", 2, "pass --yes"),
         ("--replicas 0 --yes", 6, "minReady of 1"),
         ("--replicas -1", 2, "--replicas"),
@@ -141,113 +143,116 @@ def test_scale_guards_and_confirms_what_removes_groups(place: Place) -> None:
         ("--max 5", 2, "does not autoscale"),
         ("--replicas 2 --dry-run", 0, ""),
     ):
-        done = place(f"scale pool/p {line}")
-        assert done[0] == code and said in done[2], done
-    assert place.spec == version(2)
-    assert place("scale pool/p --replicas 3")[:2] == (
+        outcome = cluster(f"scale pool/p {line}")
+        assert outcome[0] == code and message in outcome[2], outcome
+    assert cluster.spec == version(2)
+    assert cluster("scale pool/p --replicas 3")[:2] == (
         0,
         "pool/p unchanged (3 replicas)\npool/p has 3 ready replicas\n",
     )
-    assert place("scale pool/p --replicas 0 --yes --allow-below-min --timeout 0.1s")[0] == 4
-    assert place.spec == version(2, replicas=0)
-    place.report("progressing", ready=0, groups=1)
-    assert place("scale pool/p --replicas 0 --timeout 0.1s")[0] == 4
+    assert cluster("scale pool/p --replicas 0 --yes --allow-below-min --timeout 0.1s")[0] == 4
+    assert cluster.spec == version(2, replicas=0)
+    cluster.report("progressing", ready=0, groups=1)
+    assert cluster("scale pool/p --replicas 0 --timeout 0.1s")[0] == 4
 
 
-def test_scale_changes_the_limits_of_autoscaling(place: Place) -> None:
-    place.apply(version(2, autoscale=Autoscale(min=2, max=4)))
-    assert "--min 6 --max 6" in place("scale pool/p --replicas 6")[2]
-    assert place("scale pool/p --min 6")[0] == 2
-    code, out, _ = place("scale pool/p --min 6 --max 8 --detach -o json")
+def test_scale_changes_the_limits_of_autoscaling(cluster: RolloutCluster) -> None:
+    cluster.apply(version(2, autoscale=Autoscale(min=2, max=4)))
+    assert "--min 6 --max 6" in cluster("scale pool/p --replicas 6")[2]
+    assert cluster("scale pool/p --min 6")[0] == 2
+    code, out, _ = cluster("scale pool/p --min 6 --max 8 --detach -o json")
     assert (code, json.loads(out)["items"][0]["spec"]["replicas"]) == (0, 6)
-    assert place.spec == version(2, replicas=6, autoscale=Autoscale(min=6, max=8))
+    assert cluster.spec == version(2, replicas=6, autoscale=Autoscale(min=6, max=8))
 
 
-def test_resume_retries_only_what_is_not_paused(place: Place) -> None:
-    assert place("rollout resume pool/p")[1] == "pool/p rollout is not paused\n"
-    place.revert()
-    assert [place("rollout pause pool/p")[1] for _ in "12"] == [
+def test_resume_retries_only_what_is_not_paused(cluster: RolloutCluster) -> None:
+    assert cluster("rollout resume pool/p")[1] == "pool/p rollout is not paused\n"
+    cluster.revert()
+    assert [cluster("rollout pause pool/p")[1] for _ in "12"] == [
         "pool/p rollout paused\n",
         "pool/p rollout is already paused\n",
     ]
-    place("rollout resume pool/p")
-    assert (place.control.paused, place.control.retries) == (False, 0)
-    place("rollout resume pool/p")
-    assert place.control.retries == 1
-    assert place("rollout status pool/p --no-wait")[0] == 4  # not the failure of the try before
+    cluster("rollout resume pool/p")
+    assert (cluster.control.paused, cluster.control.retries) == (False, 0)
+    cluster("rollout resume pool/p")
+    assert cluster.control.retries == 1
+    assert cluster("rollout status pool/p --no-wait")[0] == 4  # not the failure of the try before
 
 
-def test_promote_accepts_only_the_current_template(place: Place) -> None:
-    assert place("rollout promote pool/p")[1] == "pool/p has no canaries to promote\n"
-    place.revert()
-    assert place("rollout promote pool/p")[0] == place("rollout restart pool/p --yes")[0] == 6
-    place.apply(version(4))
-    place.report("awaiting-promotion")
-    assert place("rollout promote pool/p")[0] == 0
-    assert place.control.promoted == template_hash(version(4))
+def test_promote_accepts_only_the_current_template(cluster: RolloutCluster) -> None:
+    assert cluster("rollout promote pool/p")[1] == "pool/p has no canaries to promote\n"
+    cluster.revert()
+    assert cluster("rollout promote pool/p")[0] == cluster("rollout restart pool/p --yes")[0] == 6
+    cluster.apply(version(4))
+    cluster.report("awaiting-promotion")
+    assert cluster("rollout promote pool/p")[0] == 0
+    assert cluster.control.promoted == template_hash(version(4))
 
 
-def test_undo_goes_to_the_last_good_template_and_keeps_the_count(place: Place) -> None:
-    place.revert()
-    place("rollout pause pool/p")
-    place("scale pool/p --replicas 5 --detach")
-    assert "template.maxRunning: 3 -> 2" in place("rollout undo pool/p --yes --detach")[2]
-    assert place.spec == version(2, replicas=5) and not place.control.paused
-    place.report()
-    assert place("rollout undo pool/p --to-revision 9")[0] == 5
-    assert "already has" in place("rollout undo pool/p --to-revision 2 --detach")[1]
-    assert place("rollout undo pool/p --yes --detach")[1] == "pool/p set back to revision 1\n"
-    assert place.spec == version(1, replicas=5)
+def test_undo_goes_to_the_last_good_template_and_keeps_the_count(cluster: RolloutCluster) -> None:
+    cluster.revert()
+    cluster("rollout pause pool/p")
+    cluster("scale pool/p --replicas 5 --detach")
+    assert "template.maxRunning: 3 -> 2" in cluster("rollout undo pool/p --yes --detach")[2]
+    assert cluster.spec == version(2, replicas=5) and not cluster.control.paused
+    cluster.report()
+    assert cluster("rollout undo pool/p --to-revision 9")[0] == 5
+    assert "already has" in cluster("rollout undo pool/p --to-revision 2 --detach")[1]
+    assert cluster("rollout undo pool/p --yes --detach")[1] == "pool/p set back to revision 1\n"
+    assert cluster.spec == version(1, replicas=5)
 
 
-def test_restart_takes_hand_written_groups_in_order_but_not_drained_ones(place: Place) -> None:
-    template = place.spec.roles["unified"].template
+def test_restart_orders_hand_written_groups_and_skips_drained(cluster: RolloutCluster) -> None:
+    template = cluster.spec.roles["unified"].template
     for name, made_from in (("b", ""), ("a", ""), ("drained", ""), ("p-0", "x")):
-        place.put(
-            place.keys.group_spec(name), replace(template, name=name, pool="p", node="n", template_hash=made_from)
+        cluster.put(
+            cluster.keys.group_spec(name), replace(template, name=name, pool="p", node="n", template_hash=made_from)
         )
-    place.put(place.keys.group_hold("drained"), Hold(group="drained", intent="i", by="node/n", state="drained"))
-    assert place("rollout restart pool/p")[0] == 2 and not place.spec.restarted_at
-    out = place("rollout restart pool/p --yes --detach")[1]
+    cluster.put(cluster.keys.group_hold("drained"), Hold(group="drained", intent="i", by="node/n", state="drained"))
+    assert cluster("rollout restart pool/p")[0] == 2 and not cluster.spec.restarted_at
+    out = cluster("rollout restart pool/p --yes --detach")[1]
     assert [line.split()[0] for line in out.splitlines()] == ["pool/p", "group/a", "group/b"]
 
 
-def test_history_shows_what_each_revision_changed(place: Place) -> None:
-    place.revert()
-    document = json.loads(place("rollout history pool/p -o json")[1])
+def test_history_shows_what_each_revision_changed(cluster: RolloutCluster) -> None:
+    cluster.revert()
+    document = json.loads(cluster("rollout history pool/p -o json")[1])
     shipped("revisions.json").validate(document)
-    assert [(one["number"], one["state"], one["current"], one["changed"]) for one in document["items"]] == [
+    assert [
+        (document["number"], document["state"], document["current"], document["changed"])
+        for document in document["items"]
+    ] == [
         (1, "complete", False, []),
         (2, "complete", True, ["template.maxRunning"]),
         (3, "reverted", False, ["template.maxRunning"]),
     ]
-    assert place("rollout history pool/p")[1].splitlines()[2].startswith("2 (current)   complete")
+    assert cluster("rollout history pool/p")[1].splitlines()[2].startswith("2 (current)   complete")
 
 
-def test_apply_keeps_a_restart_and_protects_replicas(place: Place, tmp_path: Any) -> None:
+def test_apply_keeps_a_restart_and_protects_replicas(cluster: RolloutCluster, tmp_path: Any) -> None:
     file = tmp_path / "f.yaml"
-    place("rollout restart pool/p --yes --detach")
-    restarted = place.spec.restarted_at
+    cluster("rollout restart pool/p --yes --detach")
+    restarted = cluster.spec.restarted_at
     file.write_text(TEMPLATED)
-    _, out, err = place(f"apply -f {file}")
+    _, out, err = cluster(f"apply -f {file}")
     assert "rolls out: template.maxRunning" in out and "infctl rollout status pool/p" in err
-    assert place.spec.restarted_at == restarted != ""
-    assert place(f"apply -f {file}") == (0, "pool/p unchanged\n", "")
+    assert cluster.spec.restarted_at == restarted != ""
+    assert cluster(f"apply -f {file}") == (0, "pool/p unchanged\n", "")
 
-    replica = replace(place.spec.roles["unified"].template, name="g", pool="p", node="n", template_hash="x")
-    place.put(place.keys.group_spec("g"), replica)
+    replica = replace(cluster.spec.roles["unified"].template, name="g", pool="p", node="n", template_hash="x")
+    cluster.put(cluster.keys.group_spec("g"), replica)
     file.write_text(f"{POOL}---\n{GROUP}")
-    code, out, err = place(f"apply -f {file}")
-    assert (code, out) == (6, "") and "ManagedGroup" in err and place.spec.roles
+    code, out, err = cluster(f"apply -f {file}")
+    assert (code, out) == (6, "") and "ManagedGroup" in err and cluster.spec.roles
     file.write_text(POOL)
-    assert "would be drained and removed" in place(f"diff -f {file}")[2]
-    assert "the controller will replace it" in place("delete group/g")[2]
-    code, _, err = place("delete pool/p --confirm p")
+    assert "would be drained and removed" in cluster(f"diff -f {file}")[2]
+    assert "the controller will replace it" in cluster("delete group/g")[2]
+    code, _, err = cluster("delete pool/p --confirm p")
     assert code == 0 and "will drain and remove the groups of pool/p (1 now)" in err
 
 
 @pytest.mark.parametrize(("running", "outcome"), [(3, "complete"), (4, "Superseded")])
-async def test_following_ends_with_the_rollout_that_it_began_with(endpoint: str, running: int, outcome: str) -> None:
+async def test_follow_ends_on_completion_or_new_template(endpoint: str, running: int, outcome: str) -> None:
     keys = Keys(f"following-{running}")
     lines = asyncio.Queue[str]()
     async with store_on(endpoint) as store, asyncio.timeout(60):
@@ -255,9 +260,14 @@ async def test_following_ends_with_the_rollout_that_it_began_with(endpoint: str,
         before = await read_prefixes(store, keys, ("pools",))
         task = asyncio.create_task(follow_pool(store, keys, version(3), 60, lines.put_nowait))
         assert "no node daemon leads it" in await lines.get()
-        at = await store.put(keys.pool_spec("p"), encode(version(running)))
-        status = PoolStatus(pool="p", state="complete", spec_revision=at, target=template_hash(version(running)),
-                            roles={"unified": RoleStatus(desired=3, groups=3, ready=3)})  # fmt: skip
+        spec_revision = await store.put(keys.pool_spec("p"), encode(version(running)))
+        status = PoolStatus(
+            pool="p",
+            state="complete",
+            spec_revision=spec_revision,
+            target=template_hash(version(running)),
+            roles={"unified": RoleStatus(desired=3, groups=3, ready=3)},
+        )
         await store.put(keys.pool_status("p"), encode(status))
         try:
             ended = (await task).text

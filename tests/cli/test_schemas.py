@@ -14,7 +14,7 @@ from infctl.view.schema import FOLDER, schemas, text_of
 from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden"
-MADE = schemas()
+SCHEMAS = schemas()
 
 
 def shipped(name: str) -> Any:
@@ -23,16 +23,16 @@ def shipped(name: str) -> Any:
     return jsonschema.Draft202012Validator(schema)
 
 
-@pytest.mark.parametrize("name", sorted(MADE))
+@pytest.mark.parametrize("name", sorted(SCHEMAS))
 def test_each_schema_is_current(name: str) -> None:
     """INFCTL_UPDATE_GOLDEN=1 writes it anew after a field was added."""
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
-        (FOLDER / name).write_text(text_of(MADE[name]))
-    assert text_of(MADE[name]) == (FOLDER / name).read_text()
+        (FOLDER / name).write_text(text_of(SCHEMAS[name]))
+    assert text_of(SCHEMAS[name]) == (FOLDER / name).read_text()
 
 
 def test_no_extra_schema_files() -> None:
-    assert {p.name for p in FOLDER.iterdir()} == set(MADE)
+    assert {p.name for p in FOLDER.iterdir()} == set(SCHEMAS)
 
 
 @pytest.mark.parametrize("path", sorted(GOLDEN.glob("*.json")), ids=lambda p: p.name)
@@ -48,15 +48,15 @@ def test_live_output_is_valid(infctl: Run) -> None:
         (["config", "get-contexts"], "contexts.json"),
         (["config", "view"], "config.json"),
     ):
-        done = infctl(*words, "-o", "json")
-        assert (done.returncode, done.stderr) == (0, "")
-        shipped(name).validate(json.loads(done.stdout))
+        process = infctl(*words, "-o", "json")
+        assert (process.returncode, process.stderr) == (0, "")
+        shipped(name).validate(json.loads(process.stdout))
 
 
-def broken() -> list[tuple[str, Any]]:
+def broken_documents() -> list[tuple[str, Any]]:
     """(what is wrong, document) made from a good one."""
     good = json.loads((GOLDEN / "groups.json").read_text())
-    found: list[tuple[str, Any]] = []
+    cases: list[tuple[str, Any]] = []
     for what, path, value in (
         ("another version", ["apiVersion"], "infctl/v2"),
         ("another kind", ["kind"], "NodeList"),
@@ -69,13 +69,13 @@ def broken() -> list[tuple[str, Any]]:
         for part in path[:-1]:
             inner = inner[part]  # type: ignore[index]
         inner[path[-1]] = value  # type: ignore[index]
-        found.append((what, document))
+        cases.append((what, document))
     document = json.loads(json.dumps(good))
     del document["items"][0]["status"]["lastFault"]
-    return [*found, ("a field left out", document)]
+    return [*cases, ("a field left out", document)]
 
 
-@pytest.mark.parametrize(("what", "document"), broken(), ids=lambda x: x if isinstance(x, str) else "")
+@pytest.mark.parametrize(("what", "document"), broken_documents(), ids=lambda x: x if isinstance(x, str) else "")
 def test_a_wrong_document_is_refused(what: str, document: Any) -> None:
     with pytest.raises(jsonschema.ValidationError):
         shipped("groups.json").validate(document)
@@ -87,9 +87,9 @@ def test_a_newer_program_may_add_fields() -> None:
     shipped("groups.json").validate(document)
 
 
-@pytest.mark.parametrize("name", sorted(MADE))
+@pytest.mark.parametrize("name", sorted(SCHEMAS))
 def test_keys_are_camel_case_and_durations_have_units(name: str) -> None:
-    for title, part in MADE[name]["$defs"].items():
+    for title, part in SCHEMAS[name]["$defs"].items():
         for key in part["properties"]:
             assert key[0].islower() and "_" not in key, f"{title}.{key}"
             assert not key.endswith(("Ms", "Delay", "Timeout", "Interval", "Deadline", "Age")), f"{title}.{key}"

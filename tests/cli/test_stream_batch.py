@@ -12,8 +12,8 @@ from tests.support.processes.command import Run
 
 @pytest.mark.parametrize("verb", ["migrate", "cancel"])
 def test_no_matching_stream_gives_an_empty_list_without_a_prompt(infctl: Run, verb: str) -> None:
-    done = infctl(verb, "group/new", "-o", "json")
-    assert (done.returncode, json.loads(done.stdout)["items"]) == (0, []), done.stderr
+    process = infctl(verb, "group/new", "-o", "json")
+    assert (process.returncode, json.loads(process.stdout)["items"]) == (0, []), process.stderr
 
 
 def test_protected_context_names_the_confirmation_word(infctl: Run, endpoint: str, tmp_path: Path) -> None:
@@ -23,6 +23,6 @@ def test_protected_context_names_the_confirmation_word(infctl: Run, endpoint: st
     for words, name in (
         (("migrate", "group/a"), "group/a"), (("migrate", "--older", "1s"), "streams"), (("cancel", "g/a"), "group/a"),
     ):  # fmt: skip
-        done = infctl(*words, "--context", "prod", "-m", "drill", INFCTL_CLUSTER="")
-        assert (done.returncode, done.stdout) == (2, "")
-        assert f"hint: pass --confirm {name}\n" in done.stderr
+        process = infctl(*words, "--context", "prod", "-m", "drill", INFCTL_CLUSTER="")
+        assert (process.returncode, process.stdout) == (2, "")
+        assert f"hint: pass --confirm {name}\n" in process.stderr

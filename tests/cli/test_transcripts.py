@@ -19,8 +19,8 @@ import pytest_asyncio
 
 from infctl.cli.tree import LazyGroup
 from infctl.store.gateway_records import GatewayRecord
-from tests.cli.shell import Shell, Shown
-from tests.cli.test_help import every
+from tests.cli.shell import CommandOutput, Shell
+from tests.cli.test_help import all_commands
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.lenient_timers import lenient_timers
@@ -316,33 +316,33 @@ SESSIONS: dict[str, str] = {
 
 
 async def test_every_command_has_a_session() -> None:
-    commands = {".".join(words) for words, command, _ in every() if not isinstance(command, LazyGroup)}
+    commands = {".".join(words) for words, command, _ in all_commands() if not isinstance(command, LazyGroup)}
     assert SESSIONS.keys() ^ commands == set()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, labels={"rack": "r7"})) as made:
-        yield made
+    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, labels={"rack": "r7"})) as cluster:
+        yield cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def stream(cluster: Cluster) -> AsyncIterator[str]:
     """One that runs on group a and lasts until it is cancelled, however slow the commands before are."""
-    seen = Seen()
-    asked = asyncio.create_task(watch(cluster.url, body(tokens=20_000), seen, "a", timeout=500))
+    client = Seen()
+    request = asyncio.create_task(watch(cluster.url, body(tokens=20_000), client, "a", timeout=500))
 
-    async def counted() -> bool:
+    async def has_latency() -> bool:
         gateway = await cluster.one(cluster.keys.gateway("gw1"), GatewayRecord)
         loads = gateway.launches.values() if gateway is not None else ()
-        return asked.done() or (len(seen.ids) >= 100 and any(load.itl_ms is not None for load in loads))
+        return request.done() or (len(client.ids) >= 100 and any(load.itl_ms is not None for load in loads))
 
-    await until(counted, 60, "a stream runs, and its gateway has said how quickly", every=0.2)
-    yield f"stream/{seen.stream}"
-    asked.cancel()
+    await until(has_latency, 60, "a stream runs, and its gateway has said how quickly", every=0.2)
+    yield f"stream/{client.stream}"
+    request.cancel()
     with suppress(asyncio.CancelledError):
-        await asked
+        await request
 
 
 @pytest.fixture(scope="module")
@@ -351,15 +351,15 @@ def shell(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Shell:
     (folder / "spare.yaml").write_text(SPARE)
     (folder / "other.yaml").write_text(SPARE.replace("maxRunning: 4", "maxRunning: 8"))
     (folder / "kernel.log").write_text("NVRM: Xid (PCI:0000:18:00): 79, pid=1, GPU has fallen off the bus.\n")
-    given = ("INFCTL_ENDPOINTS", "XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HOME", "PATH")
+    inherited = ("INFCTL_ENDPOINTS", "XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HOME", "PATH")
     noon = f"UTC{time.gmtime().tm_hour - 12:+d}"  # after midnight, earlier events would be shown with their date
-    env = {name: cluster.env[name] for name in given} | {"TZ": noon, "TERM": "xterm", "EDITOR": "true"}
+    env = {name: cluster.env[name] for name in inherited} | {"TZ": noon, "TERM": "xterm", "EDITOR": "true"}
     return Shell(folder, env)
 
 
-_MOVING = tuple(
-    (re.compile(moving, re.MULTILINE), word)
-    for moving, word in (
+_MASKS = tuple(
+    (re.compile(pattern, re.MULTILINE), mask)
+    for pattern, mask in (
         (r"\x1b\[([0-9;]*)m", r"<\1>"),
         (r"sk-infctl-\S+", "SECRET"),
         (r"/[\w./-]*/(?=[\w.-]+)", "…/"),
@@ -390,31 +390,31 @@ _MOVING = tuple(
 )
 
 
-def still(text: str) -> str:
+def mask_volatile(text: str) -> str:
     """The text without what is otherwise at another time or on another machine."""
-    for moving, word in _MOVING:
-        text = moving.sub(word, text)
+    for pattern, mask in _MASKS:
+        text = pattern.sub(mask, text)
     return text
 
 
-def told(step: str, shown: Shown) -> str:
+def format_step(step: str, output: CommandOutput) -> str:
     """Talk is marked with `!`; on a terminal nobody can tell."""
-    talk = "".join(f"! {line}\n" for line in still(shown.err).splitlines())
-    return f"$ infctl {step}\n{still(shown.out)}{talk}[{shown.code}]\n"
+    stderr = "".join(f"! {line}\n" for line in mask_volatile(output.err).splitlines())
+    return f"$ infctl {step}\n{mask_volatile(output.out)}{stderr}[{output.code}]\n"
 
 
 @pytest.mark.parametrize("verb", SESSIONS)
-async def test_a_session(shell: Shell, stream: str, verb: str) -> None:
+async def test_transcript(shell: Shell, stream: str, verb: str) -> None:
     lines = []
     for step in SESSIONS[verb].strip().splitlines():
         line, *typed = step.strip().removeprefix("! ").split(" < ")
         words = shlex.split(line.replace("{s}", stream))
         if step.strip().startswith("! "):
             answers = "".join(f"{answer.replace('ENTER', '')}\n" for answer in typed)
-            shown = await asyncio.to_thread(shell.on_terminal, *words, typed=answers)
-            lines.append(told(" < ".join([f"{line}  # on a terminal", *typed]), shown))
+            output = await asyncio.to_thread(shell.on_terminal, *words, typed=answers)
+            lines.append(format_step(" < ".join([f"{line}  # on a terminal", *typed]), output))
         else:
-            lines.append(told(line, await asyncio.to_thread(shell.run, *words)))
+            lines.append(format_step(line, await asyncio.to_thread(shell.run, *words)))
     text = "\n".join(lines)
     path = FOLDER / f"{verb}.txt"
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):

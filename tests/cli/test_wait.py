@@ -15,7 +15,7 @@ from tests.support.store.etcd import store_on
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "out", "said"),
+    ("words", "code", "out", "message"),
     [
         (("group/a",), 0, "group/a Ready\n", ""),
         (("group/a", "node/n1", "--for", "ready"), 0, "group/a Ready\nnode/n1 Ready\n", ""),
@@ -31,10 +31,10 @@ from tests.support.store.etcd import store_on
         (("group/a", "--timeout", "soon"), 2, "", "--timeout"),
     ],
 )
-def test_exit_codes(infctl: Run, words: tuple[str, ...], code: int, out: str, said: str) -> None:
-    done = infctl("wait", *words)
-    assert (done.returncode, done.stdout) == (code, out)
-    assert said in done.stderr
+def test_exit_codes(infctl: Run, words: tuple[str, ...], code: int, out: str, message: str) -> None:
+    process = infctl("wait", *words)
+    assert (process.returncode, process.stdout) == (code, out)
+    assert message in process.stderr
 
 
 async def test_wait_returns_when_etcd_changes(endpoint: str) -> None:

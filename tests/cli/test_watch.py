@@ -50,8 +50,8 @@ async def line(process: asyncio.subprocess.Process) -> str:
     """The next one it prints. A command that ended instead fails the test with what it said."""
     assert process.stdout is not None
     async with asyncio.timeout(60):
-        if said := await process.stdout.readline():
-            return said.decode().rstrip("\n")
+        if raw := await process.stdout.readline():
+            return raw.decode().rstrip("\n")
         _, err = await process.communicate()
     raise AssertionError(f"it ended with {process.returncode}: {err.decode()}")
 
@@ -64,35 +64,35 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
         for key in (K.group_spec("a"), K.group_status("a"), K.endpoint("a"), K.node_lease("n1")):
             await store.put(key.replace("/golden/", "/watched/"), encode(cluster()[key]))
         async with (
-            infctl(endpoint, "watched", "get", "groups", "-w", "-o", "json") as programs,
-            infctl(endpoint, "watched", "get", "groups", "-w") as people,
+            infctl(endpoint, "watched", "get", "groups", "-w", "-o", "json") as json_watch,
+            infctl(endpoint, "watched", "get", "groups", "-w") as table_watch,
         ):
-            told: list[Any] = [json.loads(await line(programs)) for _ in range(2)]
-            assert [one["type"] for one in told] == ["ADDED", "BOOKMARK"]
-            head = (await line(people)).split()
-            row = (await line(people)).split()
+            changes: list[Any] = [json.loads(await line(json_watch)) for _ in range(2)]
+            assert [change["type"] for change in changes] == ["ADDED", "BOOKMARK"]
+            head = (await line(table_watch)).split()
+            row = (await line(table_watch)).split()
             assert (head[:4], row[1:3]) == (["TIME", "CHANGE", "NAME", "STATUS"], ["a", "Ready"])
 
             # nothing that a table shows is new in the first one
             for changed in ({"updated_at": "2026-02-02T00:00:00.000Z"}, {"phase": "ending"}):
                 status = msgspec.structs.replace(status, **changed)
                 await store.put(keys.group_status("a"), encode(status))
-                told.append(json.loads(await line(programs)))
-            assert told[-1]["object"]["status"]["phase"] == "Ending"
-            assert (await line(people)).split()[1:4] == ["changed", "a", "Ending"]
+                changes.append(json.loads(await line(json_watch)))
+            assert changes[-1]["object"]["status"]["phase"] == "Ending"
+            assert (await line(table_watch)).split()[1:4] == ["changed", "a", "Ending"]
 
             await store.txn([], [Delete(keys.group_spec("a")), Delete(keys.group_status("a"))])
-            told.append(json.loads(await line(programs)))
-            assert [one["type"] for one in told[2:]] == ["MODIFIED", "MODIFIED", "DELETED"]
-            assert (await line(people)).split()[1:3] == ["deleted", "a"]
-            for one in told:
-                LINE.validate(one)
+            changes.append(json.loads(await line(json_watch)))
+            assert [change["type"] for change in changes[2:]] == ["MODIFIED", "MODIFIED", "DELETED"]
+            assert (await line(table_watch)).split()[1:3] == ["deleted", "a"]
+            for change in changes:
+                LINE.validate(change)
 
-            people.send_signal(signal.SIGINT)
-            await people.communicate()
-            assert people.returncode == 130
-            programs.send_signal(signal.SIGTERM)
-            assert await programs.wait() == 143
+            table_watch.send_signal(signal.SIGINT)
+            await table_watch.communicate()
+            assert table_watch.returncode == 130
+            json_watch.send_signal(signal.SIGTERM)
+            assert await json_watch.wait() == 143
 
 
 async def test_stream_appears_once_it_is_old_enough(endpoint: str) -> None:
@@ -112,19 +112,19 @@ async def test_stream_appears_once_it_is_old_enough(endpoint: str) -> None:
 
 
 def test_invalid_watches_fail_before_any_output(infctl: Run) -> None:
-    for words, code, said in (
+    for words, code, raw in (
         (("get", "groups,nodes", "-w"), 2, "use -o json to watch several"),
         (("get", "groups", "-w", "-o", "yaml"), 2, "one line of JSON per change"),
         (("get", "group/nobody", "-w"), 5, "group/nobody not found"),
         (("streams", "ls", "-w", "--sort-by", "tokens"), 2, "--sort-by cannot be combined with -w"),
         (("events", "--audit", "-w"), 2, "--audit cannot be combined with -w"),
     ):
-        done = infctl(*words)
-        assert (done.returncode, done.stdout) == (code, ""), words
-        assert said in done.stderr
+        process = infctl(*words)
+        assert (process.returncode, process.stdout) == (code, ""), words
+        assert raw in process.stderr
 
 
 @pytest.mark.parametrize("words", [["get", "groups"], ["events", "--audit"], ["streams", "ls"]])
 def test_json_lines_are_the_items_of_the_list(infctl: Run, words: list[str]) -> None:
     lines = infctl(*words, "-o", "jsonl").stdout.splitlines()
-    assert [json.loads(one) for one in lines] == json.loads(infctl(*words, "-o", "json").stdout)["items"]
+    assert [json.loads(json_line) for json_line in lines] == json.loads(infctl(*words, "-o", "json").stdout)["items"]

@@ -14,7 +14,7 @@ import pytest
 from infctl.view.schema import FOLDER
 from tests.support.gpu.kernel_lines import samples
 
-Alone = Callable[..., "subprocess.CompletedProcess[str]"]
+RunXid = Callable[..., "subprocess.CompletedProcess[str]"]
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "
 ARGV = [sys.executable, "-m", "infctl.cli.entry", "xid"]
 
@@ -27,82 +27,84 @@ def env(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.fixture
-def xid(env: dict[str, str]) -> Alone:
+def xid(env: dict[str, str]) -> RunXid:
     def run(*words: str, stdin: str | bytes = "") -> subprocess.CompletedProcess[str]:
-        given = stdin if isinstance(stdin, bytes) else stdin.encode()
-        done = subprocess.run([*ARGV, *words], input=given, capture_output=True, timeout=30, env=env)
-        return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
+        data = stdin if isinstance(stdin, bytes) else stdin.encode()
+        process = subprocess.run([*ARGV, *words], input=data, capture_output=True, timeout=30, env=env)
+        return subprocess.CompletedProcess(
+            process.args, process.returncode, process.stdout.decode(), process.stderr.decode()
+        )
 
     return run
 
 
-def valid(document: object, name: str) -> None:
+def validate(document: object, name: str) -> None:
     import jsonschema
 
     jsonschema.Draft202012Validator(json.loads((FOLDER / name).read_text())).validate(document)
 
 
-def test_a_number_is_explained(xid: Alone) -> None:
-    done = xid("explain", "79")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith("Xid 79: GPU fell off the bus\n  Class       reboot: ")
-    assert "Catalogue   " in done.stdout
+def test_a_number_is_explained(xid: RunXid) -> None:
+    process = xid("explain", "79")
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout.startswith("Xid 79: GPU fell off the bus\n  Class       reboot: ")
+    assert "Catalogue   " in process.stdout
 
 
 @pytest.mark.parametrize("words", [["12028", "--sxid"], ["sxid-12028"], ["SXid 12028"]])
-def test_sxid_spellings(xid: Alone, words: list[str]) -> None:
+def test_sxid_spellings(xid: RunXid, words: list[str]) -> None:
     assert xid("explain", *words).stdout.startswith("SXid 12028: egress")
 
 
-def test_documents_match_the_schema(xid: Alone) -> None:
+def test_documents_match_the_schema(xid: RunXid) -> None:
     for number in ("79", "149", "99999", "sxid-12020"):
-        done = xid("explain", number, "-o", "json")
-        assert (done.returncode, done.stderr) == (0, "")
-        valid(json.loads(done.stdout), "xid.json")
+        process = xid("explain", number, "-o", "json")
+        assert (process.returncode, process.stderr) == (0, "")
+        validate(json.loads(process.stdout), "xid.json")
     assert len(json.loads(xid("explain", "150", "-o", "json").stdout)["nvlinkEvents"]) == 1
     assert "class: reboot\n" in xid("explain", "79", "-o", "yaml").stdout
 
 
-def test_unknown_xid_has_class_unknown(xid: Alone) -> None:
-    done = xid("explain", "4711", "-o", "json")
-    document = json.loads(done.stdout)
-    assert (done.returncode, document["class"], document["origin"]) == (0, "unknown", "unknown")
+def test_unknown_xid_has_class_unknown(xid: RunXid) -> None:
+    process = xid("explain", "4711", "-o", "json")
+    document = json.loads(process.stdout)
+    assert (process.returncode, document["class"], document["origin"]) == (0, "unknown", "unknown")
 
 
 @pytest.mark.parametrize("words", [["explain", "foo"], ["explain", "9" * 50], ["explain", "79", "-o", "x"],
                                    ["parse", "-o", "yaml"], ["explain"]])  # fmt: skip
-def test_invalid_arguments_are_usage_errors(xid: Alone, words: list[str]) -> None:
-    done = xid(*words)
-    assert (done.returncode, done.stdout) == (2, "")
+def test_invalid_arguments_are_usage_errors(xid: RunXid, words: list[str]) -> None:
+    process = xid(*words)
+    assert (process.returncode, process.stdout) == (2, "")
 
 
-def test_parse_prints_one_document_per_gpu_line(xid: Alone) -> None:
+def test_parse_prints_one_document_per_gpu_line(xid: RunXid) -> None:
     known = [(text, parts) for text, parts in samples() if parts["kind"] not in (None, "lost_part1")]
     log = "\n".join(f"[1.0] usb 1-1: new device\n{text}" for text, _ in known)
-    done = xid("parse", "-o", "json", stdin=log)
-    assert (done.returncode, done.stderr) == (0, "")
-    documents = [json.loads(row) for row in done.stdout.splitlines()]
+    process = xid("parse", "-o", "json", stdin=log)
+    assert (process.returncode, process.stderr) == (0, "")
+    documents = [json.loads(row) for row in process.stdout.splitlines()]
     assert [(d["type"], d["xid"], d["line"]) for d in documents] == [
         (parts["kind"], parts.get("xid"), 2 * i) for i, (_, parts) in enumerate(known, 1)
     ]
     for document in documents:
-        valid(document, "kernel-line.json")
+        validate(document, "kernel-line.json")
 
 
-def test_equal_lines_are_one_row_with_a_count(xid: Alone, tmp_path: Path) -> None:
+def test_equal_lines_are_one_row_with_a_count(xid: RunXid, tmp_path: Path) -> None:
     rows = [f"[ {i}.5] {HEAD}45, pid={100 + i % 5}, name=a, Ch {i:08x}\n" for i in range(500)]
     file = tmp_path / "kernel.log"
     file.write_text("".join(rows) + f"[ 600.5] {HEAD}79, GPU has fallen off the bus.\n")
-    done = xid("parse", str(file))
-    assert (done.returncode, done.stderr) == (0, "")
-    head, derived, gone, empty, totals = done.stdout.splitlines()
+    process = xid("parse", str(file))
+    assert (process.returncode, process.stderr) == (0, "")
+    head, derived, gone, empty, totals = process.stdout.splitlines()
     assert head.split()[:6] == ["FIRST", "GPU", "XID", "CLASS", "COUNT", "PID"]
     assert derived.split()[:6] == ["0.5", "00000000:3b:00", "45", "info", "500", "100,101,102,+2"]
     assert gone.split()[:6] == ["600.5", "00000000:3b:00", "79", "reboot", "1", "-"]
     assert (empty, totals.partition(":")[0]) == ("", "501 lines on 1 GPU; the most severe class is reboot")
 
 
-def test_multi_line_record_is_one_document(xid: Alone) -> None:
+def test_multi_line_record_is_one_document(xid: RunXid) -> None:
     log = (
         "[1.0] NVRM: The NVIDIA GPU 0000:b3:00.0\n       NVRM: (PCI ID: 10de:26b5) installed in this system has\n"
         "       NVRM: fallen off the bus and is not responding to commands.\n"
@@ -120,20 +122,20 @@ def test_multi_line_record_is_one_document(xid: Alone) -> None:
     ],
     ids=["boring", "empty", "junk"],
 )
-def test_only_a_readable_log_gets_the_all_clear(xid: Alone, log: str | bytes, code: int, words: str) -> None:
-    done = xid("parse", stdin=log)
-    assert (done.returncode, done.stdout) == (code, "") and words in done.stderr
+def test_only_a_readable_log_gets_the_all_clear(xid: RunXid, log: str | bytes, code: int, words: str) -> None:
+    process = xid("parse", stdin=log)
+    assert (process.returncode, process.stdout) == (code, "") and words in process.stderr
 
 
-def test_control_characters_in_process_names_are_escaped(xid: Alone) -> None:
+def test_control_characters_in_process_names_are_escaped(xid: RunXid) -> None:
     log = f"{HEAD}43, pid=1, name=\x1bcred, Ch \x1b]0;x\x07\n".encode() + b"\xff" * 9000 + b"\n"
-    done = xid("parse", "-o", "json", stdin=log)
-    assert "\x1b" not in done.stdout
-    assert json.loads(done.stdout)["process"] == "\x1bcred"
+    process = xid("parse", "-o", "json", stdin=log)
+    assert "\x1b" not in process.stdout
+    assert json.loads(process.stdout)["process"] == "\x1bcred"
     assert "\x1b" not in xid("parse", stdin=log).stdout
 
 
-def test_unreadable_file_is_reported(xid: Alone, tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(xid: RunXid, tmp_path: Path) -> None:
     assert xid("parse", str(tmp_path / "no")).returncode == 5
     assert xid("parse", str(tmp_path)).returncode == 2
 
@@ -152,11 +154,11 @@ def test_growing_log_is_parsed_line_by_line(env: dict[str, str]) -> None:
         assert process.wait(30) == 0
 
 
-def test_it_loads_neither_etcd_nor_the_daemons() -> None:
+def test_xid_imports_no_etcd_or_daemon() -> None:
     code = (
         "import sys\nfrom infctl.cli.entry import run\nrun(['xid', 'explain', '79'])\n"
         "print(' '.join(sorted(sys.modules)), file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
-    loaded = set(done.stderr.splitlines()[-1].split())
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
+    loaded = set(process.stderr.splitlines()[-1].split())
     assert loaded & {"grpc", "pydantic", "asyncio", "yaml", "infctl.store.records", "infctl_daemon"} == set()

@@ -38,5 +38,7 @@ async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> 
 
 def test_a_controller_that_ignores_its_pause_fails_its_drill(tmp_path: Path) -> None:
     dev = Dev(tmp_path, INFCTL_NODED_COMMAND=shlex.join([sys.executable, "-c", NEVER_PAUSED]))
-    code, report, said = dev.drill("pause-controller", "--fresh")
-    assert code == 1 and [line.partition(":")[0] for line in failed(report)] == ["freeze controller took effect"], said
+    code, report, output = dev.drill("pause-controller", "--fresh")
+    assert code == 1 and [line.partition(":")[0] for line in failed(report)] == ["freeze controller took effect"], (
+        output
+    )

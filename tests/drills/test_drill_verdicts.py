@@ -21,16 +21,16 @@ NODED = FAKES / "sabotage_noded.py"
 def test_a_gateway_without_a_fencing_check_fails_its_drill(tmp_path: Path, kind: str) -> None:
     command = shlex.join([sys.executable, str(GATEWAY), kind])
     with dev_cluster(tmp_path, INFCTL_GATEWAY_COMMAND=command) as dev:
-        code, report, said = dev.drill("kill-rank")
-    assert (code, report["status"]["verdict"]) == (1, "failed"), said
+        code, report, output = dev.drill("kill-rank")
+    assert (code, report["status"]["verdict"]) == (1, "failed"), output
     # it is the answers that are wrong, after a real move
     assert report["status"]["moved"] > 0
-    wrong = " ".join(failed(report))
-    assert "uninterrupted run" in wrong or "lost or repeated" in wrong
+    failures = " ".join(failed(report))
+    assert "uninterrupted run" in failures or "lost or repeated" in failures
 
 
-def test_a_build_that_stops_workers_before_gateways_know_fails_its_drill(tmp_path: Path) -> None:
+def test_stop_before_unrouting_fails_its_drill(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, INFCTL_NODED_COMMAND=shlex.join([sys.executable, str(NODED)])) as dev:
-        code, report, said = dev.drill("rolling-restart")
-    assert (code, report["status"]["verdict"]) == (1, "failed"), said
-    assert "no stream migrates" in " ".join(failed(report)), said
+        code, report, output = dev.drill("rolling-restart")
+    assert (code, report["status"]["verdict"]) == (1, "failed"), output
+    assert "no stream migrates" in " ".join(failed(report)), output

@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
-    with dev_cluster(tmp_path_factory.mktemp("dev"), "--gateways", "2") as made:
-        yield made
+    with dev_cluster(tmp_path_factory.mktemp("dev"), "--gateways", "2") as dev:
+        yield dev
 
 
 def test_a_remote_cluster_is_drilled_only_if_its_policy_allows_it(dev: Dev, tmp_path: Path) -> None:
@@ -28,14 +28,14 @@ def test_a_remote_cluster_is_drilled_only_if_its_policy_allows_it(dev: Dev, tmp_
     policy = tmp_path / "policy.yaml"
     policy.write_text(POLICY)
     assert other.infctl("apply", "-f", str(policy), "--yes").returncode == 0
-    asked = other.infctl("drill", "run", "kill-rank")
-    assert (asked.returncode, "NeedsYes" in asked.stderr) == (2, True), asked.stderr
-    _, report, said = other.drill("kill-rank", "--yes")
-    assert report["status"]["verdict"] != "stopped", said
-    assert failed(report) == [], said
+    unconfirmed = other.infctl("drill", "run", "kill-rank")
+    assert (unconfirmed.returncode, "NeedsYes" in unconfirmed.stderr) == (2, True), unconfirmed.stderr
+    _, report, output = other.drill("kill-rank", "--yes")
+    assert report["status"]["verdict"] != "stopped", output
+    assert failed(report) == [], output
 
 
 def test_a_drill_passes_on_a_dev_cluster(dev: Dev) -> None:
-    _, report, said = dev.drill("kill-gateway")
-    assert report["status"]["verdict"] != "stopped", said
-    assert failed(report) == [], said
+    _, report, output = dev.drill("kill-gateway")
+    assert report["status"]["verdict"] != "stopped", output
+    assert failed(report) == [], output

@@ -29,16 +29,16 @@ SHARES = [
 
 
 @pytest.mark.parametrize("names", SHARES, ids=lambda names: names[0])
-def test_they_pass(tmp_path_factory: pytest.TempPathFactory, monkeypatch, names: list[str]) -> None:
+def test_shipped_drills_pass(tmp_path_factory: pytest.TempPathFactory, monkeypatch, names: list[str]) -> None:
     if names == ["lose-request-store"]:
         monkeypatch.setenv("PATH", str(need_server().parent), prepend=":")
     tmp_path = tmp_path_factory.mktemp("d")  # short, because the sockets for KV events are below it
     dev = Dev(tmp_path)
-    done = dev.infctl("drill", "run", *names, "--fresh", "--untimed", "--seed", "3", "-o", "json", timeout=1400)
-    reports = {one["spec"]["drill"]: one for one in map(json.loads, done.stdout.splitlines())}
-    wrong = {name: failed(reports[name]) if name in reports else "no report" for name in names}
-    assert not any(wrong.values()), f"{wrong}\n{done.stderr}"
+    process = dev.infctl("drill", "run", *names, "--fresh", "--untimed", "--seed", "3", "-o", "json", timeout=1400)
+    reports = {report["spec"]["drill"]: report for report in map(json.loads, process.stdout.splitlines())}
+    failures = {name: failed(reports[name]) if name in reports else "no report" for name in names}
+    assert not any(failures.values()), f"{failures}\n{process.stderr}"
     if "burst" in names:
         assert json.dumps(reports["burst"]).count("served, ahead of") == 2  # neither check was skipped
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
     assert living(tmp_path) == []

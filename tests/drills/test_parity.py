@@ -78,7 +78,7 @@ async def faulty_gateway(home, target):
             await target.store.txn([], [Delete(key)])
 
 
-async def test_it_passes_without_a_policy_and_moves_only_its_own_stream(home, target):
+async def test_parity_needs_no_policy_and_moves_only_its_stream(home, target):
     launches = {name: status["launch"] for name, status in home.groups().items()}
     body = {"prompt": "A bystander", "max_tokens": 3500, "ignore_eos": True, "stream": True}
     headers = HEADERS | {"x-infctl-group": min(launches)}
@@ -96,7 +96,7 @@ async def test_it_passes_without_a_policy_and_moves_only_its_own_stream(home, ta
     assert decode(Secret, secret.value).api_key not in process.stdout + process.stderr
 
 
-async def test_it_fails_on_each_kind_of_difference(home, target):
+async def test_parity_fails_on_each_difference(home, target):
     async with faulty_gateway(home, target):
         process = await asyncio.to_thread(home.run, "drill", "run", "parity", "-o", "json")
     assert process.returncode == 1, process.stderr
@@ -133,7 +133,7 @@ async def test_a_viewer_skips_the_engine_and_the_migration(target):
     assert checks["question, whole"].seen.startswith("equal")
 
 
-async def test_it_stops_at_its_time_limit(target):
+async def test_parity_stops_at_its_time_limit(target):
     drill = replace(find("parity"), limits=Limits(seconds=0.5))
     assert (await ParityRun(drill, target, print).play()).verdict == "stopped"
 

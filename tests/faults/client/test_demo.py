@@ -44,17 +44,17 @@ def run_demo(tmp_path: Path, *args: str, **env: str) -> subprocess.CompletedProc
     return subprocess.run(argv, capture_output=True, text=True, timeout=140, env=environment(tmp_path, **env))
 
 
-def report_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    assert done.stdout, done.stderr
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+def report_of(process: subprocess.CompletedProcess[str]) -> dict[str, Any]:
+    assert process.stdout, process.stderr
+    report: dict[str, Any] = json.loads(process.stdout)
+    return report
 
 
 @pytest.mark.parametrize("fault", ["kill-rank", "freeze-rank", "kill-group"])
 def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
-    done = run_demo(tmp_path, "--fault", fault, "--json")
-    assert done.returncode == 0, done.stderr
-    report = report_of(done)
+    process = run_demo(tmp_path, "--fault", fault, "--json")
+    assert process.returncode == 0, process.stderr
+    report = report_of(process)
     assert list(report) == KEYS
     assert (report["engine"], report["fault"], report["tokens"]) == ("sim", fault, TOKENS)
     assert (report["lost"], report["repeated"], report["exact"]) == (0, 0, True)
@@ -70,9 +70,9 @@ def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
 
 
 def test_without_a_fault_nothing_moves(tmp_path: Path) -> None:
-    done = run_demo(tmp_path, "--fault", "none", "--json")
-    assert done.returncode == 0, done.stderr
-    report = report_of(done)
+    process = run_demo(tmp_path, "--fault", "none", "--json")
+    assert process.returncode == 0, process.stderr
+    report = report_of(process)
     assert list(report) == KEYS
     assert report["launch_after"] == report["launch_before"]
     assert report["generation_after"] == report["generation_before"]
@@ -80,9 +80,9 @@ def test_without_a_fault_nothing_moves(tmp_path: Path) -> None:
     assert report["replayed_tokens"] == 0
 
 
-def test_several_streams_and_the_words_for_people(tmp_path: Path) -> None:
-    done = run_demo(tmp_path, "--streams", "4")
-    assert done.returncode == 0, done.stderr
+def test_text_report_for_several_streams(tmp_path: Path) -> None:
+    process = run_demo(tmp_path, "--streams", "4")
+    assert process.returncode == 0, process.stderr
     for word in (
         "timeline",
         "SIGKILL",
@@ -92,36 +92,36 @@ def test_several_streams_and_the_words_for_people(tmp_path: Path) -> None:
         f"tokens {4 * TOKENS}, lost 0, repeated 0",
         "PASSED",
     ):
-        assert word in done.stdout
-    assert "simulated" in done.stderr
+        assert word in process.stdout
+    assert "simulated" in process.stderr
 
 
 @pytest.mark.parametrize("kind", ["epoch-check-off", "replay-cut-off-by-one", "limits-not-adjusted"])
-def test_a_sabotaged_gateway_is_found_out(tmp_path: Path, kind: str) -> None:
+def test_sabotaged_gateway_fails_the_demo(tmp_path: Path, kind: str) -> None:
     command = shlex.join([sys.executable, str(SABOTAGE), kind])
-    done = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
-    assert done.returncode == 1, done.stderr
-    report = report_of(done)
+    process = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
+    assert process.returncode == 1, process.stderr
+    report = report_of(process)
     assert not report["exact"]
-    assert "problem:" in done.stderr
+    assert "problem:" in process.stderr
     # it failed by the verdict, after a real migration, not because the launcher broke the start
     assert report["replayed_tokens"] > AT
 
 
 def test_late_frames_alone_do_no_harm(tmp_path: Path) -> None:
     command = shlex.join([sys.executable, str(SABOTAGE), "late-frames"])
-    done = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
-    assert done.returncode == 0, done.stderr
+    process = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
+    assert process.returncode == 0, process.stderr
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_interrupted_it_leaves_nothing_behind(tmp_path: Path, number: signal.Signals, code: int) -> None:
+def test_interrupted_demo_cleans_up(tmp_path: Path, number: signal.Signals, code: int) -> None:
     argv = [*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", "demo", "--tokens", "200"]
     with open(tmp_path / "out", "wb") as out, open(tmp_path / "err", "wb") as err:
         process = subprocess.Popen(argv, stdout=out, stderr=err, env=environment(tmp_path))
     try:
-        until = time.monotonic() + 60
-        while len((tmp_path / "out").read_bytes()) < 20 and time.monotonic() < until:
+        deadline = time.monotonic() + 60
+        while len((tmp_path / "out").read_bytes()) < 20 and time.monotonic() < deadline:
             assert process.poll() is None, (tmp_path / "err").read_text()
             time.sleep(0.1)
         process.send_signal(number)

@@ -17,7 +17,7 @@ from tests.support.network.proxy import Proxy, proxy_to
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
 LIMITS = {"model": "tiny", "temperature": 0, "ignore_eos": True}
-ASKED: dict[str, dict[str, Any]] = {
+REQUESTS: dict[str, dict[str, Any]] = {
     "completion": {**LIMITS, "prompt": ["The worker", "streams"], "max_tokens": 60},
     "chat": {**LIMITS, "messages": [{"role": "user", "content": "Stream"}], "max_tokens": 60},
     "generate": {"text": "The worker", "sampling_params": {"temperature": 0, "ignore_eos": True, "max_new_tokens": 60}},
@@ -29,21 +29,21 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     folder = tmp_path_factory.mktemp("cluster")
     (folder / "gateway.yaml").write_text("limits: {detachGraceSeconds: 100}\n")
     gateway = [str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml")]
-    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.02"), gateway=gateway) as made:
-        yield made
+    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.02"), gateway=gateway) as cluster:
+        yield cluster
 
 
 def read(url: str, kind: str) -> list[Chunk]:
     with Client(url) as client:
-        return list(getattr(client, kind)(**ASKED[kind]))
+        return list(getattr(client, kind)(**REQUESTS[kind]))
 
 
 async def read_async(url: str, kind: str) -> list[Chunk]:
     async with AsyncClient(url) as client:
-        return [chunk async for chunk in getattr(client, kind)(**ASKED[kind])]
+        return [chunk async for chunk in getattr(client, kind)(**REQUESTS[kind])]
 
 
-def joined(chunks: list[Chunk]) -> dict[int, tuple[list[int], str, int]]:
+def join_choices(chunks: list[Chunk]) -> dict[int, tuple[list[int], str, int]]:
     """Of each answer: its tokens, its text, how often it ended."""
     out: dict[int, tuple[list[int], str, int]] = {}
     for chunk in chunks:
@@ -52,52 +52,54 @@ def joined(chunks: list[Chunk]) -> dict[int, tuple[list[int], str, int]]:
     return out
 
 
-async def test_a_line_that_breaks_again_and_again_leaves_no_gap_and_no_repeat(cluster: Cluster) -> None:
+async def test_repeated_disconnects_lose_and_repeat_nothing(cluster: Cluster) -> None:
     """While it does, the worker of some of the streams dies."""
-    whole = {kind: joined(await read_async(cluster.url, kind)) for kind in ASKED}
-    assert all(len(ids) == 60 and ends == 1 for answers in whole.values() for ids, _, ends in answers.values())
-    async with proxy_to(cluster.url.removeprefix("http://")) as line:
-        line.fray(6000)
-        url = f"http://{line.endpoint}"
-        tasks = [asyncio.create_task(read_async(url, kind)) for kind in ASKED]
-        tasks += [asyncio.create_task(asyncio.to_thread(read, url, kind)) for kind in ASKED]
+    expected = {kind: join_choices(await read_async(cluster.url, kind)) for kind in REQUESTS}
+    assert all(len(ids) == 60 and ends == 1 for answers in expected.values() for ids, _, ends in answers.values())
+    async with proxy_to(cluster.url.removeprefix("http://")) as proxy:
+        proxy.fray(6000)
+        url = f"http://{proxy.endpoint}"
+        tasks = [asyncio.create_task(read_async(url, kind)) for kind in REQUESTS]
+        tasks += [asyncio.create_task(asyncio.to_thread(read, url, kind)) for kind in REQUESTS]
         await asyncio.sleep(0.5)
         (await cluster.tree("a"))[0].kill()
-        for kind, chunks in zip([*ASKED] * 2, await asyncio.gather(*tasks), strict=True):
-            assert joined(chunks) == whole[kind], kind
-        assert line.connections > 2 * len(tasks)
+        for kind, chunks in zip([*REQUESTS] * 2, await asyncio.gather(*tasks), strict=True):
+            assert join_choices(chunks) == expected[kind], kind
+        assert proxy.connections > 2 * len(tasks)
 
 
-async def test_who_comes_back_after_the_end_gets_the_rest_of_every_answer(cluster: Cluster) -> None:
-    whole = joined(await read_async(cluster.url, "completion"))
-    async with proxy_to(cluster.url.removeprefix("http://")) as line:
-        async with AsyncClient(f"http://{line.endpoint}") as client:
+async def test_reconnect_after_completion_gets_all_choices(cluster: Cluster) -> None:
+    expected = join_choices(await read_async(cluster.url, "completion"))
+    async with proxy_to(cluster.url.removeprefix("http://")) as proxy:
+        async with AsyncClient(f"http://{proxy.endpoint}") as client:
             chunks = []
-            stream = client.completion(**ASKED["completion"])
+            stream = client.completion(**REQUESTS["completion"])
             async for chunk in stream:
                 chunks.append(chunk)
                 if len(chunks) == 20:
-                    line.cut()
-                    mending = asyncio.create_task(_mend(cluster, line, stream.id))
-        await mending
-    assert joined(chunks) == whole
+                    proxy.cut()
+                    healing = asyncio.create_task(_heal_after_completion(cluster, proxy, stream.id))
+        await healing
+    assert join_choices(chunks) == expected
 
 
-async def _mend(cluster: Cluster, line: Proxy, stream: str) -> None:
+async def _heal_after_completion(cluster: Cluster, proxy: Proxy, stream: str) -> None:
     for answer in ("00", "01"):
-        await until(lambda a=answer: _is(cluster, stream + a, "COMPLETED"), 10, "it ends without its reader")
-    await line.heal()
+        await until(lambda a=answer: _has_state(cluster, stream + a, "COMPLETED"), 10, "it ends without its reader")
+    await proxy.heal()
 
 
-async def test_who_leaves_early_leaves_nothing_running(cluster: Cluster) -> None:
-    long = {**ASKED["completion"], "max_tokens": 5000}
+async def test_early_exit_cancels_the_stream(cluster: Cluster) -> None:
+    long = {**REQUESTS["completion"], "max_tokens": 5000}
     async with AsyncClient(cluster.url) as client:
         async with client.completion(**long) as stream:
             async for _ in stream:
                 break
-        await until(lambda: _is(cluster, f"{stream.id}00", "CANCELLED"), 20, "it is cancelled, not left to its grace")
+        await until(
+            lambda: _has_state(cluster, f"{stream.id}00", "CANCELLED"), 20, "it is cancelled, not left to its grace"
+        )
 
 
-async def _is(cluster: Cluster, stream: str, state: str) -> bool:
+async def _has_state(cluster: Cluster, stream: str, state: str) -> bool:
     record = await cluster.stream(stream)
     return record is not None and record.state == state

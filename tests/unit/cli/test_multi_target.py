@@ -7,11 +7,11 @@ import pytest
 from infctl.cli.multi_target import run_each, targets_of
 from infctl.domain.errors import Conflict, InfctlError, NotFound, StoreUnavailable
 
-ENDS: dict[str, type[InfctlError] | None] = {"a": None, "b": None, "gone": NotFound, "held": Conflict}
+ERRORS: dict[str, type[InfctlError] | None] = {"a": None, "b": None, "gone": NotFound, "held": Conflict}
 
 
 @pytest.mark.parametrize(
-    ("names", "code", "said"),
+    ("names", "code", "message"),
     [
         ("a b", 0, ""),
         ("gone", 5, "no node/gone"),
@@ -21,7 +21,7 @@ ENDS: dict[str, type[InfctlError] | None] = {"a": None, "b": None, "gone": NotFo
         ("mute a", 3, "node/mute: no answer\nnode/a: not attempted"),
     ],
 )
-async def test_failures_do_not_stop_other_targets(names: str, code: int, said: str) -> None:
+async def test_failures_do_not_stop_other_targets(names: str, code: int, message: str) -> None:
     done = []
     targets = targets_of([f"no/{name}" for name in names.split()], "node")
 
@@ -29,15 +29,15 @@ async def test_failures_do_not_stop_other_targets(names: str, code: int, said: s
         name = target.partition("/")[2]
         if name == "mute":
             raise StoreUnavailable("no answer")
-        if (error := ENDS[name]) is not None:
+        if (error := ERRORS[name]) is not None:
             raise error(f"no {target}")
         done.append(name)
 
     try:
         await run_each(targets, work)
     except InfctlError as error:
-        assert (error.exit_code, error.message) == (code, said)
+        assert (error.exit_code, error.message) == (code, message)
     else:
         assert code == 0
     tried = names.split("mute")[0].split()
-    assert done == [name for name in tried if ENDS[name] is None]
+    assert done == [name for name in tried if ERRORS[name] is None]

@@ -37,27 +37,27 @@ def test_an_unbroken_stream_is_exact_however_it_is_cut(ids: list[int], cuts: lis
 
 
 def test_a_repeated_token_that_positions_hide() -> None:
-    got = [*REFERENCE[:30], REFERENCE[29], *REFERENCE[30:63]]
-    count = compare(receive(got, range(64)), REFERENCE)
-    assert (count.lost, count.repeated, count.exact, count.differs_at) == (0, 1, False, 30)
+    ids = [*REFERENCE[:30], REFERENCE[29], *REFERENCE[30:63]]
+    verdict = compare(receive(ids, range(64)), REFERENCE)
+    assert (verdict.lost, verdict.repeated, verdict.exact, verdict.differs_at) == (0, 1, False, 30)
 
 
 def test_a_lost_token_that_positions_hide() -> None:
-    count = compare(receive([*REFERENCE[:30], *REFERENCE[31:]], range(64)), REFERENCE)
-    assert (count.lost, count.repeated, count.exact, count.differs_at) == (1, 0, False, 30)
+    verdict = compare(receive([*REFERENCE[:30], *REFERENCE[31:]], range(64)), REFERENCE)
+    assert (verdict.lost, verdict.repeated, verdict.exact, verdict.differs_at) == (1, 0, False, 30)
 
 
 def test_positions_that_jump_or_stand_still() -> None:
     jumped = receive(REFERENCE[:10], range(10))
     jumped.frame([1], "13-00000000")
     assert (jumped.lost, jumped.repeated) == (2, 0)
-    still = receive(REFERENCE[:10], range(10))
-    still.frame([REFERENCE[9]], f"10-{crc(REFERENCE[:10])}")
-    assert (still.lost, still.repeated) == (0, 1)
-    assert not compare(still, REFERENCE[:10]).exact
+    repeated = receive(REFERENCE[:10], range(10))
+    repeated.frame([REFERENCE[9]], f"10-{crc(REFERENCE[:10])}")
+    assert (repeated.lost, repeated.repeated) == (0, 1)
+    assert not compare(repeated, REFERENCE[:10]).exact
 
 
-def test_a_digest_that_does_not_fit_and_an_id_that_is_none() -> None:
+def test_wrong_digest_or_missing_id() -> None:
     wrong = Received()
     wrong.frame([1, 2], "2-00000000")
     assert not compare(wrong, [1, 2]).exact
@@ -66,7 +66,7 @@ def test_a_digest_that_does_not_fit_and_an_id_that_is_none() -> None:
     assert not compare(nameless, [1, 2]).exact
 
 
-def test_too_few_and_too_many() -> None:
+def test_too_few_or_too_many_tokens() -> None:
     short = compare(receive(REFERENCE[:60]), REFERENCE)
     assert (short.lost, short.exact, short.differs_at) == (4, False, 60)
     long = compare(receive([*REFERENCE, 1, 2]), REFERENCE)
@@ -74,9 +74,9 @@ def test_too_few_and_too_many() -> None:
 
 
 def test_a_wrong_token_is_neither_lost_nor_repeated() -> None:
-    got = [*REFERENCE[:30], 501, *REFERENCE[31:]]
-    count = compare(receive(got), REFERENCE)
-    assert (count.lost, count.repeated, count.exact, count.differs_at) == (0, 0, False, 30)
+    ids = [*REFERENCE[:30], 501, *REFERENCE[31:]]
+    verdict = compare(receive(ids), REFERENCE)
+    assert (verdict.lost, verdict.repeated, verdict.exact, verdict.differs_at) == (0, 0, False, 30)
 
 
 def test_the_gap_counts_from_the_last_token_of_the_dead_worker() -> None:

@@ -28,37 +28,41 @@ from infctl.sdk import (
 from infctl.sdk.errors import BY_TYPE
 from tests.support.fakes.scripted_gateway import STREAM, Answer, Said, refusal, scripted
 
-SAID = Said("completion", [list(range(40))])
-WHOLE = SAID.text()
-HALF = len(b"".join(SAID.frames())) // 2
+SCRIPT = Said("completion", [list(range(40))])
+FULL_TEXT = SCRIPT.text()
+HALF = len(b"".join(SCRIPT.frames())) // 2
 Run = Callable[..., Coroutine[Any, Any, list[Chunk]]]
 
 
-def begin(client: Any, asked: dict[str, Any]) -> Any:
-    return client.follow(**asked) if "stream" in asked else client.completion(**asked)
+def begin(client: Any, arguments: dict[str, Any]) -> Any:
+    return client.follow(**arguments) if "stream" in arguments else client.completion(**arguments)
 
 
-async def blocking(addresses: str | list[str], leave: int = 0, settings: dict[str, Any] | None = None, **asked: Any):
+async def blocking(
+    addresses: str | list[str], leave: int = 0, settings: dict[str, Any] | None = None, **arguments: Any
+):
     def run() -> list[Chunk]:
-        shown: list[Chunk] = []
-        with Client(addresses, **(settings or {})) as client, begin(client, asked) as stream:
+        chunks: list[Chunk] = []
+        with Client(addresses, **(settings or {})) as client, begin(client, arguments) as stream:
             for chunk in stream:
-                shown.append(chunk)
-                if len(shown) == leave:
+                chunks.append(chunk)
+                if len(chunks) == leave:
                     break
-        return shown
+        return chunks
 
     return await asyncio.to_thread(run)
 
 
-async def concurrent(addresses: str | list[str], leave: int = 0, settings: dict[str, Any] | None = None, **asked: Any):
-    shown: list[Chunk] = []
-    async with AsyncClient(addresses, **(settings or {})) as client, begin(client, asked) as stream:
+async def concurrent(
+    addresses: str | list[str], leave: int = 0, settings: dict[str, Any] | None = None, **arguments: Any
+):
+    chunks: list[Chunk] = []
+    async with AsyncClient(addresses, **(settings or {})) as client, begin(client, arguments) as stream:
         async for chunk in stream:
-            shown.append(chunk)
-            if len(shown) == leave:
+            chunks.append(chunk)
+            if len(chunks) == leave:
                 break
-    return shown
+    return chunks
 
 
 pytestmark = pytest.mark.parametrize("run", [blocking, concurrent])
@@ -68,63 +72,63 @@ def text(chunks: list[Chunk]) -> str:
     return "".join(chunk.text for chunk in chunks)
 
 
-async def test_a_stream_that_is_cut_goes_on_after_its_last_whole_event(run: Run) -> None:
-    async with scripted(SAID, Answer(cut=HALF), Answer(cut=100), Answer(cut=HALF // 2)) as gateway:
+async def test_cut_stream_resumes_after_last_event(run: Run) -> None:
+    async with scripted(SCRIPT, Answer(cut=HALF), Answer(cut=100), Answer(cut=HALF // 2)) as gateway:
         chunks = await run(gateway.url, prompt="x")
-    assert text(chunks) == WHOLE
+    assert text(chunks) == FULL_TEXT
     assert [line for line, _, _ in gateway.heard] == ["POST /v1/completions", *[f"GET /v1/streams/{STREAM}"] * 3]
     assert gateway.heard[0][1]["x-infctl-resume"] == "on"
     marks = [headers.get("last-event-id") for _, headers, _ in gateway.heard]
     assert marks[0] is None and marks[1] == marks[2] != marks[3], "the second connection brought nothing new"
 
 
-async def test_a_request_without_resume_is_never_sent_twice_once_something_was_shown(run: Run) -> None:
-    async with scripted(SAID, Answer(cut=HALF)) as gateway:
+async def test_no_resend_after_output_without_resume(run: Run) -> None:
+    async with scripted(SCRIPT, Answer(cut=HALF)) as gateway:
         with pytest.raises(Unreachable):
             await run(gateway.url, prompt="x", resume=False)
     assert [line for line, _, _ in gateway.heard if line.startswith("POST")] == ["POST /v1/completions"]
     assert gateway.heard[0][1]["x-infctl-resume"] == "off"
 
 
-async def test_a_lost_answer_is_asked_for_again_with_the_same_key(run: Run) -> None:
-    async with scripted(SAID, Answer(cut=0)) as gateway:
-        assert text(await run(gateway.url, prompt="x", idempotency_key="one")) == WHOLE
+async def test_retry_keeps_the_idempotency_key(run: Run) -> None:
+    async with scripted(SCRIPT, Answer(cut=0)) as gateway:
+        assert text(await run(gateway.url, prompt="x", idempotency_key="one")) == FULL_TEXT
     assert [(line, headers["idempotency-key"]) for line, headers, _ in gateway.heard] == [
         ("POST /v1/completions", "one")
     ] * 2
 
 
-async def test_a_full_gateway_is_asked_again_when_it_said(run: Run) -> None:
-    async with scripted(SAID, refusal("overloaded", 503, retryable=True, retry_after="1")) as gateway:
-        begun = time.monotonic()
-        assert text(await run(gateway.url, prompt="x")) == WHOLE
-        assert time.monotonic() - begun >= 1
+async def test_retry_after_is_honoured(run: Run) -> None:
+    async with scripted(SCRIPT, refusal("overloaded", 503, retryable=True, retry_after="1")) as gateway:
+        started_at = time.monotonic()
+        assert text(await run(gateway.url, prompt="x")) == FULL_TEXT
+        assert time.monotonic() - started_at >= 1
 
 
-async def test_a_wait_beyond_the_deadline_is_not_begun(run: Run) -> None:
-    async with scripted(SAID, refusal("overloaded", 503, retryable=True, retry_after="60")) as gateway:
-        begun = time.monotonic()
+async def test_no_backoff_beyond_the_deadline(run: Run) -> None:
+    async with scripted(SCRIPT, refusal("overloaded", 503, retryable=True, retry_after="60")) as gateway:
+        started_at = time.monotonic()
         with pytest.raises(Overloaded) as error:
             await run(gateway.url, prompt="x", deadline=50)
-        assert time.monotonic() - begun < 20 and error.value.retry_after == 60
+        assert time.monotonic() - started_at < 20 and error.value.retry_after == 60
         assert 0 < float(gateway.heard[0][1]["x-infctl-deadline"]) <= 50
 
 
-async def test_what_cannot_be_helped_is_told_at_once_with_its_field(run: Run) -> None:
-    async with scripted(SAID, refusal("invalid_request", 400, code="malformed_json")) as gateway:
+async def test_invalid_request_is_not_retried(run: Run) -> None:
+    async with scripted(SCRIPT, refusal("invalid_request", 400, code="malformed_json")) as gateway:
         with pytest.raises(InvalidRequest) as error:
             await run(gateway.url, prompt="x")
     assert (error.value.code, error.value.status, error.value.retryable) == ("malformed_json", 400, False)
     assert len(gateway.heard) == 1
 
 
-async def test_a_stream_that_nobody_knows_any_more_is_an_error_and_no_new_answer(run: Run) -> None:
+async def test_unknown_stream_restarts_only_before_output(run: Run) -> None:
     gone = refusal("invalid_request", 404, code="not_found")
-    async with scripted(SAID, Answer(cut=HALF), gone) as gateway:
+    async with scripted(SCRIPT, Answer(cut=HALF), gone) as gateway:
         with pytest.raises(NoSuchStream):
             await run(gateway.url, prompt="x")
-    async with scripted(SAID, Answer(cut=20), gone) as gateway:
-        assert text(await run(gateway.url, prompt="x")) == WHOLE, "nothing was shown yet: it may begin anew"
+    async with scripted(SCRIPT, Answer(cut=20), gone) as gateway:
+        assert text(await run(gateway.url, prompt="x")) == FULL_TEXT, "nothing was shown yet: it may begin anew"
 
 
 @pytest.mark.parametrize(
@@ -136,66 +140,64 @@ async def test_a_stream_that_nobody_knows_any_more_is_an_error_and_no_new_answer
     ],
     ids=["other tokens", "gone", "lost"],
 )
-async def test_an_answer_that_cannot_go_on_begins_again_only_where_its_caller_can_take_it_back(
-    run: Run, ending: Answer
-) -> None:
-    async with scripted(SAID, Answer(cut=HALF), ending) as gateway:
+async def test_restart_after_output_needs_rewind(run: Run, ending: Answer) -> None:
+    async with scripted(SCRIPT, Answer(cut=HALF), ending) as gateway:
         chunks = await run(gateway.url, prompt="x", rewind=True)
     begin = next(i for i, chunk in enumerate(chunks) if chunk.rewound)
-    assert begin > 0 and text(chunks[begin:]) == WHOLE
+    assert begin > 0 and text(chunks[begin:]) == FULL_TEXT
     assert sum(chunk.rewound for chunk in chunks) == 1 and "last-event-id" not in gateway.heard[-1][1]
-    async with scripted(SAID, Answer(cut=HALF), ending) as gateway:
+    async with scripted(SCRIPT, Answer(cut=HALF), ending) as gateway:
         with pytest.raises(GatewayError) as error:
             await run(gateway.url, prompt="x")
     assert error.value.status == ending.status
 
 
-async def test_a_gateway_that_leaves_hands_its_stream_to_the_next(run: Run) -> None:
+async def test_moved_stream_resumes_on_next_gateway(run: Run) -> None:
     frame = b'data: {"error": {"type": "unavailable", "code": "moved", "retryable": true, "message": "it stops"}}\n\n'
-    leaving = Said("completion", SAID.answers)
-    leaving.frames = lambda *_, **__: [*SAID.frames()[:7], frame]  # type: ignore[method-assign]
-    async with scripted(leaving) as one, scripted(SAID) as other:
-        assert text(await run([one.url, other.url], prompt="x")) == WHOLE
+    leaving = Said("completion", SCRIPT.answers)
+    leaving.frames = lambda *_, **__: [*SCRIPT.frames()[:7], frame]  # type: ignore[method-assign]
+    async with scripted(leaving) as first, scripted(SCRIPT) as other:
+        assert text(await run([first.url, other.url], prompt="x")) == FULL_TEXT
     assert other.heard[0][0] == f"GET /v1/streams/{STREAM}" and other.heard[0][1]["last-event-id"]
 
 
 async def test_a_dead_gateway_is_left_for_another(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("infctl.sdk.session.FIRST_WAIT_S", 30.0)
     monkeypatch.setattr("infctl.sdk.session.LONGEST_WAIT_S", 30.0)
-    async with scripted(SAID, Answer(cut=HALF)) as dying, scripted(SAID) as other:
-        async with scripted(SAID) as closed:
+    async with scripted(SCRIPT, Answer(cut=HALF)) as dying, scripted(SCRIPT) as other:
+        async with scripted(SCRIPT) as closed:
             pass
-        begun = time.monotonic()
-        assert text(await run([closed.url, dying.url, other.url], prompt="x")) == WHOLE
-        assert time.monotonic() - begun < 10, "there is no wait between one gateway and the next"
+        started_at = time.monotonic()
+        assert text(await run([closed.url, dying.url, other.url], prompt="x")) == FULL_TEXT
+        assert time.monotonic() - started_at < 10, "there is no wait between one gateway and the next"
 
 
 async def test_a_silent_gateway_is_left_for_another(run: Run) -> None:
-    async with scripted(SAID, Answer(cut=HALF, silent=True)) as silent, scripted(SAID) as other:
-        assert text(await run([silent.url, other.url], settings={"silence": 1.0}, prompt="x")) == WHOLE
+    async with scripted(SCRIPT, Answer(cut=HALF, silent=True)) as silent, scripted(SCRIPT) as other:
+        assert text(await run([silent.url, other.url], settings={"silence": 1.0}, prompt="x")) == FULL_TEXT
         assert len(other.heard) == 1
 
 
-async def test_the_budget_and_the_deadline_end_it(run: Run) -> None:
-    async with scripted(SAID, *[Answer(cut=HALF)] * 2, *[Answer(cut=10)] * 9) as gateway:
+async def test_retry_limit_and_deadline(run: Run) -> None:
+    async with scripted(SCRIPT, *[Answer(cut=HALF)] * 2, *[Answer(cut=10)] * 9) as gateway:
         with pytest.raises(Unreachable):
             await run(gateway.url, prompt="x", settings={"retries": 2})
         assert len(gateway.heard) - 1 <= 5, "and one to end the request"
-    async with scripted(SAID, Answer(cut=HALF, silent=True)) as gateway:
+    async with scripted(SCRIPT, Answer(cut=HALF, silent=True)) as gateway:
         with pytest.raises(DeadlinePassed):
             await run(gateway.url, prompt="x", deadline=0.5)
 
 
-async def test_who_leaves_early_ends_the_request(run: Run) -> None:
-    async with scripted(SAID) as gateway:
+async def test_early_exit_cancels_the_request(run: Run) -> None:
+    async with scripted(SCRIPT) as gateway:
         assert len(await run(gateway.url, prompt="x", leave=3)) == 3
     assert gateway.heard[-1][0] == f"DELETE /v1/streams/{STREAM}"
 
 
-async def test_who_only_follows_ends_nothing(run: Run) -> None:
-    async with scripted(SAID) as gateway:
+async def test_follower_does_not_cancel(run: Run) -> None:
+    async with scripted(SCRIPT) as gateway:
         assert len(await run(gateway.url, stream=STREAM, leave=3)) == 3
-    assert [asked for asked, _, _ in gateway.heard] == [f"GET /v1/streams/{STREAM}"]
+    assert [line for line, _, _ in gateway.heard] == [f"GET /v1/streams/{STREAM}"]
 
 
 async def test_an_error_in_the_stream_is_typed_and_ends_it(run: Run) -> None:
@@ -209,7 +211,7 @@ async def test_an_error_in_the_stream_is_typed_and_ends_it(run: Run) -> None:
 
 
 async def test_the_key_goes_to_gateways_and_nowhere_else(run: Run) -> None:
-    async with scripted(SAID, Answer(cut=HALF)) as gateway:
+    async with scripted(SCRIPT, Answer(cut=HALF)) as gateway:
         await run(gateway.url, prompt="x", settings={"api_key": "between us"})
     assert {headers["authorization"] for _, headers, _ in gateway.heard} == {"Bearer between us"}
     with Client(gateway.url, api_key="between us") as client:
@@ -223,7 +225,7 @@ async def test_every_type_of_error_has_its_class(run: Run) -> None:
         await run([], prompt="x")
 
 
-def test_it_loads_nothing_heavy(run: Run) -> None:
+def test_sdk_imports_nothing_heavy(run: Run) -> None:
     heavy = "aiohttp grpc pydantic msgspec typer textual tokenizers structlog psutil yaml"
     code = f"import sys, infctl.sdk; print([m for m in {heavy.split()!r} if m in sys.modules])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"[]\n"

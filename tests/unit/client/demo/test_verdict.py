@@ -20,24 +20,24 @@ def event(kind: str, **fields: Any) -> EventRecord:
     return EventRecord(at="t", kind=kind, subject="stream/r1", actor="gateway/g", fields=fields)
 
 
-def seen(**verdict: Any) -> Observations:
+def make_observations(**verdict: Any) -> Observations:
     """Tokens every 50 ms; the fault after the tenth at 0.5 s; the eleventh at 0.80 s."""
     frames = [(i + 1, 0.05 * (i + 1)) for i in range(10)] + [(11 + i, 0.80 + 0.05 * i) for i in range(10)]
-    found = Observations(
+    observations = Observations(
         [Arrivals("r1", frames)], [{**GOOD, **verdict}], BEFORE, InjectedFault("SIGKILL", 0.51, 1000.0), AFTER
     )
-    found.events = [
+    observations.events = [
         event("stream.migrating", at_ms=1012.0, committed=10, term=1, attempt=2),
         event("stream.resumed", at_ms=1100.0, prefill_ms=40.0, replayed_tokens=15, launch="b-x"),
     ]
     notice = FaultNotice(fault_id="f", group="a", launch="a-old", generation=1, reason="process-exited", at_ms=1005.0)
-    found.noticed = {"a-old": (notice, 1010.0)}
-    found.dispatched = {"a-old": (5, 1004.0)}
-    return found
+    observations.noticed = {"a-old": (notice, 1010.0)}
+    observations.dispatched = {"a-old": (5, 1004.0)}
+    return observations
 
 
-def test_a_kept_promise() -> None:
-    outcome = assemble("sim", "kill-rank", 20, seen())
+def test_passing_report_and_timeline() -> None:
+    outcome = assemble("sim", "kill-rank", 20, make_observations())
     assert outcome.passed
     report = outcome.report.to_dict()
     assert report == {
@@ -59,17 +59,17 @@ def test_a_kept_promise() -> None:
         ({"faults": ["the stream ended without [DONE]"]}, "without [DONE]"),
     ],
 )
-def test_each_thing_that_speaks_against_it(verdict: dict[str, Any], words: str) -> None:
-    outcome = assemble("sim", "kill-rank", 20, seen(**verdict))
+def test_each_violation_is_reported(verdict: dict[str, Any], words: str) -> None:
+    outcome = assemble("sim", "kill-rank", 20, make_observations(**verdict))
     assert not outcome.passed
     assert any(words in problem for problem in outcome.problems)
 
 
-def test_no_verdict_and_no_migration_are_no_success() -> None:
-    nothing = seen()
+def test_missing_verdict_or_migration_fails() -> None:
+    nothing = make_observations()
     nothing.verdict = []
     assert not assemble("sim", "kill-rank", 20, nothing).passed
-    unmoved = seen()
+    unmoved = make_observations()
     unmoved.events = []
     outcome = assemble("sim", "kill-rank", 20, unmoved)
     assert any("no stream migrated" in p for p in outcome.problems)
@@ -77,7 +77,7 @@ def test_no_verdict_and_no_migration_are_no_success() -> None:
 
 
 def test_requests_after_the_notice_are_counted() -> None:
-    late = seen()
+    late = make_observations()
     late.dispatched_at_notice = {"a-old": (5, 1004.0)}
     late.dispatched = {"a-old": (8, 1100.0)}
     assert assemble("sim", "kill-rank", 20, late).report.requests_after_notice == 3

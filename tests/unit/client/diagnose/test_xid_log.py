@@ -52,12 +52,12 @@ def read(data):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_faults(form):
-    found, doubt = read(FORMS[form])
-    assert [(one.line.pci, one.line.xid, one.line.pid) for one in found] == [
+    entries, warning = read(FORMS[form])
+    assert [(entry.line.pci, entry.line.xid, entry.line.pid) for entry in entries] == [
         ("00000000:12:00", 48, 7),
         ("00000000:13:00", 95, 7),
     ]
-    assert doubt == ""
+    assert warning == ""
 
 
 def tar():
@@ -95,19 +95,19 @@ def test_other_files_are_refused_by_name(data, name):
     ],
     ids=["wrapped", "retold", "base64", "binary", "UTF-8 appended", "dmesg failed"],
 )
-def test_what_cannot_be_read_is_no_all_clear(data, words):
+def test_unreadable_log_gives_a_warning(data, words):
     assert words in read(data)[1]
 
 
 @pytest.mark.parametrize("columns", ["XC0 i0", "XC 0 i 0", "XC0    i0", ""])
 def test_nvlink_columns_may_be_spaced_in_any_way(columns):
-    (one,), _ = read(f"NVRM: Xid (PCI:0000:4b:00): 149, NETIR_LINK_EVT Fatal {columns} Link 07 [0x0000000a]")
-    assert (one.line.unit, one.line.severity, one.line.link) == ("NETIR_LINK_EVT", "fatal", 7)
-    assert one.meaning.fault_class.kills
+    (entry,), _ = read(f"NVRM: Xid (PCI:0000:4b:00): 149, NETIR_LINK_EVT Fatal {columns} Link 07 [0x0000000a]")
+    assert (entry.line.unit, entry.line.severity, entry.line.link) == ("NETIR_LINK_EVT", "fatal", 7)
+    assert entry.meaning.fault_class.kills
 
 
 def test_a_reset_request_inside_a_sentence_names_its_gpu():
-    (one,), _ = read(
+    (entry,), _ = read(
         "NVRM: Rate limiting error prints for GPU at PCI:0000:3b:00 (1 of 30).  The GPU needs to be reset."
     )
-    assert (one.line.kind, one.line.pci, one.meaning.fault_class) == ("reset_hint", "00000000:3b:00", "reset")
+    assert (entry.line.kind, entry.line.pci, entry.meaning.fault_class) == ("reset_hint", "00000000:3b:00", "reset")

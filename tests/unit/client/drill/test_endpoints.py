@@ -15,32 +15,32 @@ from infctl.store.keys import Keys
 from tests.cli.conftest import K, cluster
 
 
-async def test_a_wait_that_is_cancelled_ends_though_a_change_comes_at_the_same_moment() -> None:
+async def test_cancel_wins_over_a_simultaneous_change() -> None:
     """Else whoever watches a drill goes on after its end, until the drill's time is over."""
     keys = Keys("default")
     store = MemoryStore()
-    standing = EndpointWatcher(store, keys)
-    await standing.start()
-    waiting = asyncio.create_task(standing.change(60.0))
+    watcher = EndpointWatcher(store, keys)
+    await watcher.start()
+    waiting = asyncio.create_task(watcher.change(60.0))
     await asyncio.sleep(0)
-    standing._changed.set()
+    watcher._changed.set()
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asyncio.wait_for(waiting, 20.0)
-    await standing.stop()
+    await watcher.stop()
 
 
-async def test_a_cut_that_takes_no_endpoint_away_was_not_felt(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cut_needs_an_expired_endpoint_as_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(injector, "LEASE_SLACK_S", 0.1)
     keys = K
     store = MemoryStore()
     await store.put(keys.endpoint("a"), encode(cluster()[K.endpoint("a")]))
-    standing = EndpointWatcher(store, keys)
-    await standing.start()
-    assert await injector._wait_for_expiry(frozenset({"a"}), standing, 0.1) == ""
+    watcher = EndpointWatcher(store, keys)
+    await watcher.start()
+    assert await injector._wait_for_expiry(frozenset({"a"}), watcher, 0.1) == ""
     monkeypatch.setattr(injector, "LEASE_SLACK_S", 60.0)
-    waiting = asyncio.create_task(injector._wait_for_expiry(frozenset({"a"}), standing, 0.1))
+    waiting = asyncio.create_task(injector._wait_for_expiry(frozenset({"a"}), watcher, 0.1))
     await asyncio.sleep(0)
     await store.txn([], [Delete(keys.endpoint("a"))])
     assert "1 endpoint gone after" in await asyncio.wait_for(waiting, 60.0)
-    await standing.stop()
+    await watcher.stop()

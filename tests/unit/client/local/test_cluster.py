@@ -13,7 +13,7 @@ from infctl.domain.errors import StartFailed
 TAKEN = "error: --listen 127.0.0.1:8080: address already in use\n  reason: PortTaken\n"
 
 
-class Book:
+class FakeRegistry:
     """Only the daemon lives; `spawned` are the arguments of what was started."""
 
     def __init__(self) -> None:
@@ -26,26 +26,26 @@ class Book:
         self.spawned.append(argv)
 
 
-def cluster(folder: Path, said: str) -> tuple[LocalCluster, Book]:
-    made = LocalCluster(Layout(folder), lambda _: None, listen="127.0.0.1:8080")
-    book = Book()
-    made.book = book  # type: ignore[assignment]
-    made.layout.logs.mkdir(parents=True)
-    (made.layout.logs / "gateway.log").write_text(said)
-    return made, book
+def make_cluster(folder: Path, log: str) -> tuple[LocalCluster, FakeRegistry]:
+    cluster = LocalCluster(Layout(folder), lambda _: None, listen="127.0.0.1:8080")
+    registry = FakeRegistry()
+    cluster.book = registry  # type: ignore[assignment]
+    cluster.layout.logs.mkdir(parents=True)
+    (cluster.layout.logs / "gateway.log").write_text(log)
+    return cluster, registry
 
 
-def test_it_starts_again_on_any_port_and_once(tmp_path: Path) -> None:
-    made, book = cluster(tmp_path, TAKEN)
-    made._check_alive(("127.0.0.1:1",))
-    (argv,) = book.spawned
+def test_taken_port_is_retried_once(tmp_path: Path) -> None:
+    cluster, registry = make_cluster(tmp_path, TAKEN)
+    cluster._check_alive(("127.0.0.1:1",))
+    (argv,) = registry.spawned
     assert argv[argv.index("--listen") + 1] == "127.0.0.1:0"
     with pytest.raises(StartFailed):
-        made._check_alive(("127.0.0.1:1",))
+        cluster._check_alive(("127.0.0.1:1",))
 
 
-def test_whatever_else_ended_it_is_told(tmp_path: Path) -> None:
-    made, book = cluster(tmp_path, "error: no such model\n")
+def test_other_gateway_exit_is_reported(tmp_path: Path) -> None:
+    cluster, registry = make_cluster(tmp_path, "error: no such model\n")
     with pytest.raises(StartFailed, match="no such model"):
-        made._check_alive(("127.0.0.1:1",))
-    assert book.spawned == []
+        cluster._check_alive(("127.0.0.1:1",))
+    assert registry.spawned == []

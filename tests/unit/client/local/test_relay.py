@@ -22,14 +22,14 @@ class Peer:
     """Who listens behind the relay: everything that it heard, and whether the connection ended."""
 
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
-    heard: bytes = b""
+    received: bytes = b""
     ends: int = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writers.append(writer)
         try:
             while data := await reader.read(4096):
-                self.heard += data
+                self.received += data
         except ConnectionError:
             pass
         self.ends += 1
@@ -37,7 +37,7 @@ class Peer:
 
 
 @dataclass
-class There:
+class Link:
     wire: Wire
     peer: Peer
     port: int
@@ -50,93 +50,93 @@ class There:
 
 
 @asynccontextmanager
-async def relay() -> AsyncIterator[There]:
+async def relay() -> AsyncIterator[Link]:
     peer = Peer()
-    behind = await asyncio.start_server(peer.serve, "127.0.0.1", 0)
-    to = behind.sockets[0].getsockname()
+    upstream = await asyncio.start_server(peer.serve, "127.0.0.1", 0)
+    to = upstream.sockets[0].getsockname()
     wire = Wire(Line("line", "end", ("127.0.0.1", 0), (to[0], to[1])))
     server = await wire.listen()
-    there = There(wire, peer, server.sockets[0].getsockname()[1])
+    link = Link(wire, peer, server.sockets[0].getsockname()[1])
     try:
-        yield there
+        yield link
     finally:
         wire.cut(())
-        for writer in there.callers:
+        for writer in link.callers:
             writer.close()
-        await comes(lambda: not wire.pairs and peer.ends == len(peer.writers))
+        await wait_until(lambda: not wire.pairs and peer.ends == len(peer.writers))
         server.close()
-        behind.close()
+        upstream.close()
 
 
-async def comes(condition: Callable[[], bool]) -> None:
-    async def look() -> bool:
+async def wait_until(condition: Callable[[], bool]) -> None:
+    async def check() -> bool:
         return condition()
 
-    await until(look, TIMEOUT, "what was to come")
+    await until(check, TIMEOUT, "what was to come")
 
 
-async def silent(reader: asyncio.StreamReader) -> None:
+async def assert_silent(reader: asyncio.StreamReader) -> None:
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(reader.read(1), QUIET)
 
 
-async def test_what_is_said_during_a_cut_arrives_after_it_whole_and_in_order() -> None:
-    async with relay() as there:
-        reader, writer = await there.call()
+async def test_cut_delays_data_and_keeps_its_order() -> None:
+    async with relay() as link:
+        reader, writer = await link.call()
         writer.write(b"one ")
-        await comes(lambda: there.peer.heard == b"one ")
-        assert there.wire.cut(("up", "down")) == 1
+        await wait_until(lambda: link.peer.received == b"one ")
+        assert link.wire.cut(("up", "down")) == 1
         writer.write(b"two ")
-        there.peer.writers[0].write(b"answer")
-        await silent(reader)
-        assert there.peer.heard == b"one "
-        there.wire.cut(())
+        link.peer.writers[0].write(b"answer")
+        await assert_silent(reader)
+        assert link.peer.received == b"one "
+        link.wire.cut(())
         assert await asyncio.wait_for(reader.readexactly(6), TIMEOUT) == b"answer"
-        await comes(lambda: there.peer.heard == b"one two ")
+        await wait_until(lambda: link.peer.received == b"one two ")
 
 
-async def test_one_way_can_be_silent_while_the_other_passes() -> None:
-    async with relay() as there:
-        reader, writer = await there.call()
+async def test_one_way_cut() -> None:
+    async with relay() as link:
+        reader, writer = await link.call()
         writer.write(b"one")
-        await comes(lambda: there.peer.heard == b"one")
-        there.wire.cut(("up",))
-        there.peer.writers[0].write(b"answer")
+        await wait_until(lambda: link.peer.received == b"one")
+        link.wire.cut(("up",))
+        link.peer.writers[0].write(b"answer")
         assert await asyncio.wait_for(reader.readexactly(6), TIMEOUT) == b"answer"
         writer.write(b"two")
         await asyncio.sleep(QUIET)
-        assert there.peer.heard == b"one"
+        assert link.peer.received == b"one"
 
 
-async def test_an_end_is_not_heard_of_before_the_cut_is_over() -> None:
-    async with relay() as there:
-        reader, writer = await there.call()
+async def test_cut_delays_a_close() -> None:
+    async with relay() as link:
+        reader, writer = await link.call()
         writer.write(b"one")
-        await comes(lambda: there.peer.heard == b"one")
-        there.wire.cut(("up", "down"))
-        there.peer.writers[0].close()
-        await silent(reader)
-        there.wire.cut(())
+        await wait_until(lambda: link.peer.received == b"one")
+        link.wire.cut(("up", "down"))
+        link.peer.writers[0].close()
+        await assert_silent(reader)
+        link.wire.cut(())
         assert await asyncio.wait_for(reader.read(), TIMEOUT) == b""
-        await comes(lambda: there.peer.ends == 1)
-        await comes(lambda: not there.wire.pairs)
+        await wait_until(lambda: link.peer.ends == 1)
+        await wait_until(lambda: not link.wire.pairs)
 
 
-async def test_who_calls_during_a_cut_is_taken_and_hears_nothing_until_it_is_over() -> None:
-    async with relay() as there:
-        there.wire.cut(("down",))
-        reader, writer = await there.call()
+async def test_connection_during_a_cut_waits() -> None:
+    async with relay() as link:
+        link.wire.cut(("down",))
+        reader, writer = await link.call()
         writer.write(b"hello")
-        await silent(reader)
-        assert not there.peer.writers
-        there.wire.cut(())
-        await comes(lambda: there.peer.heard == b"hello")
+        await assert_silent(reader)
+        assert not link.peer.writers
+        link.wire.cut(())
+        await wait_until(lambda: link.peer.received == b"hello")
 
 
-async def test_where_nobody_listens_the_caller_is_told_at_once() -> None:
-    async with relay() as there:
-        there.wire.line = Line("line", "end", ("127.0.0.1", 0), ("127.0.0.1", 1))
-        reader, _ = await there.call()
+async def test_refused_upstream_closes_the_caller() -> None:
+    async with relay() as link:
+        link.wire.line = Line("line", "end", ("127.0.0.1", 0), ("127.0.0.1", 1))
+        reader, _ = await link.call()
         with pytest.raises(ConnectionError):
             assert await asyncio.wait_for(reader.read(), TIMEOUT) == b"", "an end will do, too"
             raise ConnectionError

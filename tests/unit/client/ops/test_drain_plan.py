@@ -22,7 +22,7 @@ from infctl.store.records import GroupSpec, GroupStatus, Host, NodeLease, NodeSp
 from infctl.view.state.drains import executors, groups_on, intent_rows, node_phase, open_intents
 from infctl.view.state.snapshot import Snapshot
 
-K = Keys()
+KEYS = Keys()
 
 
 def group(name: str, *nodes: str) -> GroupSpec:
@@ -35,15 +35,15 @@ def group(name: str, *nodes: str) -> GroupSpec:
 GROUPS = [group("x", "a", "b"), group("y", "b"), group("z", "c", "a"), group("w", "c", "b")]
 
 
-async def test_the_plan_of_a_node_names_groups_of_other_owners_and_daemons_that_are_not_heard(
+async def test_node_plan_lists_other_owners_and_unresponsive_daemons(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     store = MemoryStore()
     for spec in GROUPS:
-        await store.put(K.group_spec(spec.name), encode(spec))
-    await store.put(K.node_status("b"), encode(NodeStatus(node="b")))
-    await store.put(K.node_lease("a"), encode(NodeLease(node="a", boot_id="", incarnation="")))
-    plan = await make_plan(store, K, "node/b")
+        await store.put(KEYS.group_spec(spec.name), encode(spec))
+    await store.put(KEYS.node_status("b"), encode(NodeStatus(node="b")))
+    await store.put(KEYS.node_lease("a"), encode(NodeLease(node="a", boot_id="", incarnation="")))
+    plan = await make_plan(store, KEYS, "node/b")
     assert [(g.name, g.node) for g in plan.groups] == [("w", "c"), ("x", "a"), ("y", "b")]
     assert (plan.executors, plan.unheard) == (("b", "a", "c"), ("b", "c"))
     show_plan(plan, "drain")
@@ -54,83 +54,83 @@ async def test_the_plan_of_a_node_names_groups_of_other_owners_and_daemons_that_
         assert f"warning: the daemon on node/{node} is not responding" in err
     assert "node/a is not responding" not in err and "its part is skipped" in err
 
-    alone = await make_plan(store, K, "group/y")
-    assert (alone.executors, alone.unheard) == (("b",), ("b",))
-    show_plan(alone, "drain")
+    group_plan = await make_plan(store, KEYS, "group/y")
+    assert (group_plan.executors, group_plan.unheard) == (("b",), ("b",))
+    show_plan(group_plan, "drain")
     err = capsys.readouterr().err
     assert "  group/y: unknown" in err and "nothing is done" in err
 
 
-async def test_what_every_group_waits_for_is_said_again_and_again(
+async def test_waiting_reasons_are_repeated(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("infctl.cli.progress.REPEAT_PROGRESS_S", 0.05)
     store = MemoryStore()
-    await store.put(K.group_spec("y"), encode(group("y", "b")))
-    written = await write_intent(store, K, IntentKind.DRAIN, "group/y", parameters={})
+    await store.put(KEYS.group_spec("y"), encode(group("y", "b")))
+    written = await write_intent(store, KEYS, IntentKind.DRAIN, "group/y", parameters={})
     lines = [DrainProgress(group=name, stage="asking", waits_for=f"Rule of {name}") for name in ("x", "y")]
     status = IntentStatus(intent=written.intent.intent, executor="node/b", state="running", groups=lines)
-    key = K.intent_status(written.intent.intent, "b")
+    key = KEYS.intent_status(written.intent.intent, "b")
     await store.put(key, encode(status))
-    watching = asyncio.create_task(watch_intent(store, K, written, 60.0, "drain", ""))
-    said = ""
+    watching = asyncio.create_task(watch_intent(store, KEYS, written, 60.0, "drain", ""))
+    stderr = ""
     async with asyncio.timeout(20):
-        while min(said.count(f"waiting for Rule of {name}") for name in ("x", "y")) < 3:
+        while min(stderr.count(f"waiting for Rule of {name}") for name in ("x", "y")) < 3:
             await asyncio.sleep(0.02)
-            said += capsys.readouterr().err
+            stderr += capsys.readouterr().err
     await store.put(key, encode(msgspec.structs.replace(status, state="done", outcome="drained")))
     await watching
 
 
-async def test_who_follows_a_drain_is_told_that_etcd_is_away_and_stays(
+async def test_watch_reports_and_survives_an_etcd_outage(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("infctl.cli.progress.REPEAT_PROGRESS_S", 0.05)
     store = MemoryStore()
-    await store.put(K.group_spec("y"), encode(group("y", "b")))
-    written = await write_intent(store, K, IntentKind.DRAIN, "group/y", parameters={})
-    watching = asyncio.create_task(watch_intent(store, K, written, 60.0, "drain", ""))
-    said = ""
+    await store.put(KEYS.group_spec("y"), encode(group("y", "b")))
+    written = await write_intent(store, KEYS, IntentKind.DRAIN, "group/y", parameters={})
+    watching = asyncio.create_task(watch_intent(store, KEYS, written, 60.0, "drain", ""))
+    stderr = ""
 
-    async def until_said(words: str) -> None:
-        nonlocal said
+    async def wait_for_stderr(words: str) -> None:
+        nonlocal stderr
         async with asyncio.timeout(20):
-            while words not in said:
+            while words not in stderr:
                 await asyncio.sleep(0.02)
-                said += capsys.readouterr().err
+                stderr += capsys.readouterr().err
 
-    await until_said("the daemon on node/b is not responding")
+    await wait_for_stderr("the daemon on node/b is not responding")
     store.unavailable = True
-    await until_said("etcd is unreachable")
+    await wait_for_stderr("etcd is unreachable")
     await asyncio.sleep(0.3)  # its daemon would be asked for several times
     assert not watching.done()
     store.unavailable = False
-    await until_said("reconnected to etcd")
+    await wait_for_stderr("reconnected to etcd")
     done = IntentStatus(intent=written.intent.intent, executor="node/b", state="done", outcome="drained")
-    await store.put(K.intent_status(written.intent.intent, "b"), encode(done))
+    await store.put(KEYS.intent_status(written.intent.intent, "b"), encode(done))
     await watching
 
 
-async def test_a_drain_that_goes_on_is_found_again() -> None:
+async def test_find_open_returns_the_newest_drain() -> None:
     store = MemoryStore()
-    await store.put(K.group_spec("y"), encode(group("y", "b")))
+    await store.put(KEYS.group_spec("y"), encode(group("y", "b")))
     for name, kind in (("i1", "drain"), ("i2", "drain"), ("i3", "restart")):
-        await store.put(K.intent(name), encode(Intent(intent=name, kind=kind, target="group/y")))
-    found = await find_open(store, K, IntentKind.DRAIN, "group/y")
-    assert (found.intent.intent, found.executors) == ("i2", ("b",))
+        await store.put(KEYS.intent(name), encode(Intent(intent=name, kind=kind, target="group/y")))
+    written = await find_open(store, KEYS, IntentKind.DRAIN, "group/y")
+    assert (written.intent.intent, written.executors) == ("i2", ("b",))
     for name in ("i1", "i2"):
         done = IntentStatus(intent=name, executor="node/b", state="done", outcome="drained")
-        await store.put(K.intent_status(name, "b"), encode(done))
+        await store.put(KEYS.intent_status(name, "b"), encode(done))
     with pytest.raises(NotFound, match="no drain of group/y is in progress"):
-        await find_open(store, K, IntentKind.DRAIN, "group/y")
+        await find_open(store, KEYS, IntentKind.DRAIN, "group/y")
 
 
-def snapshot(**phases: str) -> Snapshot:
-    s = Snapshot(groups={spec.name: spec for spec in GROUPS})
-    s.node_specs["b"] = NodeSpec(cordoned=True, drain="i1")
+def make_snapshot(**phases: str) -> Snapshot:
+    snapshot = Snapshot(groups={spec.name: spec for spec in GROUPS})
+    snapshot.node_specs["b"] = NodeSpec(cordoned=True, drain="i1")
     for name, phase in phases.items():
-        s.group_status[name] = GroupStatus(group=name, node=s.groups[name].node, phase=phase)
-    return s
+        snapshot.group_status[name] = GroupStatus(group=name, node=snapshot.groups[name].node, phase=phase)
+    return snapshot
 
 
 @pytest.mark.parametrize(
@@ -142,48 +142,50 @@ def snapshot(**phases: str) -> Snapshot:
         ({"x": "idle", "y": "idle"}, "Draining"),  # nobody has said anything of w
     ],
 )
-def test_a_node_is_drained_when_nothing_of_any_owner_runs_there(phases: dict[str, str], phase: str) -> None:
-    assert node_phase(snapshot(**phases), "b") == phase
+def test_node_is_drained_once_no_group_runs(phases: dict[str, str], phase: str) -> None:
+    assert node_phase(make_snapshot(**phases), "b") == phase
 
 
-def test_a_part_that_runs_on_the_node_counts_until_it_is_gone_wherever_its_group_is_wanted_by_now() -> None:
-    s = snapshot(x="idle", y="idle", w="idle", z="ready")
+def test_ranks_of_a_moved_group_keep_the_node_draining() -> None:
+    snapshot = make_snapshot(x="idle", y="idle", w="idle", z="ready")
     part = RankPart(launch="z-1", group="z", node="b", node_rank=1, state="loaded")
-    s.parts["z-1"] = {"b": part, "c": part}
-    s.parts["deleted-1"] = {"b": RankPart(launch="deleted-1", group="deleted", node="b", node_rank=1, state="loaded")}
-    assert groups_on(s, "b") == ["w", "x", "y", "z"]
-    assert node_phase(s, "b") == "Draining"
-    del s.parts["z-1"]["b"]
-    assert node_phase(s, "b") == "Drained"
+    snapshot.parts["z-1"] = {"b": part, "c": part}
+    snapshot.parts["deleted-1"] = {
+        "b": RankPart(launch="deleted-1", group="deleted", node="b", node_rank=1, state="loaded")
+    }
+    assert groups_on(snapshot, "b") == ["w", "x", "y", "z"]
+    assert node_phase(snapshot, "b") == "Draining"
+    del snapshot.parts["z-1"]["b"]
+    assert node_phase(snapshot, "b") == "Drained"
 
 
-def test_owners_of_what_the_nodes_drain_holds_are_asked_too_wherever_it_is_wanted_by_now() -> None:
-    s = snapshot()
-    s.groups["moved"] = group("moved", "d")
-    s.holds["moved"] = Hold(group="moved", intent="i1", by="node/b", state="drained")
-    s.holds["deleted"] = Hold(group="deleted", intent="i1", by="node/b", state="drained")
-    assert executors(s, "b") == ["b", "a", "c", "d"]
-    assert executors(s, "d") == ["d"]
+def test_executors_include_owners_of_held_groups() -> None:
+    snapshot = make_snapshot()
+    snapshot.groups["moved"] = group("moved", "d")
+    snapshot.holds["moved"] = Hold(group="moved", intent="i1", by="node/b", state="drained")
+    snapshot.holds["deleted"] = Hold(group="deleted", intent="i1", by="node/b", state="drained")
+    assert executors(snapshot, "b") == ["b", "a", "c", "d"]
+    assert executors(snapshot, "d") == ["d"]
 
 
-def test_an_intent_is_open_until_all_of_its_executors_have_closed_it_and_shows_who_has_not_begun() -> None:
-    s = snapshot()
-    s.intents["i1"] = Intent(intent="i1", kind="drain", target="node/b", actor="amy", executors=["b", "a", "c"])
-    s.intent_status["i1", "b"] = IntentStatus(intent="i1", executor="node/b", state="done")
+def test_intent_is_open_until_all_executors_finish() -> None:
+    snapshot = make_snapshot()
+    snapshot.intents["i1"] = Intent(intent="i1", kind="drain", target="node/b", actor="amy", executors=["b", "a", "c"])
+    snapshot.intent_status["i1", "b"] = IntentStatus(intent="i1", executor="node/b", state="done")
     line = DrainProgress(group="x", stage="finishing", streams=2)
-    s.intent_status["i1", "a"] = IntentStatus(intent="i1", executor="node/a", state="running", groups=[line])
-    assert [row[4:7] for row in intent_rows(s, "node/b")] == [
+    snapshot.intent_status["i1", "a"] = IntentStatus(intent="i1", executor="node/a", state="running", groups=[line])
+    assert [row[4:7] for row in intent_rows(snapshot, "node/b")] == [
         ("x finishing", "2", "-"),
         ("not started", "-", "node/c"),
     ]
     for node in ("a", "c"):
-        assert open_intents(s, "node/b")
-        s.intent_status["i1", node] = IntentStatus(intent="i1", executor=f"node/{node}", state="failed")
-    assert not open_intents(s, "node/b")
-    s.intents["i2"] = Intent(intent="i2", kind="drain", target="group/y")
-    assert open_intents(s, "group/y")
-    s.intent_status["i2", "b"] = IntentStatus(intent="i2", executor="node/b", state="done")
-    assert not open_intents(s, "group/y")
+        assert open_intents(snapshot, "node/b")
+        snapshot.intent_status["i1", node] = IntentStatus(intent="i1", executor=f"node/{node}", state="failed")
+    assert not open_intents(snapshot, "node/b")
+    snapshot.intents["i2"] = Intent(intent="i2", kind="drain", target="group/y")
+    assert open_intents(snapshot, "group/y")
+    snapshot.intent_status["i2", "b"] = IntentStatus(intent="i2", executor="node/b", state="done")
+    assert not open_intents(snapshot, "group/y")
 
 
 def status(node: str, outcome: str, message: str = "", **fields: Any) -> IntentStatus:
@@ -192,7 +194,7 @@ def status(node: str, outcome: str, message: str = "", **fields: Any) -> IntentS
 
 
 @pytest.mark.parametrize(
-    ("said", "outcome", "message"),
+    ("reported", "outcome", "message"),
     [
         ([status("a", "drained", "cut 1 stream", cut=1)], "drained", "cut 1 stream"),
         ([status("b", "cordoned"), status("a", "drained")], "drained", ""),
@@ -207,15 +209,15 @@ def status(node: str, outcome: str, message: str = "", **fields: Any) -> IntentS
         ([status("b", "refused", "busy"), status("a", "failed", "a bug")], "failed", "node/b: busy; node/a: a bug"),
     ],
 )  # fmt: skip
-def test_the_worst_of_several_ends_decides(said: list[IntentStatus], outcome: str, message: str) -> None:
-    for statuses in (said, said[::-1]):
-        found = combine_statuses(statuses)
-        assert found.outcome == outcome
-        assert set(found.message.split("; ")) == set(message.split("; "))
-        assert found.cut == sum(s.cut for s in said)
+def test_worst_status_wins(reported: list[IntentStatus], outcome: str, message: str) -> None:
+    for statuses in (reported, reported[::-1]):
+        combined = combine_statuses(statuses)
+        assert combined.outcome == outcome
+        assert set(combined.message.split("; ")) == set(message.split("; "))
+        assert combined.cut == sum(status.cut for status in reported)
 
 
-def test_a_rule_is_why_only_where_it_was_the_worst() -> None:
+def test_guarded_only_if_the_worst_status_is() -> None:
     guarded = status("a", "failed", "MinReady: no")
     bug = status("b", "failed", "a bug")
     assert combine_statuses([status("b", "drained"), guarded]).guarded

@@ -14,7 +14,7 @@ from infctl.view.state.gpus import Gpu
 PCI = "00000000:18:00"
 
 
-async def test_a_gpu_that_did_not_come_back_from_a_reboot_can_be_struck_off() -> None:
+async def test_pending_check_of_a_missing_gpu_can_be_cleared() -> None:
     gone = GpuRecord(
         name="n1-pci-00000000-18-00", pci=PCI, index=-1, state="unknown", reason="no-fresh-sample", held=True,
         check_due=True,
@@ -23,7 +23,7 @@ async def test_a_gpu_that_did_not_come_back_from_a_reboot_can_be_struck_off() ->
     assert written.intent.parameters == {"pci": PCI, "finding": ""}
 
 
-async def test_a_gpu_that_nothing_is_held_against_has_nothing_to_close() -> None:
+async def test_healthy_gpu_has_nothing_to_clear() -> None:
     fine = GpuRecord(name="gpu-1", pci=PCI, index=0, state="ok")
     with pytest.raises(NotFound, match="no open finding"):
         await write_clear(MemoryStore(), Keys("c"), Gpu("n1", fine, "", True), "", "to be sure")

@@ -26,29 +26,29 @@ KEYS = Keys()
 
 
 def record(number: int, **more: object) -> StreamRecord:
-    told = {"owner": "gw1", "term": 1, "attempt": 1, "state": "DECODING", **more}
-    return StreamRecord(stream=f"r{number:026d}".translate(str.maketrans("0189", "abcd")), **told)  # type: ignore[arg-type]
+    fields = {"owner": "gw1", "term": 1, "attempt": 1, "state": "DECODING", **more}
+    return StreamRecord(stream=f"r{number:026d}".translate(str.maketrans("0189", "abcd")), **fields)  # type: ignore[arg-type]
 
 
 class Gateway:
-    """Carries out every intent with the outcome that its stream is to have; `most` were open at once."""
+    """Carries out every intent with the outcome that its stream is to have; `max_open` were open at once."""
 
     def __init__(self, store: MemoryStore, outcomes: dict[str, tuple[str, str]]) -> None:
         self._store = store
         self._outcomes = outcomes
-        self.open = self.most = 0
+        self.open = self.max_open = 0
 
     async def run(self) -> None:
         async for item in self._store.watch(KEYS.intents, start_revision=1):
             for event in item.events if isinstance(item, Events) else ():
                 if event.value is not None and len(KEYS.parts(event.key)) == 2:
                     self.open += 1
-                    self.most = max(self.most, self.open)
+                    self.max_open = max(self.max_open, self.open)
                     asyncio.get_running_loop().call_later(
-                        0.01, lambda v=event.value: asyncio.ensure_future(self._do(v))
+                        0.01, lambda v=event.value: asyncio.ensure_future(self._finish(v))
                     )
 
-    async def _do(self, value: bytes) -> None:
+    async def _finish(self, value: bytes) -> None:
         intent = decode(Intent, value)
         state, outcome = self._outcomes.get(intent.target.removeprefix("stream/"), ("done", "migrated"))
         self.open -= 1
@@ -60,42 +60,44 @@ async def test_a_stream_whose_gateway_does_not_respond_stays_open(monkeypatch: p
     monkeypatch.setattr(stream_batch, "TIMEOUT", 0.01)
     store = MemoryStore()
     await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
-    found = [one async for one in carry_out(store, KEYS, [record(0), record(1)], BatchRequest(IntentKind.MIGRATE, 1))]
-    assert [one.fate for one in found] == [Fate.OPEN] * 2, "a timeout frees the slot for the next stream"
-    assert "no response from its gateway" in found[0].message
+    outcomes = [
+        outcome async for outcome in carry_out(store, KEYS, [record(0), record(1)], BatchRequest(IntentKind.MIGRATE, 1))
+    ]
+    assert [outcome.fate for outcome in outcomes] == [Fate.OPEN] * 2, "a timeout frees the slot for the next stream"
+    assert "no response from its gateway" in outcomes[0].message
 
 
-async def test_each_stream_has_its_outcome_and_few_are_moved_at_once() -> None:
+async def test_outcome_per_stream_with_bounded_concurrency() -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     await store.txn(
         [], [Put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")), lease)]
     )
     streams = [record(n) for n in range(8)]
-    refused, overtaken, failed, over = (one.stream for one in streams[:4])
+    refused, overtaken, failed, ended = (stream.stream for stream in streams[:4])
     streams += [record(8, owner="gone"), record(9, state="COMPLETED")]
-    said = {refused: ("failed", "refused"), overtaken: ("expired", "expired"), failed: ("failed", "failed"),
-            over: ("done", "unchanged")}  # fmt: skip
-    gateway = Gateway(store, said)
+    statuses = {refused: ("failed", "refused"), overtaken: ("expired", "expired"), failed: ("failed", "failed"),
+            ended: ("done", "unchanged")}  # fmt: skip
+    gateway = Gateway(store, statuses)
     task = asyncio.create_task(gateway.run())
-    found = {}
+    fates = {}
     async with aclosing(carry_out(store, KEYS, streams, BatchRequest(IntentKind.MIGRATE, 3))) as outcomes:
         async for outcome in outcomes:
-            found[outcome.stream] = outcome.fate
+            fates[outcome.stream] = outcome.fate
     task.cancel()
     expected = [Fate.REFUSED, Fate.OVERTAKEN, Fate.FAILED, Fate.ENDED, *[Fate.DONE] * 4, Fate.REFUSED, Fate.ENDED]
-    assert found == {one.stream: fate for one, fate in zip(streams, expected, strict=True)}
-    assert gateway.most <= 3
+    assert fates == {stream.stream: fate for stream, fate in zip(streams, expected, strict=True)}
+    assert gateway.max_open <= 3
     intents = [decode(Intent, kv.value) for kv in (await store.range(KEYS.intents)).kvs if len(KEYS.parts(kv.key)) == 2]
     assert len(intents) == 8, "nothing is wanted of a gateway that is gone, nor of a stream that has ended"
-    assert all(one.parameters["terms"] == {one.target.removeprefix("stream/"): 1} for one in intents)
+    assert all(intent.parameters["terms"] == {intent.target.removeprefix("stream/"): 1} for intent in intents)
 
 
-async def test_a_store_that_is_away_is_said_and_not_laid_on_the_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timeout_during_an_outage_names_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_batch, "TIMEOUT", 0.3)
     store = MemoryStore()
-    said = list[str]()
-    found = list[Outcome]()
+    messages = list[str]()
+    collected = list[Outcome]()
     await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
 
     async def cut_off() -> None:
@@ -106,16 +108,16 @@ async def test_a_store_that_is_away_is_said_and_not_laid_on_the_gateway(monkeypa
 
     cut = asyncio.create_task(cut_off())
     async with aclosing(
-        carry_out(store, KEYS, [record(1)], BatchRequest(IntentKind.CANCEL, 1), said.append)
+        carry_out(store, KEYS, [record(1)], BatchRequest(IntentKind.CANCEL, 1), messages.append)
     ) as outcomes:
         async for outcome in outcomes:
-            found.append(outcome)
+            collected.append(outcome)
     await cut
-    assert [(one.fate, one.message) for one in found] == [(Fate.OPEN, "etcd is unreachable")]
-    assert len(said) == 1 and said[0].startswith("etcd is unreachable")
+    assert [(outcome.fate, outcome.message) for outcome in collected] == [(Fate.OPEN, "etcd is unreachable")]
+    assert len(messages) == 1 and messages[0].startswith("etcd is unreachable")
 
 
-def test_streams_are_meant_by_every_word_for_their_kind_and_confirmed_by_one_that_can_be_typed() -> None:
+def test_address_aliases_and_confirmation_word() -> None:
     for words, name in (
         (["g/a"], "group/a"), (["hosts/n"], "node/n"), (["group/a", "node/n"], "streams"), (["s/r2"], "streams"),
     ):  # fmt: skip

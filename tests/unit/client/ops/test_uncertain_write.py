@@ -16,44 +16,44 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import NodeSpec, PoolSpec
 
-K = Keys()
+KEYS = Keys()
 
 
 async def _drain(store: MemoryStore, _: DeleteTarget) -> None:
-    await write_intent(store, K, IntentKind.DRAIN, "node/n1", parameters={})
+    await write_intent(store, KEYS, IntentKind.DRAIN, "node/n1", parameters={})
 
 
 async def _cordon(store: MemoryStore, _: DeleteTarget) -> None:
-    await set_cordon(store, K, "n1", cordoned=True)
+    await set_cordon(store, KEYS, "n1", cordoned=True)
 
 
 async def _delete(store: MemoryStore, pool: DeleteTarget) -> None:
-    await delete(store, K, pool, reason="")
+    await delete(store, KEYS, pool, reason="")
 
 
 @pytest.mark.parametrize(
-    ("write", "said", "hint"),
+    ("write", "message", "hint"),
     [
         (_drain, "the drain of node/n1 may have started", "infctl describe node/n1"),
         (_cordon, "node/n1 may have been cordoned", "infctl describe node/n1"),
         (_delete, "pool/p may have been deleted", "infctl get pool/p"),
     ],
 )
-async def test_it_may_have_happened(
-    write: Callable[[MemoryStore, DeleteTarget], Awaitable[None]], said: str, hint: str
+async def test_lost_response_reports_a_possible_write(
+    write: Callable[[MemoryStore, DeleteTarget], Awaitable[None]], message: str, hint: str
 ) -> None:
     store = MemoryStore()
-    await store.put(K.node_spec("n1"), encode(NodeSpec()))
-    await store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    pool = await read_object(store, K, "pool/p")
+    await store.put(KEYS.node_spec("n1"), encode(NodeSpec()))
+    await store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    pool = await read_object(store, KEYS, "pool/p")
     before = store.revision
     store.unclear_writes = 1
-    with pytest.raises(StoreUnavailable, match=said) as caught:
+    with pytest.raises(StoreUnavailable, match=message) as caught:
         await write(store, pool)
     assert caught.value.hint == hint
     assert store.revision > before
 
 
-def test_a_refusal_is_an_answer() -> None:
+def test_denied_write_is_not_uncertain() -> None:
     with pytest.raises(StoreDenied, match=r"^no$"), uncertain_write("it may be so", "look"):
         raise StoreDenied("no")

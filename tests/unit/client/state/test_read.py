@@ -15,10 +15,10 @@ from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, PoolSpec
 from infctl.view.kinds import Kind
 
-K = Keys("c")
+KEYS = Keys("c")
 
 
-class Busy(MemoryStore):
+class BusyStore(MemoryStore):
     """Before each range somebody writes another event; the first `gone` ranges at an old revision find it compacted."""
 
     def __init__(self, gone: int = 0) -> None:
@@ -29,34 +29,34 @@ class Busy(MemoryStore):
     async def range(self, prefix: str, **options: Any) -> RangeResult:
         self.ranges += 1
         event = EventRecord(at="t", kind="k", subject="s", actor="a")
-        await self.put(K.event(f"e{self.ranges}"), encode(event))
+        await self.put(KEYS.event(f"e{self.ranges}"), encode(event))
         if options.get("revision") and self._gone:
             self._gone -= 1
             raise Compacted("gone", compact_revision=1)
         return await super().range(prefix, **options)
 
 
-async def test_what_is_written_meanwhile_is_not_in_it() -> None:
-    store = Busy()
-    await store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    snapshot = await read_snapshot(store, K, [Kind.POOL, Kind.EVENT])
+async def test_concurrent_writes_are_excluded() -> None:
+    store = BusyStore()
+    await store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    snapshot = await read_snapshot(store, KEYS, [Kind.POOL, Kind.EVENT])
     assert list(snapshot.pools) == ["p"]
     assert list(snapshot.events) == ["e1"]
     assert store.ranges == 5
     assert snapshot.revision < await store.put("x", b"")
 
 
-async def test_a_revision_that_was_compacted_is_read_again_at_a_newer_one() -> None:
-    snapshot = await read_prefixes(Busy(gone=2), K, EVERYTHING)
+async def test_compacted_read_is_retried() -> None:
+    snapshot = await read_prefixes(BusyStore(gone=2), KEYS, EVERYTHING)
     assert len(snapshot.events) == 5
     with pytest.raises(Compacted):
-        await read_prefixes(Busy(gone=3), K, EVERYTHING)
+        await read_prefixes(BusyStore(gone=3), KEYS, EVERYTHING)
 
 
-async def test_a_value_that_does_not_decode_is_named_and_left_out() -> None:
+async def test_unreadable_record_is_listed_and_skipped() -> None:
     store = MemoryStore()
-    await store.put(K.pool_spec("bad"), b"{}")
-    await store.put(K.pool_spec("good"), encode(PoolSpec(name="good", model="m")))
-    snapshot = await read_snapshot(store, K, [Kind.POOL])
+    await store.put(KEYS.pool_spec("bad"), b"{}")
+    await store.put(KEYS.pool_spec("good"), encode(PoolSpec(name="good", model="m")))
+    snapshot = await read_snapshot(store, KEYS, [Kind.POOL])
     assert list(snapshot.pools) == ["good"]
-    assert snapshot.unreadable == (K.pool_spec("bad"),)
+    assert snapshot.unreadable == (KEYS.pool_spec("bad"),)

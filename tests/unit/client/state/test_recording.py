@@ -23,7 +23,7 @@ def stream(committed: int) -> bytes:
     return encode(StreamRecord(stream="r1", owner="gw", term=1, attempt=1, state="DECODING", committed=committed))
 
 
-def recorded(path: Path) -> Recorder:
+def write_recording(path: Path) -> Recorder:
     recorder = Recorder(path, "c", "context x")
     spec = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1,
                      env={"HF_TOKEN": "very-secret"})  # fmt: skip
@@ -44,25 +44,25 @@ def recorded(path: Path) -> Recorder:
     return recorder
 
 
-def test_what_was_seen_is_seen_again(tmp_path: Path) -> None:
-    recorded(tmp_path / "tape")
+def test_replay_restores_state_without_secrets(tmp_path: Path) -> None:
+    write_recording(tmp_path / "tape")
     assert b"very-secret" not in (tmp_path / "tape").read_bytes()
-    s = Snapshot()
-    seen = []
-    with closing(Recording(tmp_path / "tape")) as tape:
-        assert (tape.head.cluster, tape.head.origin) == ("c", "context x")
-        for moment in tape.moments():
-            changed = apply(s, moment)
-            tokens = {name: record.committed for name, record in s.streams.items()}
-            seen.append((moment.away, moment.missing, s.revision, tokens, changed))
-    assert [one[:4] for one in seen] == [
+    snapshot = Snapshot()
+    states = []
+    with closing(Recording(tmp_path / "tape")) as recording:
+        assert (recording.head.cluster, recording.head.origin) == ("c", "context x")
+        for frame in recording.moments():
+            changed = apply(snapshot, frame)
+            tokens = {name: record.committed for name, record in snapshot.streams.items()}
+            states.append((frame.away, frame.missing, snapshot.revision, tokens, changed))
+    assert [state[:4] for state in states] == [
         ("", ("events",), 7, {"r1": 1}),
         ("", (), 8, {"r1": 5}),
         ("no quorum", (), 9, {}),
     ]
-    assert seen[0][4] == {("groups", "a", "spec"), ("pools", "p", "status"), ("streams", "r1")}
-    assert s.groups["a"].model_path == "/m"
-    assert s.pool_status["p"].history[0].number == 1
+    assert states[0][4] == {("groups", "a", "spec"), ("pools", "p", "status"), ("streams", "r1")}
+    assert snapshot.groups["a"].model_path == "/m"
+    assert snapshot.pool_status["p"].history[0].number == 1
 
 
 @pytest.mark.parametrize("text", ["", "{}\n", "no json\n", '{"apiVersion": "infctl/v2", "kind": "Tape"}\n'])
@@ -74,16 +74,16 @@ def test_another_file_is_refused(tmp_path: Path, text: str) -> None:
 
 
 def test_a_broken_line_is_named(tmp_path: Path) -> None:
-    recorded(tmp_path / "tape")
+    write_recording(tmp_path / "tape")
     lines = (tmp_path / "tape").read_text().splitlines()
     (tmp_path / "tape").write_text("\n".join([*lines[:2], lines[2][: len(lines[2]) // 2]]))
-    with closing(Recording(tmp_path / "tape")) as tape:
-        moments = tape.moments()
-        assert json.loads(lines[1])["revision"] == next(moments).revision
+    with closing(Recording(tmp_path / "tape")) as recording:
+        frames = recording.moments()
+        assert json.loads(lines[1])["revision"] == next(frames).revision
         with pytest.raises(ConfigError, match="line 3"):
-            next(moments)
+            next(frames)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         Recording(tmp_path / "nothing")

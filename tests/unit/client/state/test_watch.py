@@ -19,13 +19,13 @@ from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import K, cluster
 
 
-async def heard(live: LiveSnapshot, revision: int) -> None:
+async def wait_for_revision(live: LiveSnapshot, revision: int) -> None:
     async with asyncio.timeout(20):
         while live.snapshot.revision < revision:
             await live.next_changes()
 
 
-async def test_it_is_what_a_new_reading_would_be() -> None:
+async def test_watched_snapshot_equals_a_fresh_read() -> None:
     store = MemoryStore()
     records = cluster()
     early = list(records.items())[::2]
@@ -39,14 +39,14 @@ async def test_it_is_what_a_new_reading_would_be() -> None:
             await store.txn([], [Delete(key)])
         last = await store.put(K.pool_spec("q"), b"not ours")
         last = await store.put(K.event("last"), encode(records[K.event("e1")]))
-        await heard(live, last)
+        await wait_for_revision(live, last)
         fresh = await read_prefixes(store, K, EVERYTHING)
         fresh.unreadable = ()
         fresh.revision = live.snapshot.revision
         assert live.snapshot == fresh
 
 
-async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_away_is_told() -> None:
+async def test_changes_are_coalesced_and_outages_reported() -> None:
     store = MemoryStore()
     pool = cluster()[K.pool_spec("p")]
     async with following(store, K, ("pools",)) as live:
@@ -62,7 +62,7 @@ async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_aw
         assert (await live.next_changes(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
 
 
-async def test_streams_are_read_when_everything_else_is_there() -> None:
+async def test_streams_are_loaded_last() -> None:
     store = MemoryStore()
     records = cluster()
     for key, record in records.items():
@@ -76,7 +76,7 @@ async def test_streams_are_read_when_everything_else_is_there() -> None:
 
 
 @given(st.permutations(list(cluster())))
-def test_whatever_was_put_is_gone_when_it_is_deleted(order: Iterable[str]) -> None:
+def test_deleting_every_key_empties_the_snapshot(order: Iterable[str]) -> None:
     snapshot = Snapshot()
     records = cluster()
     keys = Keys("golden")
