@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from infctl.domain.errors import UsageError
+
+if TYPE_CHECKING:
+    from infctl.client.connect import ClusterTarget
 
 
 class Output(StrEnum):
@@ -19,11 +22,30 @@ class Output(StrEnum):
     NAME = "name"
 
 
-Endpoints = Annotated[
-    str, typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints; overrides INFCTL_ENDPOINTS.")
-]
-ContextName = Annotated[str, typer.Option("--context", metavar="NAME", help="Context from config.toml to use.")]
-Cluster = Annotated[str, typer.Option("--cluster", metavar="NAME", help="Cluster name in etcd.")]
+class ClusterFlags:
+    """The options that select a cluster. `tree.leaf` adds them to each command that takes `cluster_flags`."""
+
+    def __init__(
+        self,
+        endpoints: Annotated[
+            str,
+            typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints; overrides INFCTL_ENDPOINTS."),
+        ] = "",
+        context: Annotated[
+            str, typer.Option("--context", metavar="NAME", help="Context from config.toml to use.")
+        ] = "",
+        cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="Cluster name in etcd.")] = "",
+    ) -> None:
+        self.endpoints = endpoints
+        self.context = context
+        self.cluster = cluster
+
+    def resolve(self) -> ClusterTarget:
+        """Find the cluster. Raises UsageError or ConfigError."""
+        from infctl.client.connect import find_cluster
+
+        return find_cluster(self.endpoints, self.context, self.cluster)
+
 
 Labels = Annotated[
     str, typer.Option("-l", "--selector", metavar="KEY=VALUE,...", help="Select nodes by label (set in node.yaml).")

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from infctl.cli import io
 from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
-from infctl.cli.options import check_output
+from infctl.cli.options import ClusterFlags, check_output
 from infctl.cli.output.data import print_json, print_yaml
 from infctl.cli.progress import parse_target, print_progress
-from infctl.client.connect import ClusterTarget, find_cluster, open_cluster
+from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.ops.pool_changes import PoolChange, write_change
 from infctl.client.query.rollout import follow_pool
 from infctl.client.state.read import read_prefixes, read_snapshot
@@ -80,11 +80,11 @@ class PoolSession:
 
 
 @contextlib.asynccontextmanager
-async def open_pool(target: str, output: str, *where: str) -> AsyncIterator[PoolSession]:
-    """`where` are the flags that select the cluster. Raises UsageError, NotFound or StoreError."""
+async def open_pool(target: str, output: str, cluster_flags: ClusterFlags) -> AsyncIterator[PoolSession]:
+    """Raises UsageError, NotFound or StoreError."""
     check_output(output, "text", "json", "yaml")
     name = parse_target(target, "pool").partition("/")[2]
-    cluster_target = find_cluster(*where)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
         session = PoolSession(store, keys, cluster_target, snapshot, pool_named(snapshot, name))

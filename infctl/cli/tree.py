@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable
 from typing import Any
@@ -10,6 +11,7 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from infctl.cli import io
+from infctl.cli.options import ClusterFlags
 
 SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
@@ -67,13 +69,28 @@ def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     app = typer.Typer(
         add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, context_settings=dict(SETTINGS)
     )
-    app.command(name, help=help)(callback)
+    app.command(name, help=help)(_expand_cluster_flags(callback))
     command: Any = typer.main.get_command(app)
     for position, option in enumerate(command.params, 1):
         if "--yes" in option.opts:
             command.params.insert(position, _no_input_option())
             break
     return command
+
+
+def _expand_cluster_flags(callback: Callable[..., None]) -> Callable[..., None]:
+    """Show Typer the options of `ClusterFlags`, after the command's own, in place of a parameter `cluster_flags`."""
+    parameters = dict(inspect.signature(callback, eval_str=True).parameters)
+    if parameters.pop("cluster_flags", None) is None:
+        return callback
+    flags = inspect.signature(ClusterFlags, eval_str=True).parameters
+
+    def run(**arguments: Any) -> None:
+        cluster_flags = ClusterFlags(**{name: arguments.pop(name) for name in flags})
+        callback(cluster_flags=cluster_flags, **arguments)
+
+    run.__signature__ = inspect.Signature([*parameters.values(), *flags.values()])  # type: ignore[attr-defined]
+    return run
 
 
 def _no_input_option() -> TyperOption:

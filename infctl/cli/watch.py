@@ -11,10 +11,10 @@ from dataclasses import replace
 from datetime import datetime
 
 from infctl.cli import io
-from infctl.cli.options import Output
+from infctl.cli.options import ClusterFlags, Output
 from infctl.cli.output.data import print_lines
 from infctl.cli.output.table import print_cells
-from infctl.client.connect import find_cluster, open_cluster
+from infctl.client.connect import open_cluster
 from infctl.client.query.positions import live_positions
 from infctl.client.state.changes import ChangeBatch, changes
 from infctl.client.state.read import read_prefixes
@@ -32,9 +32,7 @@ async def watch_kinds(
     output: Output,
     no_headers: bool,
     keep: Callable[[Doc], bool] | None,
-    endpoints: str,
-    context: str,
-    cluster: str,
+    cluster_flags: ClusterFlags,
     *,
     refilter_interval: float = 0.0,
 ) -> None:
@@ -49,7 +47,7 @@ async def watch_kinds(
         raise UsageError("-w with table output supports only one kind", hint="use -o json to watch several kinds")
     table = _Table(next(iter(kinds)), wide=output is Output.WIDE, headers=not no_headers) if is_table else None
     outage = ""
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with (
         open_cluster(cluster_target) as (store, keys),
         aclosing(changes(store, keys, kinds, keep or (lambda _: True), refilter_interval)) as batches,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, DryRun, Endpoints, Reason, Yes
+from infctl.cli.options import ClusterFlags, DryRun, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ def command() -> Any:
 
 
 def apply(
+    cluster_flags: ClusterFlags,
     files: Annotated[
         list[str],
         typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
@@ -40,27 +41,22 @@ def apply(
     dry_run: DryRun = False,
     reason: Reason = "",
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
 
-    run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), endpoints, context, cluster))
+    run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), cluster_flags))
 
 
-async def _apply(
-    files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
-) -> None:
+async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.apply import apply_specs
 
     specs = read_specs(files)
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     if not dry_run:
         question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
         confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, DryRun, Endpoints, Yes
+from infctl.cli.options import ClusterFlags, DryRun, Yes
 from infctl.cli.tree import LazyGroup, leaf
 
 if TYPE_CHECKING:
@@ -103,22 +103,19 @@ def certs(
 
 
 def init(
+    cluster_flags: ClusterFlags,
     users: Annotated[
         list[str] | None, typer.Option("--user", metavar="CN=ROLE", help="Assign a role to a user. Repeatable.")
     ] = None,
     dry_run: DryRun = False,
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster
     from infctl.client.ops.auth_init import parse_user_roles
 
     roles = parse_user_roles(users or [])
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     if not dry_run:
         confirm_change(
             "Write roles into etcd?",

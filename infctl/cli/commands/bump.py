@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ def command() -> Any:
 
 
 def bump(
+    cluster_flags: ClusterFlags,
     target: Annotated[str, typer.Argument(metavar="group/NAME", show_default=False)],
     fence_only: Annotated[
         bool, typer.Option("--fence-only", help="Re-register the launch without stopping it.")
@@ -40,32 +41,31 @@ def bump(
     ] = True,
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
     group = parse_target(target, "group").partition("/")[2]
-    run_async(_bump(group, fence_only, ConfirmFlags(reason, yes, confirm), wait, endpoints, context, cluster))
+    run_async(_bump(group, fence_only, ConfirmFlags(reason, yes, confirm), wait, cluster_flags))
 
 
-async def _bump(group: str, fence_only: bool, confirm_flags: ConfirmFlags, wait: bool, *find_by: str) -> None:
+async def _bump(
+    group: str, fence_only: bool, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags
+) -> None:
     import asyncio
 
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.progress import print_progress
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.bump import bump, read_launch
     from infctl.client.ops.intents import find_unresponsive
     from infctl.client.query.wait import wait_for
     from infctl.view.explain.wait_condition import READY, WaitCondition
     from infctl.view.kinds import Kind
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         fence_target = await read_launch(store, keys, group)
         node = fence_target.spec.node

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Reason, Yes, check_output
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check_output
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -44,6 +44,7 @@ def command() -> Any:
 
 
 def cancel(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
@@ -61,9 +62,6 @@ def cancel(
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
@@ -75,16 +73,7 @@ def cancel(
     check_output(output, "text", "json")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(
-        _cancel(
-            stream_filter,
-            check_max_concurrent(max_concurrent),
-            dry_run,
-            output,
-            confirm_flags,
-            endpoints,
-            context,
-            cluster,
-        )
+        _cancel(stream_filter, check_max_concurrent(max_concurrent), dry_run, output, confirm_flags, cluster_flags)
     )
 
 
@@ -94,19 +83,19 @@ async def _cancel(
     dry_run: bool,
     output: str,
     confirm_flags: ConfirmFlags,
-    *find_by: str,
+    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.stream_batch import BatchRequest
     from infctl.client.state.read import read_prefixes
     from infctl.domain.operations.bulk import Fate, Outcome
     from infctl.domain.operations.intents import IntentKind
     from infctl.domain.request.phases import TERMINAL
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         streams = find_streams(await read_prefixes(store, keys, ("nodes", "groups", "streams")), stream_filter)
         count = f"{len(streams)} stream{'' if len(streams) == 1 else 's'}"

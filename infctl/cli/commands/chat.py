@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import InfctlError
 
@@ -35,21 +35,18 @@ def command() -> Any:
 
 
 def chat(
+    cluster_flags: ClusterFlags,
     model: Annotated[str, typer.Argument(metavar="[MODEL]", show_default=False)] = "",
     system: Annotated[str, typer.Option("--system", metavar="TEXT", help="System message.")] = "",
     max_tokens: Annotated[
         int | None, typer.Option("--max-tokens", metavar="N", min=1, help="Longest answer, in tokens.")
     ] = None,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster
     from infctl.client.query.chat import find_model
     from infctl.sdk import Client, GatewayError, Unauthorized
 
-    model, urls = run_async(find_model(find_cluster(endpoints, context, cluster), model))
+    model, urls = run_async(find_model(cluster_flags.resolve(), model))
     messages = [{"role": "system", "content": system}] if system else []
     limit = {"max_tokens": max_tokens} if max_tokens else {}
     if interactive := io.is_tty(sys.stdin):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, TextFormat, Yes, check_output
+from infctl.cli.options import ClusterFlags, Reason, TextFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 
 if TYPE_CHECKING:
@@ -59,15 +59,13 @@ def command() -> Any:
     )
 
 
-def status(
-    output: TextFormat = "text", endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
-) -> None:
+def status(cluster_flags: ClusterFlags, output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
 
     async def run() -> ControllerView:
-        async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
             return await _show(store, keys, output)
 
     if run_async(run()).state != "running":
@@ -75,22 +73,15 @@ def status(
 
 
 def _build_switch(*, paused: bool) -> Callable[..., None]:
-    def switch(
-        reason: Reason = "",
-        yes: Yes = False,
-        output: TextFormat = "text",
-        endpoints: Endpoints = "",
-        context: ContextName = "",
-        cluster: Cluster = "",
-    ) -> None:
+    def switch(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, output: TextFormat = "text") -> None:
         check_output(output, "text", "json", "yaml")
         from infctl.cli import io
         from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
         from infctl.cli.runner import run_async
-        from infctl.client.connect import find_cluster, open_cluster
+        from infctl.client.connect import open_cluster
         from infctl.client.ops.controller import set_paused
 
-        cluster_target = find_cluster(endpoints, context, cluster)
+        cluster_target = cluster_flags.resolve()
         question = f"{'Pause' if paused else 'Resume'} the controller?"
         confirmed_reason = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), cluster_target)
 

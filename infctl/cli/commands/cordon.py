@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Labels, Reason, Yes
+from infctl.cli.options import ClusterFlags, Labels, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -30,31 +30,27 @@ def command() -> Any:
 
 
 def cordon(
+    cluster_flags: ClusterFlags,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="node/NAME...", show_default=False)] = None,
     labels: Labels = "",
     reason: Reason = "",
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
     from infctl.cli.runner import run_async
 
-    run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), endpoints, context, cluster))
+    run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), cluster_flags))
 
 
-async def _cordon(
-    nodes: list[str], labels: str, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
-) -> None:
+async def _cordon(nodes: list[str], labels: str, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import confirm_change
     from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.intents import set_cordon
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         nodes = await select_targets(store, keys, nodes, labels)
         reason = confirm_change(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -38,6 +38,7 @@ def command() -> Any:
 
 
 def dashboard(
+    cluster_flags: ClusterFlags,
     view: Annotated[str, typer.Option("--view", metavar="VIEW", help=f"One of: {', '.join(VIEWS)}.")] = "overview",
     once: Annotated[bool, typer.Option("--once", help="Print one snapshot as text and exit.")] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help="Start with actions locked.")] = False,
@@ -45,9 +46,6 @@ def dashboard(
     replay: Annotated[Path | None, typer.Option("--replay", metavar="FILE", help="Replay a recording.")] = None,
     plain: Annotated[bool, typer.Option("--ascii", help="Use only ASCII characters.")] = False,
     light: Annotated[bool, typer.Option("--light", help="Use colours for a light background.")] = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if view not in VIEWS:
         from infctl.view.kinds import nearest
@@ -63,7 +61,7 @@ def dashboard(
     from infctl.cli import io
 
     once = once or not all(io.is_tty(stream) for stream in (sys.stdin, sys.stdout, sys.stderr))
-    from infctl.client.connect import ClusterTarget, find_cluster
+    from infctl.client.connect import ClusterTarget
     from infctl.tui.app import Dashboard, Settings
     from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
 
@@ -72,9 +70,13 @@ def dashboard(
     if replay:
         feed = RecordingFeed(replay)
     else:
-        cluster_target = find_cluster(endpoints, context, cluster)
+        cluster_target = cluster_flags.resolve()
         feed = ClusterFeed(cluster_target, record)
-    flag_values = {"--endpoints": endpoints, "--context": context, "--cluster": cluster}
+    flag_values = {
+        "--endpoints": cluster_flags.endpoints,
+        "--context": cluster_flags.context,
+        "--cluster": cluster_flags.cluster,
+    }
     settings = Settings(
         place=cluster_target,
         cluster=tuple(word for flag, value in flag_values.items() if value for word in (flag, value)),

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import LazyGroup, leaf
 
 HELP = "Collect diagnostics for a bug report."
@@ -31,31 +31,28 @@ def command() -> Any:
 
 
 def bundle(
+    cluster_flags: ClusterFlags,
     file: Annotated[
         str,
         typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
     ] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_bundle(file, endpoints, context, cluster))
+    run_async(_bundle(file, cluster_flags))
 
 
-async def _bundle(file: str, *find_by: str) -> None:
+async def _bundle(file: str, cluster_flags: ClusterFlags) -> None:
     from datetime import UTC, datetime
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster
     from infctl.client.diagnose.incidents import write_atomically
     from infctl.client.diagnose.support_bundle import collect, write
     from infctl.domain.errors import InfctlError
     from infctl.view.humanize import size
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     files = await collect(cluster_target)
     folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = Path(file or f"{folder}.tar.gz")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -30,14 +30,12 @@ def command() -> Any:
 
 
 def delete(
+    cluster_flags: ClusterFlags,
     target: Annotated[str, typer.Argument(metavar="group/NAME|pool/NAME", show_default=False)],
     force: Annotated[bool, typer.Option("--force", help="Delete a group even if it is serving.")] = False,
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.progress import parse_target
@@ -45,18 +43,16 @@ def delete(
 
     address = parse_target(target, "group", "pool")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_delete(address, force, confirm_flags, endpoints, context, cluster))
+    run_async(_delete(address, force, confirm_flags, cluster_flags))
 
 
-async def _delete(
-    target: str, force: bool, confirm_flags: ConfirmFlags, endpoints: str, context: str, cluster: str
-) -> None:
+async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.delete import check, delete, read_object
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         delete_target = await read_object(store, keys, target)
         if pool := delete_target.replica_of:

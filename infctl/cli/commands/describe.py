@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_objects
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.view.kinds import Kind
 
@@ -29,26 +29,24 @@ def command() -> Any:
 
 
 def describe(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME... | KIND [NAME...]", show_default=False)],
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     kinds = parse_objects(addresses)
     from infctl.cli.runner import run_async
 
-    run_async(_describe(kinds, endpoints, context, cluster))
+    run_async(_describe(kinds, cluster_flags))
 
 
-async def _describe(kinds: dict[Kind, list[str]], endpoints: str, context: str, cluster: str) -> None:
+async def _describe(kinds: dict[Kind, list[str]], cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.describe import describe as describe_objects
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         description = await describe_objects(store, keys, cluster_target, kinds, datetime.now().astimezone())
     for warning in description.warnings:

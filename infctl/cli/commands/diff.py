@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, check_output
+from infctl.cli.options import ClusterFlags, check_output
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -33,32 +33,30 @@ def command() -> Any:
 
 
 def diff(
+    cluster_flags: ClusterFlags,
     files: Annotated[
         list[str],
         typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
     ],
     output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="Output format.")] = "diff",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "diff", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    if run_async(_diff(files, output, endpoints, context, cluster)):
+    if run_async(_diff(files, output, cluster_flags)):
         raise typer.Exit(1)
 
 
-async def _diff(files: list[str], output: str, endpoints: str, context: str, cluster: str) -> bool:
+async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> bool:
     """Print the diff and return whether anything would change."""
     from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.apply import ApplyOutcome, apply_specs
     from infctl.domain.errors import PartialFailure
     from infctl.store.codec import BadRecord
 
     specs = read_specs(files)
-    async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
     if unreadable := [
         f"the stored {applied.address} is unreadable: {applied.unreadable}" for applied in results if applied.unreadable

@@ -6,7 +6,7 @@ from typing import Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, TableFormat, check_output
+from infctl.cli.options import ClusterFlags, TableFormat, check_output
 from infctl.cli.tree import leaf
 
 HELP = """Diagnose cluster problems and suggest fixes. Changes nothing.
@@ -26,20 +26,14 @@ def command() -> Any:
     return leaf("doctor", doctor, HELP)
 
 
-def doctor(
-    output: TableFormat = "table",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def doctor(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
     check_output(output, "table", "json", "yaml")
     from infctl.cli import io
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster
     from infctl.client.diagnose.cluster_doctor import examine_cluster
     from infctl.view.doctor.cluster_report import HEADS, document, ordered, summary, worst
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     diagnosis = run_async(examine_cluster(cluster_target))
     checks = diagnosis.checks
     if output == "table":

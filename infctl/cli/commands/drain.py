@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Labels, Reason, Yes
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, Labels, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ def command() -> Any:
 
 
 def drain(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[
         list[str] | None, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME...", show_default=False)
     ] = None,
@@ -61,9 +62,6 @@ def drain(
     dry_run: DryRun = False,
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
@@ -73,19 +71,19 @@ def drain(
     targets = targets_of(addresses or [], "group", "node", "gateway")
     seconds = parse_duration(deadline) if deadline else 0.0
     if monitor:
-        run_async(_monitor(targets, labels, endpoints, context, cluster))
+        run_async(_monitor(targets, labels, cluster_flags))
         return
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_drain(targets, labels, seconds, confirm_flags, below_min, wait, dry_run, endpoints, context, cluster))
+    run_async(_drain(targets, labels, seconds, confirm_flags, below_min, wait, dry_run, cluster_flags))
 
 
-async def _monitor(targets: list[str], labels: str, endpoints: str, context: str, cluster: str) -> None:
+async def _monitor(targets: list[str], labels: str, cluster_flags: ClusterFlags) -> None:
     from infctl.cli.multi_target import select_targets
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.intents import find_open
     from infctl.domain.operations.intents import IntentKind
 
-    async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         targets = await select_targets(store, keys, targets, labels)
         await _watch(store, keys, [await find_open(store, keys, IntentKind.DRAIN, target) for target in targets])
 
@@ -111,15 +109,13 @@ async def _drain(
     below_min: bool,
     wait: bool,
     dry_run: bool,
-    endpoints: str,
-    context: str,
-    cluster: str,
+    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.multi_target import confirmation_word, run_each, select_targets
     from infctl.cli.progress import show_gateway_plan, show_plan
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.drain_plan import make_plan
     from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
     from infctl.client.ops.intents import write_intent
@@ -127,7 +123,7 @@ async def _drain(
     from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         targets = await select_targets(store, keys, targets, labels)
         gateways = {

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli.commands.dev import Engine, parse_engine
-from infctl.cli.options import Cluster, ContextName, Endpoints, NoHeaders, Reason, TableFormat, Yes, check_output
+from infctl.cli.options import ClusterFlags, NoHeaders, Reason, TableFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, UsageError
 
@@ -125,6 +125,7 @@ def ls(
 
 
 def run(
+    cluster_flags: ClusterFlags,
     names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", show_default=False)] = None,
     run_all: Annotated[bool, typer.Option("--all", help="Run every drill in turn.")] = False,
     fresh: Annotated[bool, typer.Option("--fresh", help="Use a temporary cluster.")] = False,
@@ -138,9 +139,6 @@ def run(
     reason: Reason = "",
     yes: Yes = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="text|json", help="Output format.")] = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "text", "json")
     if bool(names) == run_all:
@@ -163,7 +161,6 @@ def run(
     async def run_on_cluster() -> int:
         from dataclasses import replace
 
-        from infctl.client.connect import find_cluster
         from infctl.client.drill.history import alone
         from infctl.client.drill.target import dev_ground, fresh_ground, is_dev, live_ground
 
@@ -179,7 +176,7 @@ def run(
                         async with fresh_ground(engine_kind, _print_note, **dict(options)) as target:
                             code = max(code, await _run_drills(batch, target, seed, output == "json"))
                 return code
-            cluster_target = find_cluster(endpoints, context, cluster)
+            cluster_target = cluster_flags.resolve()
             live = not is_dev(cluster_target)
             harmless = all(drill.parity for drill in drills)
             async with (

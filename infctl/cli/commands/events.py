@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_subject
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
@@ -35,6 +35,7 @@ def command() -> Any:
 
 
 def events(
+    cluster_flags: ClusterFlags,
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing new events.")] = False,
     subject: Annotated[
         str, typer.Option("--for", metavar="KIND/NAME", help="Only events about or by this object.")
@@ -44,9 +45,6 @@ def events(
     since: Annotated[str, typer.Option("--since", metavar="TIME", help="Maximum age, e.g. 90s or 15m.")] = "",
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if audit and (watch or fault):
         raise UsageError(f"--audit cannot be combined with {'-w' if watch else '--fault'}")
@@ -56,30 +54,29 @@ def events(
     from infctl.store.stamp import now_ms, text_of
 
     oldest = text_of(now_ms() - parse_duration(since, "--since") * 1000.0) if since else ""
-    find_by = (endpoints, context, cluster)
     if audit:
-        run_async(_show_audit_log(address, oldest, output, no_headers, *find_by))
+        run_async(_show_audit_log(address, oldest, output, no_headers, cluster_flags))
         return
     from infctl.cli.commands.get import show_kinds
     from infctl.cli.watch import watch_kinds
 
     fault = fault.removeprefix("fault/")
     # the chain of related events is computed once, so a watch cannot use it
-    related_events = run_async(_read_related_events(fault, *find_by)) if fault and not watch else frozenset()
+    related_events = run_async(_read_related_events(fault, cluster_flags)) if fault and not watch else frozenset()
     show = watch_kinds if watch else show_kinds
     run_async(
-        show({Kind.EVENT: []}, output, no_headers, _build_filter(address, fault, related_events, oldest), *find_by)
+        show({Kind.EVENT: []}, output, no_headers, _build_filter(address, fault, related_events, oldest), cluster_flags)
     )
 
 
-async def _read_related_events(fault: str, *find_by: str) -> frozenset[str]:
+async def _read_related_events(fault: str, cluster_flags: ClusterFlags) -> frozenset[str]:
     """Return the names of the events that `infctl explain` attributes to the fault."""
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_prefixes
     from infctl.view.explain.fault import related
     from infctl.view.gpu.timeline import led_to
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("faults", "events"))
     return frozenset(event["metadata"]["name"] for event in led_to(snapshot, related(snapshot, fault)))
 
@@ -106,18 +103,20 @@ def _build_filter(address: str, fault: str, related_events: frozenset[str], olde
     return matches
 
 
-async def _show_audit_log(address: str, oldest: str, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _show_audit_log(
+    address: str, oldest: str, output: Output, no_headers: bool, cluster_flags: ClusterFlags
+) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_cells
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_prefixes
     from infctl.view.documents.build import as_document, as_list
     from infctl.view.reports.audit import HEADS, deeds, row
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("intents", "events"))
     actions = [

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_objects
-from infctl.cli.options import Cluster, ContextName, Endpoints, TextFormat, check_output
+from infctl.cli.options import ClusterFlags, TextFormat, check_output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
@@ -33,11 +33,9 @@ def command() -> Any:
 
 
 def explain(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
@@ -52,21 +50,23 @@ def explain(
         if not names:
             raise UsageError(f"a name is required: {kind.value}/NAME", hint=f"infctl get {kind.plural}")
         objects += [(kind, name) for name in names]
-    run_async(_explain(objects, faults, output, endpoints, context, cluster))
+    run_async(_explain(objects, faults, output, cluster_flags))
 
 
-async def _explain(objects: list[tuple[Kind, str]], faults: list[str], output: str, *find_by: str) -> None:
+async def _explain(
+    objects: list[tuple[Kind, str]], faults: list[str], output: str, cluster_flags: ClusterFlags
+) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.explain import explain as explain_objects
     from infctl.client.query.explain import explain_faults
     from infctl.view.documents.build import as_document, as_list
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         now = datetime.now().astimezone()
         explanations, revision = await (
             explain_faults(store, keys, faults, now) if faults else explain_objects(store, keys, objects, now)

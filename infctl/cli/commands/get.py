@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_objects, parse_subject
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, Labels, NoHeaders, Output
+from infctl.cli.options import ClusterFlags, Format, Labels, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
@@ -41,6 +41,7 @@ def command() -> Any:
 
 
 def get(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[
         list[str], typer.Argument(metavar="KIND[,KIND...] | KIND NAME... | KIND/NAME...", show_default=False)
     ],
@@ -49,9 +50,6 @@ def get(
     no_headers: NoHeaders = False,
     labels: Labels = "",
     subject: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="Only events about this object.")] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     kinds = parse_objects(addresses)
     subject_address = ""
@@ -72,9 +70,9 @@ def get(
     if watch:
         from infctl.cli.watch import watch_kinds
 
-        run_async(watch_kinds(kinds, output, no_headers, keep, endpoints, context, cluster))
+        run_async(watch_kinds(kinds, output, no_headers, keep, cluster_flags))
         return
-    run_async(show_kinds(kinds, output, no_headers, keep, endpoints, context, cluster))
+    run_async(show_kinds(kinds, output, no_headers, keep, cluster_flags))
 
 
 async def show_kinds(
@@ -82,21 +80,19 @@ async def show_kinds(
     output: Output,
     no_headers: bool,
     keep: Callable[[Doc], bool] | None,
-    endpoints: str,
-    context: str,
-    cluster: str,
+    cluster_flags: ClusterFlags,
 ) -> None:
     """Print the requested objects that pass `keep`. Raises NotFound for names that do not exist."""
     import gc
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.positions import update_positions
     from infctl.client.state.read import first_of, pick, read_snapshot, unreadable_warning
     from infctl.view.documents.build import as_list, documents
 
     gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_snapshot(store, keys, [*kinds, Kind.GATEWAY] if Kind.STREAM in kinds else kinds)
     for note in await update_positions(snapshot, cluster_target, kinds.get(Kind.STREAM, ())):

@@ -6,17 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import (
-    Cluster,
-    ContextName,
-    Endpoints,
-    Format,
-    NoHeaders,
-    Output,
-    TableFormat,
-    Yes,
-    check_output,
-)
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output, TableFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
@@ -89,12 +79,10 @@ def command() -> Any:
 
 
 def ls(
+    cluster_flags: ClusterFlags,
     node: Annotated[str, typer.Option("--node", metavar="NODE", help="Only GPUs of this node.")] = "",
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.commands.get import show_kinds
     from infctl.cli.runner import run_async
@@ -102,21 +90,20 @@ def ls(
 
     node_name = node.removeprefix("node/")
     keep = (lambda document: document["status"]["node"] == node_name) if node_name else None
-    run_async(show_kinds({Kind.GPU: []}, output, no_headers, keep, endpoints, context, cluster))
+    run_async(show_kinds({Kind.GPU: []}, output, no_headers, keep, cluster_flags))
 
 
-def show(gpu: GpuName, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = "") -> None:
+def show(cluster_flags: ClusterFlags, gpu: GpuName) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_show(gpu, endpoints, context, cluster))
+    run_async(_show(gpu, cluster_flags))
 
 
-async def _show(gpu_name: str, *find_by: str) -> None:
+async def _show(gpu_name: str, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster
     from infctl.client.ops.gpus import live_sample
     from infctl.client.state.read import EVERYTHING
     from infctl.domain.errors import InfctlError
@@ -124,8 +111,8 @@ async def _show(gpu_name: str, *find_by: str) -> None:
     from infctl.view.describe.gpu import describe_gpu
     from infctl.view.gpu.sample import add_sample
 
-    cluster_target = find_cluster(*find_by)
-    snapshot, gpu = await _read_gpu(gpu_name, EVERYTHING, *find_by)
+    cluster_target = cluster_flags.resolve()
+    snapshot, gpu = await _read_gpu(gpu_name, EVERYTHING, cluster_flags)
     page = describe_gpu(PageContext(snapshot, datetime.now().astimezone()), gpu)
     try:
         add_sample(page, *await live_sample(snapshot, gpu, cluster_target))
@@ -136,21 +123,19 @@ async def _show(gpu_name: str, *find_by: str) -> None:
 
 
 def events(
+    cluster_flags: ClusterFlags,
     gpu: GpuName,
     fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only events caused by this finding.")] = "",
     output: TableFormat = "table",
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "table", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_events(gpu, fault, output, no_headers, endpoints, context, cluster))
+    run_async(_events(gpu, fault, output, no_headers, cluster_flags))
 
 
-async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, *find_by: str) -> None:
+async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -159,7 +144,7 @@ async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, *fin
     from infctl.view.humanize import clock, reason_and_message
     from infctl.view.kinds import Kind
 
-    snapshot, gpu = await _read_gpu(gpu_name, ("nodes", "events"), *find_by)
+    snapshot, gpu = await _read_gpu(gpu_name, ("nodes", "events"), cluster_flags)
     gpu_events = timeline(snapshot, gpu, fault)
     if output != "table":
         from infctl.cli.output.data import print_json, print_yaml
@@ -183,34 +168,34 @@ async def _events(gpu_name: str, fault: str, output: str, no_headers: bool, *fin
 
 
 def clear(
+    cluster_flags: ClusterFlags,
     gpu: GpuName,
     reason: Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")],
     finding: Annotated[str, typer.Option("--finding", metavar="ID", help="Close only this finding.")] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until it finishes.")] = True,
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if not reason.strip():
         raise UsageError("--reason is empty", hint="describe how the GPU was repaired")
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
 
-    run_async(_clear(gpu, finding, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
+    run_async(_clear(gpu, finding, ConfirmFlags(reason, yes), wait, cluster_flags))
 
 
-async def _clear(gpu_name: str, finding: str, confirm_flags: ConfirmFlags, wait: bool, *find_by: str) -> None:
+async def _clear(
+    gpu_name: str, finding: str, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags
+) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.progress import warn_unresponsive, watch_intent
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.gpus import write_clear
     from infctl.client.ops.intents import find_unresponsive
     from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_available(store, keys, ("nodes",))
         gpu = find_gpu(snapshot, gpu_name)
@@ -225,14 +210,14 @@ async def _clear(gpu_name: str, finding: str, confirm_flags: ConfirmFlags, wait:
         await watch_intent(store, keys, written, CLEAR_TIMEOUT_S, "clear", "")
 
 
-async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], *find_by: str) -> tuple[Snapshot, Gpu]:
+async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], cluster_flags: ClusterFlags) -> tuple[Snapshot, Gpu]:
     """Read the prefixes `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         snapshot = await read_available(store, keys, prefixes)
     for key in snapshot.unreadable:
         io.err(f"warning: skipped unreadable record {key}")

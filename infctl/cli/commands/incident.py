@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, NoHeaders, TableFormat, check_output
+from infctl.cli.options import ClusterFlags, NoHeaders, TableFormat, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, PartialFailure, UsageError
 
@@ -69,20 +69,15 @@ def command() -> Any:
 
 
 def ls(
-    node: Node = "",
-    output: TableFormat = "table",
-    no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
+    cluster_flags: ClusterFlags, node: Node = "", output: TableFormat = "table", no_headers: NoHeaders = False
 ) -> None:
     check_output(output, "table", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_ls(node, output, no_headers, endpoints, context, cluster))
+    run_async(_ls(node, output, no_headers, cluster_flags))
 
 
-async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
+async def _ls(node: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
@@ -92,7 +87,7 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
     from infctl.view.humanize import age, size
     from infctl.view.state.gpus import short_name
 
-    listing, _, cluster_target = await _fetch(node, *find_by)
+    listing, _, cluster_target = await _fetch(node, cluster_flags)
     now = datetime.now().astimezone()
     if output != "table":
         (print_json if output == "json" else print_yaml)(as_documents(listing.incidents))
@@ -115,55 +110,50 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
         )
 
 
-def show(
-    incident: Id, node: Node = "", endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
-) -> None:
+def show(cluster_flags: ClusterFlags, incident: Id, node: Node = "") -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_show(incident, node, endpoints, context, cluster))
+    run_async(_show(incident, node, cluster_flags))
 
 
-async def _show(incident: str, node: str, *find_by: str) -> None:
+async def _show(incident: str, node: str, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli.output.page import print_page
     from infctl.client.diagnose.incidents import find_incident
     from infctl.view.gpu.incidents import describe
 
-    listing, _, _ = await _fetch(node, *find_by)
+    listing, _, _ = await _fetch(node, cluster_flags)
     print_page(describe(find_incident(listing, incident), datetime.now().astimezone()))
 
 
 def export(
+    cluster_flags: ClusterFlags,
     incident: Id,
     file: Annotated[
         str, typer.Option("-f", "--filename", metavar="FILE", help="Output file, or - for stdout. Default: ID.tar.gz.")
     ] = "",
     node: Node = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_export(incident, file, node, endpoints, context, cluster))
+    run_async(_export(incident, file, node, cluster_flags))
 
 
-async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
+async def _export(incident: str, file: str, node: str, cluster_flags: ClusterFlags) -> None:
     import sys
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster
     from infctl.client.diagnose.incidents import fetch, find_incident, write_atomically
     from infctl.view.humanize import size
 
     if file == "-" and io.is_tty(sys.stdout):
         raise UsageError("refusing to write a tar.gz to a terminal", hint="pass -f FILE, or pipe the output")
     if incident.startswith("fault/"):
-        await _export_fault(incident[6:], file, find_cluster(*find_by))
+        await _export_fault(incident[6:], file, cluster_flags.resolve())
         return
-    listing, leases, cluster_target = await _fetch(node, *find_by)
+    listing, leases, cluster_target = await _fetch(node, cluster_flags)
     if not node and all(info.id != incident for info in listing.incidents):
         # Try the ID as a fault. If that fails too, `one_of` reports the missing incident.
         with suppress(NotFound):
@@ -211,14 +201,14 @@ async def _export_fault(name: str, file: str, cluster_target: ClusterTarget) -> 
     io.out(f"{path}  {size(path.stat().st_size)}")
 
 
-async def _fetch(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
+async def _fetch(node: str, cluster_flags: ClusterFlags) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
     """Fetch the daemons' incidents, warning about those that fail. Raises NotFound, NodeUnreachable, StoreError."""
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.diagnose.incidents import fetch_all
     from infctl.client.state.read import read_prefixes
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     node_name = node.removeprefix("node/")
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes",))

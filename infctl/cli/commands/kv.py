@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, TextFormat, Yes, check_output
+from infctl.cli.options import ClusterFlags, Confirm, TextFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
@@ -65,27 +65,16 @@ def command() -> Any:
     )
 
 
-def status(
-    pool: Pool = "",
-    output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
-    _run(pool, output, (endpoints, context, cluster))
+def status(cluster_flags: ClusterFlags, pool: Pool = "", output: TextFormat = "text") -> None:
+    _run(pool, output, cluster_flags)
 
 
-def verify(
-    pool: Pool = "",
-    output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
-    _run(pool, output, (endpoints, context, cluster), verify=True)
+def verify(cluster_flags: ClusterFlags, pool: Pool = "", output: TextFormat = "text") -> None:
+    _run(pool, output, cluster_flags, verify=True)
 
 
 def gc(
+    cluster_flags: ClusterFlags,
     pool: Pool = "",
     verify: Annotated[bool, typer.Option("--verify", help="Also delete corrupt blocks; reads every block.")] = False,
     launch: Annotated[str, typer.Option("--launch", metavar="ID", help="Also delete what this launch wrote.")] = "",
@@ -94,9 +83,6 @@ def gc(
     yes: Yes = False,
     confirm: Confirm = "",
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
 
@@ -108,13 +94,13 @@ def gc(
         raise UsageError(f"{launch!r} is not a launch", hint="infctl describe group/NAME lists a group's launches")
     confirm_flags = ConfirmFlags(yes=yes, confirm=confirm) if everything else None
     drop = ["*"] if everything else [launch] if launch else []
-    _run(pool, output, (endpoints, context, cluster), path, confirm_flags, clean=True, verify=verify, drop=drop)
+    _run(pool, output, cluster_flags, path, confirm_flags, clean=True, verify=verify, drop=drop)
 
 
 def _run(
     pool: str,
     output: str,
-    find_by: tuple[str, ...],
+    cluster_flags: ClusterFlags,
     path: str = "",
     confirm_flags: ConfirmFlags | None = None,
     **sweep_options: Any,
@@ -126,7 +112,7 @@ def _run(
     from infctl.cli.runner import run_async
     from infctl.view.reports.kv_store import as_documents, describe
 
-    reports = run_async(_examine(pool.removeprefix("pool/"), find_by, path, confirm_flags, sweep_options))
+    reports = run_async(_examine(pool.removeprefix("pool/"), cluster_flags, path, confirm_flags, sweep_options))
     if output != "text":
         (print_json if output == "json" else print_yaml)(as_documents(reports))
     else:
@@ -139,15 +125,15 @@ def _run(
 
 
 async def _examine(
-    pool: str, find_by: tuple[str, ...], path: str, confirm_flags: ConfirmFlags | None, sweep_options: dict[str, Any]
+    pool: str, cluster_flags: ClusterFlags, path: str, confirm_flags: ConfirmFlags | None, sweep_options: dict[str, Any]
 ) -> list[Any]:
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
     from infctl.client.state.read import read_prefixes
     from infctl.store.kv_store import KvStore
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, PREFIXES)
     stores = {pool: KvStore(path=os.path.abspath(path))} if path else stores_of(snapshot, pool)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_objects
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
@@ -33,6 +33,7 @@ def command() -> Any:
 
 
 def logs(
+    cluster_flags: ClusterFlags,
     group: Annotated[str, typer.Argument(metavar="group/NAME", show_default=False)],
     previous: Annotated[bool, typer.Option("-p", "--previous", help="Use the last launch that ended.")] = False,
     launch: Annotated[str, typer.Option("--launch", metavar="LAUNCH", help="Use this launch.")] = "",
@@ -43,9 +44,6 @@ def logs(
         int, typer.Option("-n", "--lines", metavar="LINES", min=0, max=10000, help="Number of trailing lines.")
     ] = 200,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="Follow the log until the launch ends.")] = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if "/" not in group:
         raise UsageError(f"{group!r} is not an address", hint=f"infctl logs group/{group}")
@@ -58,18 +56,18 @@ def logs(
     from infctl.domain.ids import check_name
 
     node = check_name(host.removeprefix("node/"), "host") if host else ""
-    run_async(_logs(names[0], node, previous, launch, lines, follow, find_by=(endpoints, context, cluster)))
+    run_async(_logs(names[0], node, previous, launch, lines, follow, cluster_flags))
 
 
 async def _logs(
-    group: str, host: str, previous: bool, launch: str, lines: int, follow: bool, find_by: tuple[str, str, str]
+    group: str, host: str, previous: bool, launch: str, lines: int, follow: bool, cluster_flags: ClusterFlags
 ) -> None:
     from infctl.cli import io
     from infctl.client.api.daemon import open_daemon
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.logs import choose_launch, find_source, sentence
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         source = await find_source(store, keys, group, host)
     if source.lease is None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Reason, Yes, check_output
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, Reason, Yes, check_output
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -47,6 +47,7 @@ def command() -> Any:
 
 
 def migrate(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
@@ -65,9 +66,6 @@ def migrate(
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.progress import parse_target
@@ -88,9 +86,7 @@ def migrate(
             dry_run,
             output,
             confirm_flags,
-            endpoints,
-            context,
-            cluster,
+            cluster_flags,
         )
     )
 
@@ -102,11 +98,11 @@ async def _migrate(
     dry_run: bool,
     output: str,
     confirm_flags: ConfirmFlags,
-    *find_by: str,
+    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.stream_batch import confirmation_word, find_streams, run_batch, show_plan
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.stream_batch import BatchRequest
     from infctl.client.state.read import read_prefixes
     from infctl.domain.errors import NotFound
@@ -114,7 +110,7 @@ async def _migrate(
     from infctl.domain.operations.intents import IntentKind
     from infctl.view.streams.migration import seats
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes", "groups", "endpoints", "gateways", "streams"))
         if to and to not in snapshot.groups:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import NotFound, UsageError
 
@@ -39,6 +39,7 @@ def command() -> Any:
 
 
 def plan(
+    cluster_flags: ClusterFlags,
     lose: Annotated[
         str,
         typer.Option(
@@ -52,9 +53,6 @@ def plan(
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every five seconds.")] = False,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.progress import parse_duration, parse_target
     from infctl.cli.runner import run_async
@@ -66,23 +64,29 @@ def plan(
     words = [word.strip() for word in lose.split(",") if word.strip()]
     targets = [word if "=" in word else parse_target(word, "group", "node") for word in words]
     seconds = parse_duration(within, "--within")
-    code = run_async(_plan(targets, each_label, seconds, watch, output, not no_headers, endpoints, context, cluster))
+    code = run_async(_plan(targets, each_label, seconds, watch, output, not no_headers, cluster_flags))
     raise typer.Exit(code)
 
 
 async def _plan(
-    targets: list[str], each_label: str, within: float, watch: bool, output: Output, headers: bool, *find_by: str
+    targets: list[str],
+    each_label: str,
+    within: float,
+    watch: bool,
+    output: Output,
+    headers: bool,
+    cluster_flags: ClusterFlags,
 ) -> int:
     """Print the plan and return the exit code."""
     import asyncio
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_prefixes
     from infctl.view.reports.capacity import each_loss, plan, worst_first
 
     prefixes = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         while True:
             snapshot = await read_prefixes(store, keys, prefixes)
             losses = [_resolve_loss(snapshot, targets)] if targets else list(each_loss(snapshot, each_label))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes, check_output
+from infctl.cli.options import ClusterFlags, Confirm, Reason, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, UsageError
 
@@ -54,37 +54,26 @@ def command() -> Any:
 
 
 def get(
+    cluster_flags: ClusterFlags,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml|json", help="Output format.")] = "yaml",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "yaml", "json")
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
-    from infctl.client.connect import find_cluster
 
-    current = _read(find_cluster(endpoints, context, cluster))
+    current = _read(cluster_flags.resolve())
     (print_json if output == "json" else print_yaml)(current.document())
     if current.stored is None:
         io.err("no policy is set; showing the defaults")
 
 
-def edit(
-    reason: Reason = "",
-    yes: Yes = False,
-    confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def edit(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, confirm: Confirm = "") -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import ConfirmFlags
-    from infctl.client.connect import find_cluster
 
     if not io.can_prompt():
         raise UsageError("editing requires a terminal", hint="infctl policy get > FILE; infctl apply -f FILE")
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     _edit(_read(cluster_target), ConfirmFlags(reason, yes, confirm), cluster_target)
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import BelowMin, Cluster, Confirm, ContextName, Endpoints, Reason, Wait, Yes
+from infctl.cli.options import BelowMin, ClusterFlags, Confirm, Reason, Wait, Yes
 from infctl.cli.tree import leaf
 from infctl.domain.errors import InfctlError
 
@@ -37,6 +37,7 @@ def command() -> Any:
 
 
 def restart(
+    cluster_flags: ClusterFlags,
     target: Annotated[list[str], typer.Argument(metavar="group/NAME...", show_default=False)],
     deadline: Annotated[
         str,
@@ -48,9 +49,6 @@ def restart(
     wait: Wait = True,
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
@@ -60,7 +58,7 @@ def restart(
     targets = targets_of(target, "group")
     seconds = parse_duration(deadline) if deadline else 0.0
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_restart(targets, seconds, confirm_flags, now, below_min, wait, endpoints, context, cluster))
+    run_async(_restart(targets, seconds, confirm_flags, now, below_min, wait, cluster_flags))
 
 
 async def _restart(
@@ -70,15 +68,13 @@ async def _restart(
     now: bool,
     below_min: bool,
     wait: bool,
-    endpoints: str,
-    context: str,
-    cluster: str,
+    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.multi_target import confirmation_word
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         plans = await plan_restarts(store, keys, targets, deadline, below_min=below_min, wait=wait, now=now)
         question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"

@@ -8,11 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.options import (
-    Cluster,
+    ClusterFlags,
     Confirm,
-    ContextName,
     DryRun,
-    Endpoints,
     NoHeaders,
     Pool,
     Reason,
@@ -111,13 +109,11 @@ def command() -> Any:
 
 
 def status(
+    cluster_flags: ClusterFlags,
     target: Pool,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Follow it until it ends.")] = True,
     timeout: Timeout = "1h",
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.pool_session import open_pool
     from infctl.cli.progress import parse_duration
@@ -127,7 +123,7 @@ def status(
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
-        async with open_pool(target, output, endpoints, context, cluster) as pool:
+        async with open_pool(target, output, cluster_flags) as pool:
             templated(pool.snapshot, pool.name)
             await pool.follow(seconds if wait else 0.0)
 
@@ -135,12 +131,7 @@ def status(
 
 
 def history(
-    target: Pool,
-    output: TableFormat = "table",
-    no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
+    cluster_flags: ClusterFlags, target: Pool, output: TableFormat = "table", no_headers: NoHeaders = False
 ) -> None:
     check_output(output, "table", "json", "yaml")
     from datetime import datetime
@@ -157,7 +148,7 @@ def history(
     from infctl.view.reports.revisions import HEADS, row
 
     async def run() -> None:
-        async with open_pool(target, "text", endpoints, context, cluster) as pool:
+        async with open_pool(target, "text", cluster_flags) as pool:
             pool_revisions = revisions(pool.snapshot, pool.name)
             if output != "table":
                 listing = as_list(None, msgspec.to_builtins(pool_revisions), pool.snapshot.revision) | {
@@ -179,13 +170,7 @@ def _build_control(verb: str) -> Callable[..., None]:
     """Build `pause`, `resume` or `promote`, which change only the pool's rollout record."""
 
     def control(
-        target: Pool,
-        reason: Reason = "",
-        yes: Yes = False,
-        output: TextFormat = "text",
-        endpoints: Endpoints = "",
-        context: ContextName = "",
-        cluster: Cluster = "",
+        cluster_flags: ClusterFlags, target: Pool, reason: Reason = "", yes: Yes = False, output: TextFormat = "text"
     ) -> None:
         from infctl.cli.confirmation import ConfirmFlags
         from infctl.cli.pool_session import open_pool
@@ -195,7 +180,7 @@ def _build_control(verb: str) -> Callable[..., None]:
         decide = {"pause": pause, "resume": resume, "promote": promote}[verb]
 
         async def run() -> None:
-            async with open_pool(target, output, endpoints, context, cluster) as pool:
+            async with open_pool(target, output, cluster_flags) as pool:
                 question = f"{verb.title()} the rollout of {pool.address}?"
                 await pool.change(decide(pool.snapshot, pool.name), question, ConfirmFlags(reason, yes))
 
@@ -205,6 +190,7 @@ def _build_control(verb: str) -> Callable[..., None]:
 
 
 def undo(
+    cluster_flags: ClusterFlags,
     target: Pool,
     revision: Annotated[
         int | None, typer.Option("--to-revision", metavar="N", min=1, help="Revision from `infctl rollout history`.")
@@ -216,9 +202,6 @@ def undo(
     yes: Yes = False,
     confirm: Confirm = "",
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import ConfirmFlags
@@ -231,7 +214,7 @@ def undo(
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
-        async with open_pool(target, output, endpoints, context, cluster) as pool:
+        async with open_pool(target, output, cluster_flags) as pool:
             change = pool_changes.undo(pool.snapshot, pool.name, revision or 0)
             for field_change in changes(pool.pool, change.spec) if change.spec else ():
                 io.err(io.printable(f"{field_change.field}: {field_change.before} -> {field_change.after}"))
@@ -244,6 +227,7 @@ def undo(
 
 
 def restart(
+    cluster_flags: ClusterFlags,
     target: Pool,
     outdated: Annotated[bool, typer.Option("--outdated", help="Restart only groups that run an older spec.")] = False,
     below_min: Annotated[
@@ -256,9 +240,6 @@ def restart(
     yes: Yes = False,
     confirm: Confirm = "",
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli import io
     from infctl.cli.commands.restart import plan_restarts, run_restarts
@@ -271,7 +252,7 @@ def restart(
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
-        async with open_pool(target, output, endpoints, context, cluster) as pool:
+        async with open_pool(target, output, cluster_flags) as pool:
             snapshot = pool.snapshot
             store = pool.store
             keys = pool.keys

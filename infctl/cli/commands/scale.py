@@ -6,20 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.options import (
-    BelowMin,
-    Cluster,
-    Confirm,
-    ContextName,
-    DryRun,
-    Endpoints,
-    Pool,
-    Reason,
-    TextFormat,
-    Timeout,
-    Wait,
-    Yes,
-)
+from infctl.cli.options import BelowMin, ClusterFlags, Confirm, DryRun, Pool, Reason, TextFormat, Timeout, Wait, Yes
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -41,6 +28,7 @@ def command() -> Any:
 
 
 def scale(
+    cluster_flags: ClusterFlags,
     target: Pool,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=0, help="Number of groups.")] = None,
     minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=1, help="Autoscaling's minimum.")] = None,
@@ -56,9 +44,6 @@ def scale(
     yes: Yes = False,
     confirm: Confirm = "",
     output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if (replicas is None) == (minimum is None and maximum is None):
         raise UsageError("pass either --replicas, or --min and --max")
@@ -71,7 +56,7 @@ def scale(
     seconds = parse_duration(timeout, "--timeout")
 
     async def run() -> None:
-        async with open_pool(target, output, endpoints, context, cluster) as pool:
+        async with open_pool(target, output, cluster_flags) as pool:
             change = pool_changes.scale(pool.snapshot, pool.name, role, replicas, minimum, maximum, below_min=below_min)
             question = f"{pool.address} will be {change.outcome}. Continue?"
             await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -29,27 +29,21 @@ def command() -> Any:
     return leaf("slo", slo, HELP)
 
 
-def slo(
-    output: Format = Output.TABLE,
-    no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def slo(cluster_flags: ClusterFlags, output: Format = Output.TABLE, no_headers: NoHeaders = False) -> None:
     from infctl.cli.runner import run_async
 
-    measurement = run_async(_read(endpoints, context, cluster))
+    measurement = run_async(_read(cluster_flags))
     _show(measurement, output, headers=not no_headers)
     if measurement.since_ms is None:
         raise typer.Exit(4)
     raise typer.Exit(0 if all(standing.kept for standing in measurement.standings) else 1)
 
 
-async def _read(*find_by: str) -> SloMeasurement:
-    from infctl.client.connect import find_cluster, open_cluster
+async def _read(cluster_flags: ClusterFlags) -> SloMeasurement:
+    from infctl.client.connect import open_cluster
     from infctl.client.query.slo import read_slo
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         return await read_slo(store, keys)
 
 

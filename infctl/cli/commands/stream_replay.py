@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.domain.errors import InfctlError, UsageError
 
 EXPORT = """Save a stream's prompt, tokens and request parameters to a file for `infctl streams replay`.
@@ -31,28 +31,26 @@ Examples:
 
 
 def export(
+    cluster_flags: ClusterFlags,
     stream: Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)],
     file: Annotated[str, typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: ID.json.")] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.arguments import parse_stream_id
     from infctl.cli.runner import run_async
 
-    run_async(_export(parse_stream_id(stream), file, endpoints, context, cluster))
+    run_async(_export(parse_stream_id(stream), file, cluster_flags))
 
 
-async def _export(stream: str, file: str, *find_by: str) -> None:
+async def _export(stream: str, file: str, cluster_flags: ClusterFlags) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.diagnose.incidents import write_atomically
     from infctl.client.diagnose.replay import build_export, text_of
     from infctl.client.query.streams import fetch_details
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         details, *others = await fetch_details(store, keys, cluster_target, stream, content=True)
     if others:
@@ -70,35 +68,33 @@ async def _export(stream: str, file: str, *find_by: str) -> None:
 
 
 def replay(
+    cluster_flags: ClusterFlags,
     file: Annotated[str, typer.Argument(metavar="FILE", show_default=False)],
     on: Annotated[str, typer.Option("--on", metavar="group/NAME", help="Group to replay on.")],
     at: Annotated[int, typer.Option("--at", metavar="N", help="Resume after N tokens. Default: half.")] = -1,
     key_file: Annotated[
         str, typer.Option("--key-file", metavar="FILE", help="File with an API key, if the gateway requires one.")
     ] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
     group = parse_target(on, "group").partition("/")[2]
-    run_async(_replay(file, group, None if at == -1 else at, key_file, endpoints, context, cluster))
+    run_async(_replay(file, group, None if at == -1 else at, key_file, cluster_flags))
 
 
-async def _replay(file: str, group: str, at: int | None, key_file: str, *find_by: str) -> None:
+async def _replay(file: str, group: str, at: int | None, key_file: str, cluster_flags: ClusterFlags) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.diagnose.replay import read_export
     from infctl.client.diagnose.replay import replay as run
     from infctl.config.security.read_api import read_token
 
     stream_export = read_export(Path(file))
     key = read_token(Path(key_file)).decode() if key_file else ""
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         comparison = await run(store, keys, cluster_target, stream_export, group, at, key)
     if comparison.differs is None:

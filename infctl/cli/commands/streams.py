@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_stream_id
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output, TextFormat, check_output
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output, TextFormat, check_output
 from infctl.cli.stream_options import (
     ClientFilter,
     ContractFilter,
@@ -87,6 +87,7 @@ def command() -> Any:
 
 
 def ls(
+    cluster_flags: ClusterFlags,
     group: GroupFilter = "",
     node: NodeFilter = "",
     state: StateFilter = "running",
@@ -98,9 +99,6 @@ def ls(
     sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORT_KEYS), help="Sort key.")] = "age",
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if sort_by not in SORT_KEYS:
         raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORT_KEYS)}")
@@ -111,23 +109,23 @@ def ls(
     from infctl.cli.runner import run_async
 
     if watch:
-        run_async(_watch(stream_filter, output, no_headers, endpoints, context, cluster))
+        run_async(_watch(stream_filter, output, no_headers, cluster_flags))
         return
-    run_async(_ls(stream_filter, sort_by, output, no_headers, endpoints, context, cluster))
+    run_async(_ls(stream_filter, sort_by, output, no_headers, cluster_flags))
 
 
-async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli.watch import watch_kinds
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_prefixes
     from infctl.view.kinds import Kind
     from infctl.view.state.snapshot import Snapshot
 
     snapshot = Snapshot()
     if stream_filter.nodes:
-        async with open_cluster(find_cluster(*find_by)) as (store, keys):
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
             snapshot = await read_prefixes(store, keys, ("groups",))
     groups = stream_filter.places(snapshot)
 
@@ -135,17 +133,21 @@ async def _watch(stream_filter: StreamFilter, output: Output, no_headers: bool, 
         return stream_filter.keeps(document, groups, datetime.now().astimezone())
 
     refilter_interval = REFILTER_INTERVAL_S if stream_filter.older or stream_filter.younger else 0.0
-    await watch_kinds({Kind.STREAM: []}, output, no_headers, matches, *find_by, refilter_interval=refilter_interval)
+    await watch_kinds(
+        {Kind.STREAM: []}, output, no_headers, matches, cluster_flags, refilter_interval=refilter_interval
+    )
 
 
-async def _ls(stream_filter: StreamFilter, sort_by: str, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _ls(
+    stream_filter: StreamFilter, sort_by: str, output: Output, no_headers: bool, cluster_flags: ClusterFlags
+) -> None:
     import gc
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
     from infctl.cli.output.table import print_table
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.positions import update_positions
     from infctl.client.state.read import read_prefixes
     from infctl.view.documents.build import as_document, as_list, stream_view
@@ -153,7 +155,7 @@ async def _ls(stream_filter: StreamFilter, sort_by: str, output: Output, no_head
     from infctl.view.kinds import Kind
 
     gc.disable()  # as in `get`
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     now = datetime.now().astimezone()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(
@@ -180,34 +182,27 @@ async def _ls(stream_filter: StreamFilter, sort_by: str, output: Output, no_head
         io.err(f"no matching streams in cluster {cluster_target.cluster} ({cluster_target.origin})")
 
 
-def show(
-    stream: Id,
-    tokens: Tokens = False,
-    output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def show(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False, output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_show(parse_stream_id(stream), tokens, output, endpoints, context, cluster))
+    run_async(_show(parse_stream_id(stream), tokens, output, cluster_flags))
 
 
-async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
+async def _show(stream: str, tokens: bool, output: str, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.streams import fetch_details
     from infctl.client.state.read import read_prefixes
     from infctl.view.describe.context import PageContext
     from infctl.view.models.resources import API_VERSION
     from infctl.view.streams.report import as_document, page_of
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         choices = await fetch_details(store, keys, cluster_target, stream, content=tokens)
         page_context = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
@@ -233,24 +228,22 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
             io.out(f"\n{io.paint('Text', 'bold')}\n{io.printable(content.text)}")
 
 
-def tail(
-    stream: Id, tokens: Tokens = False, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
-) -> None:
+def tail(cluster_flags: ClusterFlags, stream: Id, tokens: Tokens = False) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_tail(parse_stream_id(stream), tokens, endpoints, context, cluster))
+    run_async(_tail(parse_stream_id(stream), tokens, cluster_flags))
 
 
-async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
+async def _tail(stream: str, tokens: bool, cluster_flags: ClusterFlags) -> None:
     """Print state changes: to stderr if the text goes to stdout, otherwise to stdout."""
     from contextlib import aclosing
     from datetime import datetime
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.streams import follow
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     previous_line = ""
     write = io.err if tokens else io.out
     async with (

@@ -7,18 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import (
-    Cluster,
-    Confirm,
-    ContextName,
-    Endpoints,
-    NoHeaders,
-    Reason,
-    TableFormat,
-    TextFormat,
-    Yes,
-    check_output,
-)
+from infctl.cli.options import ClusterFlags, Confirm, NoHeaders, Reason, TableFormat, TextFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import StoreDenied, UsageError
 from infctl.domain.tools.execution import State
@@ -78,33 +67,31 @@ def command() -> Any:
 
 
 def ls(
+    cluster_flags: ClusterFlags,
     state: Annotated[State | None, typer.Option("--state", help="Only calls in this state.")] = None,
     client: Client = "",
     output: TableFormat = "table",
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "table", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_ls(state, client, output, no_headers, endpoints, context, cluster))
+    run_async(_ls(state, client, output, no_headers, cluster_flags))
 
 
-async def _ls(state: State | None, client: str, output: str, no_headers: bool, *find_by: str) -> None:
+async def _ls(state: State | None, client: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.table import print_cells
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import list_calls
     from infctl.client.state.read import unreadable_warning
     from infctl.view.humanize import age
     from infctl.view.reports.tools import as_documents
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     now = datetime.now().astimezone()
     async with open_cluster(cluster_target) as (store, keys):
         entries, revision = await list_calls(store, keys, lambda key: io.err(unreadable_warning(key)))
@@ -125,28 +112,21 @@ async def _ls(state: State | None, client: str, output: str, no_headers: bool, *
         )
 
 
-def show(
-    key: Key,
-    client: Client = "",
-    output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def show(cluster_flags: ClusterFlags, key: Key, client: Client = "", output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_show(key, client, output, endpoints, context, cluster))
+    run_async(_show(key, client, output, cluster_flags))
 
 
-async def _show(key: str, client: str, output: str, *find_by: str) -> None:
+async def _show(key: str, client: str, output: str, cluster_flags: ClusterFlags) -> None:
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import find_call, read_data
     from infctl.view.reports.tools import as_documents, describe
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = None
         with suppress(StoreDenied):  # a viewer
@@ -158,6 +138,7 @@ async def _show(key: str, client: str, output: str, *find_by: str) -> None:
 
 
 def resolve(
+    cluster_flags: ClusterFlags,
     key: Key,
     succeeded: Annotated[bool, typer.Option("--succeeded", help="It took effect; callers get --result.")] = False,
     result: Annotated[str, typer.Option("--result", metavar="JSON", help="The result. Default: null.")] = "",
@@ -167,9 +148,6 @@ def resolve(
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if succeeded + failed + release != 1:
         raise UsageError("pass one of --succeeded, --failed and --release")
@@ -180,7 +158,7 @@ def resolve(
 
     outcome = State.SUCCEEDED if succeeded else State.FAILED if failed else State.RELEASED
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_resolve(key, client, outcome, _parse_result(result), confirm_flags, endpoints, context, cluster))
+    run_async(_resolve(key, client, outcome, _parse_result(result), confirm_flags, cluster_flags))
 
 
 def _parse_result(text: str) -> Any:
@@ -195,15 +173,15 @@ def _parse_result(text: str) -> Any:
 
 
 async def _resolve(
-    key: str, client: str, outcome: State, result: Any, confirm_flags: ConfirmFlags, *find_by: str
+    key: str, client: str, outcome: State, result: Any, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import encode_resolved, find_call, read_data, resolve_call
     from infctl.store.tool_records import ToolData
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = await read_data(store, keys, entry)

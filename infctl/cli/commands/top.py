@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
+from infctl.cli.options import ClusterFlags, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -37,13 +37,11 @@ def command() -> Any:
 
 
 def top(
+    cluster_flags: ClusterFlags,
     kind_name: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways|keys", show_default=False)],
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every two seconds.")] = False,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
     from infctl.view.kinds import WORDS, nearest
@@ -57,19 +55,19 @@ def top(
         )
     if watch and output in (Output.YAML, Output.NAME):
         raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
-    run_async(_top(plural, watch, output, no_headers, endpoints, context, cluster))
+    run_async(_top(plural, watch, output, no_headers, cluster_flags))
 
 
-async def _top(plural: str, watch: bool, output: Output, no_headers: bool, *find_by: str) -> None:
+async def _top(plural: str, watch: bool, output: Output, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     import sys
     from contextlib import aclosing
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.query.top import sample_loads
     from infctl.view.top.loads import TopKind
 
-    cluster_target = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     kind = TopKind(plural)
     reported_nodes: set[str] = set()
     in_place = watch and io.is_tty(sys.stdout) and output in (Output.TABLE, Output.WIDE)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import ClusterFlags, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -29,35 +29,31 @@ def command() -> Any:
 
 
 def undrain(
+    cluster_flags: ClusterFlags,
     target: Annotated[str, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME", show_default=False)],
     reason: Reason = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
     target = parse_target(target, "group", "node", "gateway")
-    run_async(_undrain(target, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
+    run_async(_undrain(target, ConfirmFlags(reason, yes), wait, cluster_flags))
 
 
-async def _undrain(
-    target: str, confirm_flags: ConfirmFlags, wait: bool, endpoints: str, context: str, cluster: str
-) -> None:
+async def _undrain(target: str, confirm_flags: ConfirmFlags, wait: bool, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.progress import warn_unresponsive, watch_intent
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
     from infctl.client.ops.intents import find_unresponsive, write_intent
     from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
 
-    cluster_target = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, confirm_flags, cluster_target)
         if is_gateway(target):

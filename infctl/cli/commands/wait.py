@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.arguments import parse_objects
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -30,6 +30,7 @@ def command() -> Any:
 
 
 def wait(
+    cluster_flags: ClusterFlags,
     addresses: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
     condition: Annotated[
         str, typer.Option("--for", metavar="WHAT", help="ready, condition=NAME[=False], drained or deleted.")
@@ -38,9 +39,6 @@ def wait(
     generation: Annotated[
         int, typer.Option("--generation", metavar="N", min=0, help="Minimum group generation that counts as Ready.")
     ] = 0,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     kinds = parse_objects(addresses)
     for kind, names in kinds.items():
@@ -62,10 +60,10 @@ def wait(
     async def run() -> None:
         from infctl.cli import io
         from infctl.cli.progress import print_progress
-        from infctl.client.connect import find_cluster, open_cluster
+        from infctl.client.connect import open_cluster
         from infctl.client.query.wait import wait_for
 
-        async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
             await wait_for(store, keys, conditions, seconds, print_progress)
         for (kind, name), met_condition in conditions.items():
             io.out(f"{kind.value}/{name} {met_condition}")
