@@ -13,20 +13,19 @@ from enum import StrEnum
 
 import msgspec
 
-from infctl.client.connect import actor
+from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.diff import FieldChange, changes, unified
 from infctl.client.ops.specs import Spec, address, key_of
 from infctl.client.ops.uncertain_write import uncertain_write
-from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.domain.errors import Conflict, NotFound
 from infctl.ports.store import Compare, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import CANARY_PROMPT, LEGACY_CANARY_PROMPT, EventRecord, GroupSpec, PoolSpec
-from infctl.store.stamp import event_id, now_text
+from infctl.store.records import CANARY_PROMPT, LEGACY_CANARY_PROMPT, GroupSpec, PoolSpec
+from infctl.store.stamp import now_text
 
 _TRIES = 4
-_EVENT_TTL = 3600.0
 
 
 class ApplyOutcome(StrEnum):
@@ -94,10 +93,12 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
         value = stored.encode(spec) if stored is not None else encode(spec)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         hosts = notify_hosts(keys, spec) if isinstance(spec, GroupSpec) else []
+        changed = ", ".join(change.field for change in applied.changes)
+        message = f"changed: {changed}" if changed else ""
+        event = operator_event(f"spec.{applied.outcome}", applied.address, reason or "Applied", message)
         with uncertain_write(f"{address(spec)} may have been {applied.outcome}", f"infctl get {address(spec)}"):
-            done = await store.txn([compare], [Put(key, value), *hosts])
-        if done.succeeded:
-            await _announce(store, keys, applied, reason)
+            written = await audited_write(store, keys, [compare], [Put(key, value), *hosts], event)
+        if written:
             return applied
     raise Conflict(f"{address(spec)} is being modified concurrently", hint="run the command again")
 
@@ -139,21 +140,3 @@ def _predict_result(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
     outcome = ApplyOutcome.CONFIGURED if before is not None else ApplyOutcome.CREATED
     removed = tuple(role for role in getattr(before, "roles", ()) if role not in getattr(spec, "roles", ()))
     return ApplyResult(address(spec), outcome, changes(before, spec), tuple(unified(before, spec)), removed=removed)
-
-
-async def _announce(store: Store, keys: Keys, applied: ApplyResult, reason: str) -> None:
-    """Record an event. Best effort: a failure does not undo the change."""
-    changed = ", ".join(change.field for change in applied.changes)
-    record = EventRecord(
-        at=now_text(),
-        kind=f"spec.{applied.outcome}",
-        subject=applied.address,
-        actor=actor(),
-        reason=reason or "Applied",
-        message=f"changed: {changed}" if changed else "",
-    )
-    try:
-        lease = await store.grant(_EVENT_TTL)
-        await store.put(keys.event(event_id()), encode(record), lease=lease.id)
-    except StoreError:
-        return

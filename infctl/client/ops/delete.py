@@ -10,17 +10,15 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass
 
-from infctl.client.connect import actor
+from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.domain.errors import Conflict, NotFound
 from infctl.ports.store import Compare, Delete, Op, Store
-from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, GroupSpec
-from infctl.store.stamp import event_id, now_text
+from infctl.store.records import GroupSpec
 
-_EVENT_TTL = 3600.0
 _MAX_LISTED_GROUPS = 5
 
 
@@ -97,14 +95,9 @@ async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str,
         if not force:
             compares.append(Compare.absent(keys.endpoint(name)))
         deletes = [Delete(keys.group_spec(name))]
+    event = operator_event("spec.deleted", target.address, reason="", message=reason)
     with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
-        done = await store.txn(compares, deletes)
-    if not done.succeeded:
+        written = await audited_write(store, keys, compares, deletes, event)
+    if not written:
         check(await read_object(store, keys, target.address), force=force)
         raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")
-    event = EventRecord(at=now_text(), kind="spec.deleted", subject=target.address, actor=actor(), message=reason)
-    try:
-        lease = await store.grant(_EVENT_TTL)
-        await store.put(keys.event(event_id()), encode(event), lease=lease.id)
-    except StoreError:  # the event is best effort
-        return

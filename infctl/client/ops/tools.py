@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import AUDIT_TTL_SECONDS
+from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.domain.errors import Conflict, NotFound, UsageError
 from infctl.domain.tools.execution import State, resolve
@@ -15,8 +15,7 @@ from infctl.domain.tools.key import parse_key
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
-from infctl.store.stamp import event_id, now_text
+from infctl.store.stamp import now_text
 from infctl.store.tool_records import RECORD, ToolData, ToolEntry, calls_in, decode_entry
 
 
@@ -65,20 +64,13 @@ async def resolve_call(store: Store, keys: Keys, entry: ToolEntry, outcome: Stat
     """Record the verdict, unless the call has changed since `entry` was read. Raises Conflict and StoreError."""
     record_key = keys.tool_call(entry.key, entry.principal) + RECORD
     hint = f"infctl tools show {entry.key}"
-    event = EventRecord(
-        at=now_text(),
-        kind="tool.resolved",
-        subject=f"tool/{entry.key}",
-        actor=actor(),
-        reason=reason,
-        message=f"{entry.record.execution.name}: {outcome}",
-    )
+    event = operator_event("tool.resolved", f"tool/{entry.key}", reason, f"{entry.record.execution.name}: {outcome}")
+    compare = Compare.unchanged(record_key, entry.stored.mod_revision)
     writes = [
         Put(record_key, encode_resolved(entry, outcome), keep_lease=True),
         Put(keys.tool_data(entry.key, entry.principal), encode(data), keep_lease=True),
-        Put(keys.event(event_id()), encode(event), (await store.grant(AUDIT_TTL_SECONDS)).id),
     ]
     with uncertain_write(f"{entry.key} may have been resolved", hint):
-        done = await store.txn([Compare.unchanged(record_key, entry.stored.mod_revision)], writes)
-    if not done.succeeded:
+        written = await audited_write(store, keys, [compare], writes, event)
+    if not written:
         raise Conflict(f"{entry.key} changed meanwhile: nothing was written", reason="LostRace", hint=hint)

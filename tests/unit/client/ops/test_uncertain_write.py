@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
+from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.delete import DeleteTarget, delete, read_object
 from infctl.client.ops.intents import set_cordon, write_intent
 from infctl.client.ops.uncertain_write import uncertain_write
@@ -25,6 +26,10 @@ async def _drain(store: MemoryStore, _: DeleteTarget) -> None:
 
 async def _cordon(store: MemoryStore, _: DeleteTarget) -> None:
     await set_cordon(store, KEYS, "n1", cordoned=True)
+
+
+async def _apply(store: MemoryStore, _: DeleteTarget) -> None:
+    await anext(apply_specs(store, KEYS, [PoolSpec(name="p", model="other")]))
 
 
 async def _delete(store: MemoryStore, pool: DeleteTarget) -> None:
@@ -52,6 +57,17 @@ async def test_lost_response_reports_a_possible_write(
         await write(store, pool)
     assert caught.value.hint == hint
     assert store.revision > before
+
+
+@pytest.mark.parametrize("write", [_apply, _delete])
+async def test_lost_response_keeps_the_audit_event(write) -> None:
+    store = MemoryStore()
+    await store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    pool = await read_object(store, KEYS, "pool/p")
+    store.unclear_writes = 1
+    with pytest.raises(StoreUnavailable, match="may have been"):
+        await write(store, pool)
+    assert len((await store.range(KEYS.events)).kvs) == 1
 
 
 def test_denied_write_is_not_uncertain() -> None:
