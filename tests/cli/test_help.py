@@ -14,8 +14,8 @@ from typer._click import Context
 
 from infctl.cli import complete, pages
 from infctl.cli.app import build
-from infctl.cli.completion_data import text_of, vocabulary
 from infctl.cli.tree import LazyGroup
+from tests.cli.completion_data import text_of, vocabulary
 from tests.support.processes.command import Run
 
 FOLDER = Path(pages.__file__).parent / "help"
