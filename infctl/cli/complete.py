@@ -31,13 +31,12 @@ def answer(argv: list[str]) -> str:
         shell, _, *words = argv
         with open(WORDS, encoding="utf-8") as file:
             root = json.load(file)
-        candidates = offers(
-            root, _rejoin_options(words) if shell == "bash" else words, _fetch_names, bash=shell == "bash"
-        )
+        is_bash = shell == "bash"
+        candidates = offers(root, _rejoin_options(words) if is_bash else words, _fetch_names, bash=is_bash)
     except Exception:
         # An error message would corrupt the line being typed, so offer nothing.
         return ""
-    return "".join(f"{word}\n" if shell == "bash" or not text else f"{word}\t{text}\n" for word, text in candidates)
+    return "".join(f"{word}\n" if is_bash or not text else f"{word}\t{text}\n" for word, text in candidates)
 
 
 def offers(root: Node, words: list[str], list_names: Names, *, bash: bool = False) -> list[Offer]:
@@ -157,9 +156,10 @@ def _rejoin_options(words: list[str]) -> list[str]:
     """Rejoin `--option=value`, which bash splits at '='."""
     joined: list[str] = []
     for word in words:
-        if word == "=" and joined and joined[-1].startswith("--") and "=" not in joined[-1]:
+        option = joined[-1] if joined and joined[-1].startswith("--") else ""
+        if option and word == "=" and "=" not in option:
             joined[-1] += "="
-        elif joined and joined[-1].startswith("--") and joined[-1].endswith("="):
+        elif option.endswith("="):
             joined[-1] += word
         else:
             joined.append(word)

@@ -55,7 +55,7 @@ def confirm_change(
 
     `name` is the address to type; its last segment is accepted too. Raises UsageError, or Abort if the user declines.
     """
-    level = Risk(min(risk + cluster_target.protected, Risk.HIGH))
+    level = Risk(min(risk + 1, Risk.HIGH)) if cluster_target.protected else risk
     accepted_names = (name, name.rpartition("/")[2])
     if confirm_flags.confirm and confirm_flags.confirm not in accepted_names:
         raise UsageError(f"--confirm {confirm_flags.confirm} does not match {name}", reason="NotConfirmed")

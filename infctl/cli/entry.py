@@ -66,9 +66,8 @@ def wants_json(argv: Sequence[str]) -> bool:
     for i, word in enumerate(argv):
         if word == "--":
             return False
-        if word in _JSON_WORDS or (
-            word in ("-o", "--output") and i + 1 < len(argv) and argv[i + 1] in ("json", "jsonl")
-        ):
+        next_word = argv[i + 1] if i + 1 < len(argv) else ""
+        if word in _JSON_WORDS or (word in ("-o", "--output") and next_word in ("json", "jsonl")):
             return True
     return False
 

@@ -95,8 +95,9 @@ async def open_pool(target: str, output: str, cluster_flags: ClusterFlags) -> As
             if session.reported and not isinstance(error, StoreError):
                 await _print_pool(session, output)
             raise
-        for problem in controller_problems(snapshot) if session.pool.roles and not session.reported else ():
-            io.err(io.printable(f"warning: controller: {problem.text} ({problem.command})"))
+        if session.pool.roles and not session.reported:
+            for problem in controller_problems(snapshot):
+                io.err(io.printable(f"warning: controller: {problem.text} ({problem.command})"))
         await _print_pool(session, output)
 
 

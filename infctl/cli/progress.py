@@ -58,7 +58,9 @@ def print_progress(text: str) -> None:
 
 def parse_duration(text: str, flag: str = "--deadline") -> float:
     """Parse `90s`, `15m`, `1h` or a plain number into seconds. Raises UsageError."""
-    number, unit = (text[:-1], text[-1]) if text and text[-1] in _UNITS else (text, "s")
+    has_unit = text[-1:] in _UNITS
+    number = text[:-1] if has_unit else text
+    unit = text[-1] if has_unit else "s"
     try:
         seconds = float(number) * _UNITS[unit]
     except ValueError:
@@ -195,11 +197,9 @@ async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent,
                 if not done:
                     await _check_gateway(store, keys, written, overdue=now - began > deadline + DEADLINE_SLACK_S)
                 continue
-            silent_nodes = (
-                []
-                if not written.intent.executors and latest_statuses
-                else [n for n in written.executors if n not in latest_statuses]
-            )
+            silent_nodes = [node for node in written.executors if node not in latest_statuses]
+            if latest_statuses and not written.intent.executors:  # a group's intent needs only one daemon's status
+                silent_nodes = []
             if silent_nodes and now - leases_checked_at >= REPEAT_PROGRESS_S:
                 leases_checked_at = now
                 try:

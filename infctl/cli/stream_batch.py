@@ -130,7 +130,7 @@ def _print_as_json(outcomes: Sequence[Outcome]) -> None:
 
 def _fate_label(fate: Fate, kind: IntentKind) -> str:
     done = "cancelled" if kind is IntentKind.CANCEL else "migrated"
-    return done if fate is Fate.DONE else f"would be {done}" if fate is Fate.PLANNED else fate.value
+    return {Fate.DONE: done, Fate.PLANNED: f"would be {done}"}.get(fate, fate.value)
 
 
 def summary(outcomes: Sequence[Outcome], kind: IntentKind) -> str:

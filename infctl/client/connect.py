@@ -67,13 +67,13 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
         raise unknown_context(name, config)
     token_file = _token_file() or selected.read_token_file
     return ClusterTarget(
-        selected.endpoints,
-        cluster or selected.cluster,
-        f"context {name}",
-        selected.tls,
-        token_file,
-        selected.protected,
-        selected.login,
+        endpoints=selected.endpoints,
+        cluster=cluster or selected.cluster,
+        origin=f"context {name}",
+        tls=selected.tls,
+        read_token_file=token_file,
+        protected=selected.protected,
+        login=selected.login,
     )
 
 

@@ -173,7 +173,9 @@ def _read_cache(path: str, cache_key: str) -> tuple[list[str], float]:
             stored_key, *names = file.read().splitlines()
     except (OSError, ValueError):
         return [], STALE
-    return (names, age if age >= 0 else STALE) if stored_key == cache_key else ([], STALE)
+    if stored_key != cache_key:
+        return [], STALE
+    return names, age if age >= 0 else STALE
 
 
 def _write_cache(path: str, cache_key: str, names: list[str]) -> None:

@@ -67,7 +67,8 @@ def compare(received: Received, reference: Sequence[int]) -> TokenVerdict:
     differs_at = next((i for i, (a, b) in enumerate(zip(ids, reference, strict=False)) if a != b), -1)
     if differs_at < 0 and len(ids) != len(reference):
         differs_at = min(len(ids), len(reference))
-        lost += max(0, len(reference) - len(ids)) if not received.lost else 0
+        if not received.lost:
+            lost += max(0, len(reference) - len(ids))
     elif differs_at >= 0:
         shift = _find_shift(ids, reference, differs_at)
         repeated = max(repeated, shift)

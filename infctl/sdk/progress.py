@@ -99,11 +99,8 @@ class Progress:
 
     def _take_without_id(self, chunk: Chunk) -> Chunk | None:
         once = _once_key(chunk)
-        delivered, key = (
-            (self._delivered_once, once)
-            if once
-            else (self._delivered_since_mark, json.dumps({**chunk.body, "created": 0}))
-        )
+        delivered = self._delivered_once if once else self._delivered_since_mark
+        key = once or json.dumps({**chunk.body, "created": 0})
         if key in delivered:
             return None
         delivered.add(key)

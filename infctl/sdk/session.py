@@ -56,7 +56,8 @@ def stream_url(address: str, stream: str) -> str:
 
 def _calls_tools(chunk: Chunk) -> bool:
     choices = chunk.body.get("choices")
-    return bool(choices and isinstance(delta := choices[0].get("delta"), dict) and delta.get("tool_calls"))
+    delta = choices[0].get("delta") if choices else None
+    return isinstance(delta, dict) and bool(delta.get("tool_calls"))
 
 
 class StreamSession:
@@ -163,7 +164,9 @@ class StreamSession:
             self._gateway_index += 1
         rounds = self._failures // len(self._addresses)
         self._failures += 1
-        wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + jitter / 2) if self._failures > 1 else 0.0
+        wait = 0.0
+        if self._failures > 1:
+            wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + jitter / 2)
         if error.code != MOVED:  # a moved stream can resume immediately
             wait = max(wait, error.retry_after)
         if now + wait >= self._deadline:

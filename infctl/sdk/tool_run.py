@@ -28,7 +28,9 @@ from infctl.sdk.tool_errors import ToolFailed, ToolOutcomeUnknown, ToolResultNot
 
 REQUEST_S = 20.0
 POLL_S = 20.0  # how long a gateway holds a request that joins a running call
-MAX_ERROR, MAX_RESULT = 1024, 1 << 20  # characters; no gateway stores more
+# characters; no gateway stores more
+MAX_ERROR = 1024
+MAX_RESULT = 1 << 20
 
 
 class _RunAgain(enum.Enum):

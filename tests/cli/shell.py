@@ -49,7 +49,8 @@ class Shell:
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), slave)
         process = subprocess.Popen([*INFCTL, *words], cwd=self.folder, env=self.env, start_new_session=True, **streams)
         try:
-            output, deadline = b"", time.monotonic() + TIMEOUT
+            output = b""
+            deadline = time.monotonic() + TIMEOUT
             while not output.endswith(_END):
                 assert time.monotonic() < deadline, f"infctl {' '.join(words)} did not exit; it shows {output!r}"
                 if select.select([master], [], [], 0.02)[0]:

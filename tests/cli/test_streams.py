@@ -81,7 +81,8 @@ async def start(cluster: Cluster) -> AsyncIterator[Start]:
 
 
 async def test_show_reports_gateway_state_and_tokens_need_the_admin_token(cluster: Cluster, start: Start) -> None:
-    client, unguarded = await start(), await start(group="b", url=cluster.open_url)  # type: ignore[attr-defined]
+    client = await start()
+    unguarded = await start(group="b", url=cluster.open_url)  # type: ignore[attr-defined]
     code, out, _ = await infctl(cluster, "streams", "show", f"stream/{client.stream}", "-o", "json")
     assert code == 0
     schema = json.loads((FOLDER / "stream-reports.json").read_text())

@@ -59,13 +59,8 @@ def chat(
                 continue
             conversation = [*messages, {"role": "user", "content": line}]
             try:
-                messages = [
-                    *conversation,
-                    {
-                        "role": "assistant",
-                        "content": _print_answer(client, model=model, messages=conversation, **limit),
-                    },
-                ]
+                answer = _print_answer(client, model=model, messages=conversation, **limit)
+                messages = [*conversation, {"role": "assistant", "content": answer}]
             except Unauthorized as error:
                 raise InfctlError(error.message, reason=error.reason, hint="set INFCTL_API_KEY") from None
             except (GatewayError, KeyboardInterrupt) as error:
@@ -101,7 +96,8 @@ def _print_answer(client: Client, **body: Any) -> str:
                     io.err(io.paint(io.printable(reasoning), "dim", io.stderr()), end="")
                 io.out(io.printable(chunk.text), end="")
                 io.flush()
-                text, tokens = text + chunk.text, tokens + len(chunk.token_ids)
+                text += chunk.text
+                tokens += len(chunk.token_ids)
         finally:
             if tokens:
                 io.out()

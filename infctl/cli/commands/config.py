@@ -76,8 +76,13 @@ def get_contexts(
     from infctl.config.context import load_contexts
 
     config = load_contexts()
-    if _print_if_structured(output, {"apiVersion": "infctl/v1", "kind": "ContextList", "metadata": {"revision": None},
-                         "items": _documents(config)}, ("table", "name")):  # fmt: skip
+    listing = {
+        "apiVersion": "infctl/v1",
+        "kind": "ContextList",
+        "metadata": {"revision": None},
+        "items": _documents(config),
+    }
+    if _print_if_structured(output, listing, ("table", "name")):
         return
     if output == "name":
         for name in sorted(config.contexts):

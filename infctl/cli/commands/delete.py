@@ -60,11 +60,9 @@ async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster
         check(delete_target, force=force)
         if delete_target.replicas:
             io.err(f"note: the controller will drain and remove the groups of {target} ({delete_target.replicas} now)")
-        streams = (
-            f", with {delete_target.streams} running stream{'' if delete_target.streams == 1 else 's'}"
-            if delete_target.serves
-            else ""
-        )
+        streams = ""
+        if delete_target.serves:
+            streams = f", with {delete_target.streams} running stream{'' if delete_target.streams == 1 else 's'}"
         reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, confirm_flags, cluster_target)
         await delete(store, keys, delete_target, reason=reason, force=force)
         io.out(f"{target} deleted")

@@ -108,8 +108,10 @@ def show(outcome: DemoOutcome) -> None:
         io.out(f"  requests sent to the dead launch after the fault notice: {report.requests_after_notice}")
     for problem in outcome.problems:
         io.out(io.paint(f"  problem: {problem}", "red"))
-    verdict, style = ("PASSED: one unbroken stream", "green") if outcome.passed else ("FAILED", "red")
-    io.out(io.paint(f"  {verdict}", style))
+    if outcome.passed:
+        io.out(io.paint("  PASSED: one unbroken stream", "green"))
+    else:
+        io.out(io.paint("  FAILED", "red"))
 
 
 def _format_ms(value: float | None) -> str:

@@ -58,9 +58,10 @@ async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> b
     specs = read_specs(files)
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
-    if unreadable := [
+    unreadable = [
         f"the stored {applied.address} is unreadable: {applied.unreadable}" for applied in results if applied.unreadable
-    ]:
+    ]
+    if unreadable:
         # exit code 1 is reserved for "there are changes"
         raise PartialFailure("\n".join(unreadable), reason=BadRecord.reason, hint="infctl apply replaces it")
     if output == "diff":

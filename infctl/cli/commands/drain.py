@@ -74,7 +74,9 @@ def drain(
         run_async(_monitor(targets, labels, cluster_flags))
         return
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_drain(targets, labels, seconds, confirm_flags, below_min, wait, dry_run, cluster_flags))
+    run_async(
+        _drain(targets, labels, seconds, confirm_flags, cluster_flags, below_min=below_min, wait=wait, dry_run=dry_run)
+    )
 
 
 async def _monitor(targets: list[str], labels: str, cluster_flags: ClusterFlags) -> None:
@@ -106,10 +108,11 @@ async def _drain(
     labels: str,
     deadline: float,
     confirm_flags: ConfirmFlags,
+    cluster_flags: ClusterFlags,
+    *,
     below_min: bool,
     wait: bool,
     dry_run: bool,
-    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
@@ -161,8 +164,9 @@ async def _drain(
         try:
             await run_each(targets, request_drain)
         except InfctlError:
-            for written in drains if wait else ():
-                io.err(f"the drain continues: infctl drain {written.intent.target} --monitor")
+            if wait:
+                for written in drains:
+                    io.err(f"the drain continues: infctl drain {written.intent.target} --monitor")
             raise
         if wait:
             await _watch(store, keys, drains)

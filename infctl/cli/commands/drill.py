@@ -213,9 +213,9 @@ async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> 
             hit = aim(fault, inventory, drill.limits.groups)
             if isinstance(hit, PlanRefusal):
                 raise Conflict(f"drill {drill.name}: {hit.why}", reason="DrillRefused", hint=hit.hint)
-            alternative = (
-                f", or of whichever group is {'busiest' if hit.moves else 'least busy'} by then" if hit.groups else ""
-            )
+            alternative = ""
+            if hit.groups:
+                alternative = f", or of whichever group is {'busiest' if hit.moves else 'least busy'} by then"
             io.err(f"{drill.name}: {fault.act} {io.printable(hit.what)}{alternative}")
 
 
@@ -260,7 +260,8 @@ async def _run_drills(drills: list[Drill], target: DrillTarget, seed: int | None
         else:
             show(drill_report)
         io.flush()
-        code = code or int(drill_report.status.verdict != "passed")
+        if drill_report.status.verdict != "passed":
+            code = 1
         if outcome.interrupted:
             return EXIT_INTERRUPTED
     return code

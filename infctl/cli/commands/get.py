@@ -142,13 +142,11 @@ def _print_tables(by_kind: dict[Kind, list[Doc]], *, headers: bool, wide: bool) 
     now = datetime.now().astimezone()
     for index, (kind, documents) in enumerate(by_kind.items()):
         columns, cells = rows(kind, documents, now, wide=wide)
-        if len(by_kind) > 1:
+        if len(by_kind) > 1 and kind is not Kind.EVENT:
             name_column = next((i for i, column in enumerate(columns) if column.title == "NAME"), 0)
             cells = [
-                [*row[:name_column], f"{kind.value}/{d['metadata']['name']}", *row[name_column + 1 :]]
-                if kind is not Kind.EVENT
-                else row
-                for d, row in zip(documents, cells, strict=True)
+                [*row[:name_column], f"{kind.value}/{document['metadata']['name']}", *row[name_column + 1 :]]
+                for document, row in zip(documents, cells, strict=True)
             ]
         if index and headers:
             io.out()

@@ -93,7 +93,11 @@ def gc(
     if launch and not re.fullmatch(r"[-a-z0-9.]+-[a-z2-7]{8}", launch):
         raise UsageError(f"{launch!r} is not a launch", hint="infctl describe group/NAME lists a group's launches")
     confirm_flags = ConfirmFlags(yes=yes, confirm=confirm) if everything else None
-    drop = ["*"] if everything else [launch] if launch else []
+    drop = []
+    if everything:
+        drop = ["*"]
+    elif launch:
+        drop = [launch]
     _run(pool, output, cluster_flags, path, confirm_flags, clean=True, verify=verify, drop=drop)
 
 

@@ -95,7 +95,9 @@ async def _plan(
             io.flush()
             if not watch:
                 verdicts = {document["status"]["survives"] for document in documents}
-                return 1 if False in verdicts else 4 if None in verdicts else 0
+                if False in verdicts:
+                    return 1
+                return 4 if None in verdicts else 0
             await asyncio.sleep(REFRESH_INTERVAL_S)
 
 

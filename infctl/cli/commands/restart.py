@@ -58,17 +58,18 @@ def restart(
     targets = targets_of(target, "group")
     seconds = parse_duration(deadline) if deadline else 0.0
     confirm_flags = ConfirmFlags(reason, yes, confirm)
-    run_async(_restart(targets, seconds, confirm_flags, now, below_min, wait, cluster_flags))
+    run_async(_restart(targets, seconds, confirm_flags, cluster_flags, now=now, below_min=below_min, wait=wait))
 
 
 async def _restart(
     targets: list[str],
     deadline: float,
     confirm_flags: ConfirmFlags,
+    cluster_flags: ClusterFlags,
+    *,
     now: bool,
     below_min: bool,
     wait: bool,
-    cluster_flags: ClusterFlags,
 ) -> None:
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.multi_target import confirmation_word

@@ -216,8 +216,9 @@ def undo(
     async def run() -> None:
         async with open_pool(target, output, cluster_flags) as pool:
             change = pool_changes.undo(pool.snapshot, pool.name, revision or 0)
-            for field_change in changes(pool.pool, change.spec) if change.spec else ():
-                io.err(io.printable(f"{field_change.field}: {field_change.before} -> {field_change.after}"))
+            if change.spec:
+                for field_change in changes(pool.pool, change.spec):
+                    io.err(io.printable(f"{field_change.field}: {field_change.before} -> {field_change.after}"))
             question = f"{pool.address} will be {change.outcome}. Continue?"
             await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
             if wait and not dry_run:

@@ -83,9 +83,6 @@ def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None
                 f"not counted: {unrecoverable} failed streams "
                 "whose clients had been told that they were not recoverable"
             )
-        if coverage := covered(
-            measurement.since_ms,
-            measurement.now_ms,
-            max(standing.objective.window for standing in measurement.standings),
-        ):
+        longest_window = max(standing.objective.window for standing in measurement.standings)
+        if coverage := covered(measurement.since_ms, measurement.now_ms, longest_window):
             io.err(coverage)

@@ -251,13 +251,11 @@ async def _tail(stream: str, tokens: bool, cluster_flags: ClusterFlags) -> None:
         aclosing(follow(store, keys, cluster_target, stream, content=tokens)) as changes,
     ):
         async for record, update in changes:
-            location = (
-                f" on group/{update.group}"
-                if update.group
-                else f": {update.lost}"
-                if update.state == "MIGRATING"
-                else ""
-            )
+            location = ""
+            if update.group:
+                location = f" on group/{update.group}"
+            elif update.state == "MIGRATING":
+                location = f": {update.lost}"
             line = f"{update.state}{location}, epoch {update.term}.{update.attempt} at gateway/{record.owner}"
             if update.text:
                 io.out(io.printable(update.text), end="")

@@ -149,14 +149,19 @@ def resolve(
     yes: Yes = False,
     confirm: Confirm = "",
 ) -> None:
-    if succeeded + failed + release != 1:
+    if [succeeded, failed, release].count(True) != 1:
         raise UsageError("pass one of --succeeded, --failed and --release")
     if result and not succeeded:
         raise UsageError("--result needs --succeeded")
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
 
-    outcome = State.SUCCEEDED if succeeded else State.FAILED if failed else State.RELEASED
+    if succeeded:
+        outcome = State.SUCCEEDED
+    elif failed:
+        outcome = State.FAILED
+    else:
+        outcome = State.RELEASED
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(_resolve(key, client, outcome, _parse_result(result), confirm_flags, cluster_flags))
 

@@ -72,11 +72,9 @@ class ReadApi:
                     raise self._error_for_status(response.status_code, await response.aread())
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, httpx.StreamError, OSError) as error:
-            if (
-                not has_responded
-                and self.url.startswith("https://")
-                and (tls_failure := self._tls_failure(error)) is not None
-            ):
+            may_be_tls = not has_responded and self.url.startswith("https://")
+            tls_failure = self._tls_failure(error) if may_be_tls else None
+            if tls_failure is not None:
                 problem = self.unreachable(f"cannot be queried: {tls_failure.message}")
                 problem.reason = tls_failure.reason
                 problem.hint = tls_failure.hint

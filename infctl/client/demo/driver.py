@@ -126,7 +126,12 @@ class Demo:
                 record = await self._wait_for_stream_record(store, cluster, witness_task)
                 before = await self._current_launch(store, cluster, record.group)
                 injected = await self._inject(store, cluster, record.group, witness_task)
-                interval = 0.025 if self.options.engine is Engine.SIM else 1.0 if self.options.model else 0.2
+                if self.options.engine is Engine.SIM:
+                    interval = 0.025
+                elif self.options.model:
+                    interval = 1.0
+                else:
+                    interval = 0.2
                 traffic = asyncio.create_task(send_small_requests(addresses.gateway, interval, request_counts))
                 try:
                     observations = await self._observe_migration(observer, addresses, before, injected)
@@ -134,8 +139,8 @@ class Demo:
                     traffic.cancel()
                     await asyncio.gather(traffic, return_exceptions=True)
                 await witness_task
-            after = await self._wait_for_relaunch(store, cluster, record.group, before, injected)
-            observations.after, observations.dispatched = after, await fetch_dispatches(addresses.admin)
+            observations.after = await self._wait_for_relaunch(store, cluster, record.group, before, injected)
+            observations.dispatched = await fetch_dispatches(addresses.admin)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"the streams did not finish within {self.options.stream_deadline:.0f} s",

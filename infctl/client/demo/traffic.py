@@ -29,7 +29,8 @@ async def send_small_requests(url: str, interval: float, counts: RequestCounts) 
                 response = await http.post("/v1/completions", json=body)
             except httpx.HTTPError:
                 return
-            counts.served += response.status_code == 200
+            if response.status_code == 200:
+                counts.served += 1
 
         running: set[asyncio.Task[None]] = set()
         try:

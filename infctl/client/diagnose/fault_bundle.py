@@ -109,7 +109,8 @@ async def _fetch_incidents(
     files: Files = {}
     for incident in [info for info in listing.incidents if info.id in ids][:MAX_INCIDENTS]:
         try:
-            await fetch(snapshot.node_leases[incident.node], cluster_target, incident.id, archive := io.BytesIO())
+            archive = io.BytesIO()
+            await fetch(snapshot.node_leases[incident.node], cluster_target, incident.id, archive)
             files[f"incident-{incident.id}.tar.gz"] = archive.getvalue()
         except InfctlError as error:
             missing.append(f"incident {incident.id}: {error.message}")

@@ -135,9 +135,9 @@ def compare(at: int, expected: Sequence[int], actual: Sequence[int]) -> ReplayRe
     index = min(len(expected), len(actual))
     if len(expected) == len(actual):
         return ReplayResult(at, index)
-    return ReplayResult(
-        at, index, (expected[index] if index < len(expected) else None, actual[index] if index < len(actual) else None)
-    )
+    if len(expected) > len(actual):
+        return ReplayResult(at, index, (expected[index], None))
+    return ReplayResult(at, index, (None, actual[index]))
 
 
 async def replay(
@@ -192,7 +192,8 @@ async def _find_matching_endpoint(store: Store, keys: Keys, export: StreamExport
         raise NotFound(f"group/{group} has no endpoint", hint=f"infctl describe group/{group}")
     endpoint = decode(EndpointRecord, kv.value)
     # exports of release 0.1.0 name the same model files by their legacy revision
-    revision = export.spec.revision if export.spec.revision == endpoint.legacy_revision != "" else endpoint.revision
+    is_legacy = endpoint.legacy_revision != "" and export.spec.revision == endpoint.legacy_revision
+    revision = endpoint.legacy_revision if is_legacy else endpoint.revision
     for name, exported, served in (
         ("model", export.spec.model, endpoint.model),
         ("weights", export.spec.revision, revision),

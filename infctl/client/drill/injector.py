@@ -88,9 +88,8 @@ class FaultInjector:
         index = len(self.hits)
         self.hits.append(hit)
         self.felt.append(evidence)
-        if number in self._held and not (
-            hit.launches and hit.undo is Undo.THAW
-        ):  # a frozen launch is killed, not thawed
+        is_frozen_launch = bool(hit.launches) and hit.undo is Undo.THAW  # it is killed, not thawed
+        if number in self._held and not is_frozen_launch:
             if hit.unlisted:
                 self.felt[index] = ""  # the cut alone proves nothing
                 self.felt[index] = await _wait_for_expiry(frozenset(hit.unlisted), context.standing, fault.lasts)
@@ -164,4 +163,6 @@ async def _wait_for_expiry(groups: frozenset[str], endpoints: EndpointWatcher, s
             await endpoints.until(lambda: not endpoints.launches.keys() & groups)
             took = time.monotonic() - began
     await asyncio.sleep(max(0.0, began + seconds - time.monotonic()))
-    return "" if took is None else f"{len(groups)} endpoint{'s' * (len(groups) > 1)} gone after {took:.1f} s"
+    if took is None:
+        return ""
+    return f"{len(groups)} endpoint{'s' if len(groups) > 1 else ''} gone after {took:.1f} s"

@@ -155,7 +155,8 @@ class LoadClient:
                 return
             if not self._stream:  # it may wait for a slot, and the first keep-alive comes long after the headers
                 limit.reschedule(loop.time() + FIRST_BYTE_S)
-            self._reconnects += bool(self._stream)
+            else:
+                self._reconnects += 1
             self._stream = response.headers.get("x-infctl-request-id", self._stream)
             reader = Reader()
             async for data in response.aiter_raw():
@@ -171,7 +172,9 @@ class LoadClient:
         """Raise _Ended unless a retry may succeed."""
         try:
             error = json.loads(body)["error"]
-            error_type, code, retryable = str(error["type"]), str(error.get("code") or ""), bool(error.get("retryable"))
+            error_type = str(error["type"])
+            code = str(error.get("code") or "")
+            retryable = bool(error.get("retryable"))
         except (ValueError, KeyError, TypeError):
             error_type = f"status-{status}"
             code = ""

@@ -58,7 +58,8 @@ async def pause(store: Store, keys: Keys, pool: str, seconds: float, reason: str
     finally:
         with contextlib.suppress(StoreError):  # it expires
             await asyncio.shield(store.revoke(lease.id))
-    frozen = (before.groups, before.pool_status) == (after.groups, after.pool_status) and not is_settled(after, pool)
+    is_unchanged = before.groups == after.groups and before.pool_status == after.pool_status
+    frozen = is_unchanged and not is_settled(after, pool)
     return f"the rollout made no progress for {seconds:g} s" if frozen else ""
 
 
@@ -67,9 +68,8 @@ async def wait_for_replacement(store: Store, keys: Keys, pool: str, lost: Collec
     began = time.monotonic()
     while (took := time.monotonic() - began) < seconds:
         snapshot = await read_prefixes(store, keys, ("pools", "groups"))
-        if is_settled(snapshot, pool) and not any(
-            snapshot.group_status[g].launch in lost for g in snapshot.groups if g in snapshot.group_status
-        ):
+        launches = {status.launch for group, status in snapshot.group_status.items() if group in snapshot.groups}
+        if is_settled(snapshot, pool) and launches.isdisjoint(lost):
             return f"replaced on another node after {took:.0f} s"
         await asyncio.sleep(POLL_S)
     return ""

@@ -190,23 +190,16 @@ class DrillRun:
         """
         launches = self._endpoints.launches
         revisions = self._endpoints.written
-        renewed = not any(hit.renews for hit in self._injector.hits) or all(
-            revisions[g] > initial_revisions[g] for g in initial_launches
-        )
-        return (
-            not self._missing_groups(initial_launches)
-            and not self._injector.expected & set(launches.values())
-            and renewed
-        )
+        must_renew = any(hit.renews for hit in self._injector.hits)
+        renewed = not must_renew or all(revisions[group] > initial_revisions[group] for group in initial_launches)
+        all_replaced = self._injector.expected.isdisjoint(launches.values())
+        return not self._missing_groups(initial_launches) and all_replaced and renewed
 
     def _missing_groups(self, initial_launches: dict[str, str]) -> frozenset[str]:
         """Return the groups that are no longer ready, less one for each replica that came in their place."""
         ready = self._endpoints.launches.keys()
-        return frozenset(
-            sorted(initial_launches.keys() - ready)[
-                len(ready - initial_launches.keys()) if self._drill.replicated else 0 :
-            ]
-        )
+        replacements = len(ready - initial_launches.keys()) if self._drill.replicated else 0
+        return frozenset(sorted(initial_launches.keys() - ready)[replacements:])
 
     async def _wait_for_stop_condition(self, initial_launches: dict[str, str]) -> str:
         """Wait for a stop condition and return its description."""
@@ -244,7 +237,8 @@ class DrillRun:
                 self._mark("traffic flows")
                 self._flowing.set()
             case "answer":
-                line["pauses"], line["wrong"] = tuple(map(tuple, line["pauses"])), tuple(line["wrong"])
+                line["pauses"] = tuple(map(tuple, line["pauses"]))
+                line["wrong"] = tuple(line["wrong"])
                 self._answers.append(RequestResult(**line))
                 if line["type"] == ErrorType.UNAUTHORIZED and not self._flowing.is_set():
                     self._unauthorized = True

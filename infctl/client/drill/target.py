@@ -27,7 +27,9 @@ from infctl.domain.errors import Conflict, NotFound
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 
-ETCD_MEMBERS, GATEWAYS = 3, 2  # size of a temporary cluster; enough for every drill
+# size of a temporary cluster; enough for every drill
+ETCD_MEMBERS = 3
+GATEWAYS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,7 @@ async def live_ground(
         ca = str(cluster_target.tls.ca or "") if cluster_target.tls else ""
         description = f"pool/{name} of {cluster_target.origin}"
         yield DrillTarget(
-            store, keys, description, None, snapshot.pools[name].model, name, exact, headers=headers, ca=ca
+            store, keys, description, model=snapshot.pools[name].model, pool=name, exact=exact, headers=headers, ca=ca
         )
 
 

@@ -120,8 +120,8 @@ class LocalCluster:
         self.keys = Keys(cluster)
         self.book = ProcessRegistry(layout.processes_file)
         self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
-        # gateway name by process name
-        self.gateways = {f"{GATEWAYD}{n}": f"{GATEWAY}{n}" for n in ("", *(f"-{i}" for i in range(2, gateways + 1)))}
+        suffixes = ["", *(f"-{number}" for number in range(2, gateways + 1))]
+        self.gateways = {GATEWAYD + suffix: GATEWAY + suffix for suffix in suffixes}  # gateway name by process name
         self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired or replicated else {})
         self.gpus = gpus
         self.single = single
@@ -216,7 +216,8 @@ class LocalCluster:
         await self.book.stop(valkey.VALKEY, timeout=5.0)
         stopped += [name for name, ran in zip(names, were_running, strict=True) if ran]
         # daemons stop their own groups; kill whatever they left
-        survivors = [r for r in {*engines, *(record for state in states for record in launched(state))} if r.alive]
+        recorded_now = [record for state in states for record in launched(state)]
+        survivors = [record for record in {*engines, *recorded_now} if record.alive]
         for record in survivors:
             send(record, signal.SIGKILL)
         await wait_gone(survivors, 10.0)

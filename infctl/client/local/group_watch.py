@@ -69,7 +69,8 @@ class GroupWatch:
             if self._pool is not None:
                 await self._find_replicas(self._pool)
             for group, previous in self._states.items():
-                state, now = await self._read_state(group), time.monotonic()
+                state = await self._read_state(group)
+                now = time.monotonic()
                 downloading = all("downloading" in text or "pulling" in text for text in (previous, state))
                 if state != previous and not (downloading and now - self._reported_at < _DOWNLOAD_PROGRESS_INTERVAL_S):
                     self._states[group] = state
@@ -87,15 +88,16 @@ class GroupWatch:
         self._states = {name: self._states.get(name, "") for name in names}
         replicas = sum(role.replicas for role in snapshot.pools.get(pool.name, pool).roles.values())
         status = snapshot.pool_status.get(pool.name)
-        self._missing = f"the controller{f': {status.message}' if status else ''}" if len(names) < replicas else ""
+        self._missing = ""
+        if len(names) < replicas:
+            self._missing = f"the controller: {status.message}" if status else "the controller"
 
     def check_start(self) -> None:
         """Raise StartFailed or DeadlineExceeded if waiting is useless; else report the wait from time to time."""
         for group, status in self._statuses.items():
             hopeless = not (self._retries or group in self._loaded or status.reason in _TRANSIENT)
-            if status.updated_at > self._since and (
-                status.phase == "failed" or (status.phase == "backoff" and hopeless)
-            ):
+            has_failed = status.phase == "failed" or (status.phase == "backoff" and hopeless)
+            if status.updated_at > self._since and has_failed:
                 log = tail(self._log_path(group), 12)
                 raise StartFailed(
                     f"group/{group} did not start: {status.message}" + (f"\n{redact(log)}" if log else ""),
@@ -153,7 +155,9 @@ def tail(path: Path, lines: int) -> str:
     """Return the last non-empty lines of a log, or "" if it cannot be read."""
     try:
         with open(path, "rb") as file:
-            if file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES)):
+            size = file.seek(0, os.SEEK_END)
+            start = file.seek(max(0, size - _TAIL_BYTES))
+            if start:
                 file.readline()  # a cut line may hold a cut key, which redaction would miss
             text = file.read().decode(errors="replace")
     except OSError:

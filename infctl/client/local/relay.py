@@ -70,7 +70,7 @@ class Pair:
         return self.ends[0]
 
     def other(self, end: End) -> End:
-        return self.ends[end is self.ends[0]]
+        return self.ends[1] if end is self.ends[0] else self.ends[0]
 
     def apply_state(self) -> None:
         """Forward or withhold data and closes, according to the current state."""

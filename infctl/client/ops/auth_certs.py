@@ -116,7 +116,12 @@ def write_certificates(folder: Path, holders: Sequence[Holder], days: int, *, re
             cert = _issue(holder, key, ca, ca_key, now, min(now + timedelta(days), ca.not_valid_after_utc))
             _write_certificate(path, cert)
         _write_certificate(path.with_name("ca.pem"), ca)
-        action = "unchanged" if cert is old else "renewed" if old else "created"
+        if cert is old:
+            action = "unchanged"
+        elif old:
+            action = "renewed"
+        else:
+            action = "created"
         yield f"{action:<10} {path}  CN={holder.common_name}, valid until {cert.not_valid_after_utc:%Y-%m-%d}"
 
 
@@ -144,7 +149,8 @@ def _create_ca(folder: Path, now: datetime) -> None:
 
 
 def _load_ca(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]:
-    ca, key = _load(folder / "ca.pem", x509.load_pem_x509_certificate), _load_key(folder / "ca.key")
+    ca = _load(folder / "ca.pem", x509.load_pem_x509_certificate)
+    key = _load_key(folder / "ca.key")
     if ca.public_key() != key.public_key():
         raise ConfigError(f"{folder / 'ca.key'} is not the key of ca.pem", hint="restore the pair from a backup")
     if ca.not_valid_after_utc <= now:

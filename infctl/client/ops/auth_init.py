@@ -46,9 +46,8 @@ async def init_access(
 
 async def _record_if_dedicated(store: EtcdStore, keys: Keys) -> None:
     """Tell the gateways, whose role hides other programs' keys, whether they may compact this etcd."""
-    await store.txn(
-        [], [Put(keys.dedicated, b"{}") if await store.holds_only(ALL_CLUSTERS) else Delete(keys.dedicated)]
-    )
+    is_dedicated = await store.holds_only(ALL_CLUSTERS)
+    await store.txn([], [Put(keys.dedicated, b"{}") if is_dedicated else Delete(keys.dedicated)])
 
 
 async def _init(auth: EtcdAuth, keys: Keys, users: Mapping[str, Role], dry_run: bool) -> AsyncIterator[str]:

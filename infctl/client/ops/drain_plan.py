@@ -155,10 +155,11 @@ def _plan_group(
     loads = [g.launches.get(endpoint.launch) for g in snapshot.gateways.values()] if endpoint else []
     known_loads = [load for load in loads if load]
     hold = snapshot.holds.get(name)
+    phase = status.phase if status else "unknown"
     return GroupPlan(
         name=name,
         node=spec.node,
-        state=hold.state if hold else (status.phase if status else "unknown"),
+        state=hold.state if hold else phase,
         serves=endpoint is not None,
         streams=sum(load.streams for load in known_loads),
         waits=waits,

@@ -97,7 +97,8 @@ def _scale_role(name: str, role: RoleSpec, replicas: int | None, minimum: int | 
 
 def _format_size(name: str, role: RoleSpec) -> str:
     count = f"between {role.autoscale.min} and {role.autoscale.max}" if role.autoscale else str(role.replicas)
-    return f"{count} {'' if name == 'unified' else f'{name} '}replica{'' if count == '1' else 's'}"
+    noun = "replica" if count == "1" else "replicas"
+    return f"{count} {noun}" if name == "unified" else f"{count} {name} {noun}"
 
 
 def pause(snapshot: Snapshot, name: str) -> PoolChange:
@@ -144,11 +145,9 @@ def restarted_in_place(snapshot: Snapshot, name: str, *, outdated: bool) -> list
     groups = [
         group for group, spec in sorted(snapshot.groups.items()) if spec.pool == name and group not in snapshot.holds
     ]
-    return [
-        f"group/{g}"
-        for g in groups
-        if (runs_old_spec(snapshot, g) if outdated else not snapshot.groups[g].template_hash)
-    ]
+    if outdated:
+        return [f"group/{group}" for group in groups if runs_old_spec(snapshot, group)]
+    return [f"group/{group}" for group in groups if not snapshot.groups[group].template_hash]
 
 
 def _refuse_failed(snapshot: Snapshot, name: str, states: tuple[str, ...]) -> None:

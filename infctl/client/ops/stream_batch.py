@@ -128,7 +128,9 @@ async def carry_out(
 
 
 def _decode_statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:
-    kvs = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
+    if not isinstance(item, Events | Relist):
+        return []
+    kvs = item.events if isinstance(item, Events) else item.kvs
     statuses = []
     for kv in kvs:
         if kv.value is not None and len(keys.parts(kv.key)) == 4:

@@ -65,7 +65,7 @@ async def find_source(store: Store, keys: Keys, group: str, host: str = "") -> L
         raise NotFound(
             f"group/{group} not found", hint=f"did you mean group/{suggestion}?" if suggestion else "infctl get groups"
         )
-    owner = next(n for n in (generation and generation.owner, status and status.node, spec and spec.node, "?") if n)
+    owner = (generation and generation.owner) or (status and status.node) or (spec and spec.node) or "?"
     launch = generation.launch if generation else ""
     record = await _read(store, keys.group_launch(group, launch), LaunchRecord) if launch else None
     plan = await _read(store, keys.launch_plan(group, launch), LaunchPlan) if launch and host else None

@@ -22,11 +22,8 @@ async def live_positions(
     gateways = {name: gateway for name, gateway in snapshot.gateways.items() if gateway.stats.get("admin")}
     owned: dict[str, list[str]] = {}
     for name in streams:
-        if (
-            (record := snapshot.streams.get(name)) is not None
-            and record.state not in TERMINAL
-            and record.owner in gateways
-        ):
+        record = snapshot.streams.get(name)
+        if record is not None and record.state not in TERMINAL and record.owner in gateways:
             owned.setdefault(record.owner, []).append(name)
     positions: dict[str, int] = {}
     errors: dict[str, str] = {}

@@ -41,10 +41,11 @@ async def follow_pool(
             lines = [
                 f"controller: {problem.text} ({problem.command})" for problem in controller_problems(live.snapshot)
             ]
-            lines += [f"etcd is unreachable: {live.away}"] if live.away else []
-            lines += (
-                [] if progress.over else [f"{address} {progress.text}{f' ({progress.hint})' if progress.hint else ''}"]
-            )
+            if live.away:
+                lines.append(f"etcd is unreachable: {live.away}")
+            if not progress.over:
+                suffix = f" ({progress.hint})" if progress.hint else ""
+                lines.append(f"{address} {progress.text}{suffix}")
             if progress.evidence:
                 lines.append(f"{address} evidence of one minute: {progress.evidence}")
             for line in lines:

@@ -25,7 +25,8 @@ KEYS = [
     "requests_after_notice",
 ]  # fmt: skip
 SABOTAGE = Path(__file__).parents[2] / "support" / "fakes" / "sabotage.py"
-TOKENS, AT = 130, 30  # five seconds in which the fault has to come, also where its driver stands still for two
+TOKENS = 130
+AT = 30  # five seconds in which the fault has to come, also where its driver stands still for two
 
 
 def environment(tmp_path: Path, **more: str) -> dict[str, str]:
