@@ -87,8 +87,8 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
     elif not at_once:
         when = "once replacements are ready" if replaced else "now"
         io.err(
-            f"  new requests stop {when}; SIGTERM by {time_after(plan.instants.stop)}, SIGKILL at "
-            f"{time_after(plan.instants.kill)} (deadline: {duration(plan.instants.kill)} in total)"
+            f"  new requests stop {when}; SIGTERM by {time_after(plan.schedule.stop)}, SIGKILL at "
+            f"{time_after(plan.schedule.kill)} (deadline: {duration(plan.schedule.kill)} in total)"
         )
     owners = {group.node for group in plan.groups}
     for group in plan.groups:
@@ -98,11 +98,11 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         streams = f", {_format_count(group.streams, 'stream')}" if group.serves else ""
         owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
-        if group.fate and not at_once and not later:
-            io.err(f"    {_format_forecast(group.fate, time_after(plan.instants.hand_over))}")
+        if group.forecast and not at_once and not later:
+            io.err(f"    {_format_forecast(group.forecast, time_after(plan.schedule.hand_over))}")
         if group.launch_wait and verb == "restart":
             io.err(f"    streams and requests with no other group wait up to {duration(group.launch_wait)} for it")
-    warn_unresponsive(plan.unheard, plan.executors)
+    warn_unresponsive(plan.unresponsive, plan.executors)
 
 
 def show_gateway_plan(target: str, deadline: float, requests: int, ready_gateways: int) -> None:

@@ -1,6 +1,6 @@
 """Object names for shell completion, from etcd's JSON gateway or a local cache; grpc is too slow to import.
 
-Invariant: a lookup takes at most `DEADLINE` seconds, reads no values except node status (for GPU names), raises only
+Invariant: a lookup takes at most `LOOKUP_TIMEOUT_S` seconds, reads no values except node status (for GPU names), raises only
 OSError and InfctlError, and returns only valid names.
 """
 
@@ -20,9 +20,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-DEADLINE = 0.25
-FRESH = 5.0
-STALE = 600.0
+LOOKUP_TIMEOUT_S = 0.25
+CACHE_FRESH_S = 5.0
+CACHE_STALE_S = 600.0
 MAX_KEYS = 1000
 _MAX_BYTES = 1 << 20
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
@@ -42,11 +42,11 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
     if kind not in _PREFIXES:
         return []
     cluster_target = find_cluster(endpoints, context, cluster)
-    deadline = time.monotonic() + DEADLINE
+    deadline = time.monotonic() + LOOKUP_TIMEOUT_S
     cache_key = f"{cluster_target.cluster}@{','.join(cluster_target.endpoints)}"
     path = os.path.join(cache_home(), "complete", f"{crc32(cache_key.encode()):08x}.{kind}")
     cached, age = _read_cache(path, cache_key)
-    if age < FRESH:
+    if age < CACHE_FRESH_S:
         return cached
     for endpoint in cluster_target.endpoints:
         try:
@@ -58,7 +58,7 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
             continue
         _write_cache(path, cache_key, names)
         return names
-    return cached if age < STALE else []
+    return cached if age < CACHE_STALE_S else []
 
 
 def read_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:
@@ -166,16 +166,16 @@ def _base64(data: bytes) -> str:
 
 
 def _read_cache(path: str, cache_key: str) -> tuple[list[str], float]:
-    """Return the cached names and their age in seconds (`STALE` if there are none)."""
+    """Return the cached names and their age in seconds (`CACHE_STALE_S` if there are none)."""
     try:
         age = time.time() - os.stat(path).st_mtime
         with open(path, encoding="utf-8") as file:
             stored_key, *names = file.read().splitlines()
     except (OSError, ValueError):
-        return [], STALE
+        return [], CACHE_STALE_S
     if stored_key != cache_key:
-        return [], STALE
-    return names, age if age >= 0 else STALE
+        return [], CACHE_STALE_S
+    return names, age if age >= 0 else CACHE_STALE_S
 
 
 def _write_cache(path: str, cache_key: str, names: list[str]) -> None:

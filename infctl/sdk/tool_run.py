@@ -28,9 +28,9 @@ from infctl.sdk.tool_errors import ToolFailed, ToolOutcomeUnknown, ToolResultNot
 
 REQUEST_S = 20.0
 POLL_S = 20.0  # how long a gateway holds a request that joins a running call
-# characters; no gateway stores more
-MAX_ERROR = 1024
-MAX_RESULT = 1 << 20
+# no gateway stores more
+MAX_ERROR_CHARACTERS = 1024
+MAX_RESULT_CHARACTERS = 1 << 20
 
 
 class _RunAgain(enum.Enum):
@@ -112,11 +112,11 @@ class Tool:
                 text = error.message
                 error.key = key
             with contextlib.suppress(GatewayError):  # the lease then expires, which leaves the outcome unknown
-                yield from record(state=state, error=text[:MAX_ERROR].encode(errors="replace").decode())
+                yield from record(state=state, error=text[:MAX_ERROR_CHARACTERS].encode(errors="replace").decode())
             raise
         try:
             with contextlib.suppress(TypeError, ValueError, RecursionError, InvalidRequest):
-                if len(json.dumps(result, ensure_ascii=False)) <= MAX_RESULT:
+                if len(json.dumps(result, ensure_ascii=False)) <= MAX_RESULT_CHARACTERS:
                     return (yield from record(result=result))["result"]
             yield from record(result_omitted=True)
         except GatewayError as error:

@@ -206,7 +206,7 @@ def test_slow_etcd_times_out(server: socket.socket, pause: float) -> None:
     endpoint = serve(server, OK + b" " * 10000, pause) if pause else f"127.0.0.1:{server.getsockname()[1]}"
     began = time.monotonic()
     with pytest.raises(OSError):
-        names.read_names(endpoint, "/infctl/v1/default/groups/", began + names.DEADLINE)
+        names.read_names(endpoint, "/infctl/v1/default/groups/", began + names.LOOKUP_TIMEOUT_S)
     assert time.monotonic() - began < 20
 
 

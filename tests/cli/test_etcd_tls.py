@@ -113,7 +113,7 @@ def test_context_tls_paths_are_relative_to_its_file(
 def test_a_tab_press_gets_names_over_tls(infctl: Infctl, etcd: str, authority: Authority, tmp_path: Path) -> None:
     files = tls_env(authority.folder, "ca.pem", "client.pem", "client.key")
     script = (
-        "from infctl.client import names; names.DEADLINE = 10.0; "
+        "from infctl.client import names; names.LOOKUP_TIMEOUT_S = 10.0; "
         f"print(names.known_names('pool', {etcd!r}), names.known_names('pool', 'https://{etcd}'))"
     )
     env = {**os.environ, **files, "HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path / "cache")}

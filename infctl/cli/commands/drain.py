@@ -153,7 +153,7 @@ async def _drain(
             if target in gateways:
                 written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
             else:
-                parameters = {"deadline_s": plans[target].instants.kill, "below_min": below_min}
+                parameters = {"deadline_s": plans[target].schedule.kill, "below_min": below_min}
                 written = await write_intent(
                     store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters
                 )

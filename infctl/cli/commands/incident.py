@@ -99,12 +99,12 @@ async def _ls(node: str, output: str, no_headers: bool, cluster_flags: ClusterFl
         ]  # fmt: skip
         heads = ("ID", "NODE", "GPU", "FINDING", "CLASS", "GROUPS", "AGE", "SIZE")
         print_cells(heads, rows, headers=not no_headers, right=(7,))
-    elif not listing.silent:
+    elif not listing.errors:
         io.err(f"no incidents in cluster {cluster_target.cluster} ({cluster_target.origin})")
-    if listing.silent:
+    if listing.errors:
         io.flush()
         raise PartialFailure(
-            f"no response from {len(listing.silent)} of the nodes: {', '.join(sorted(listing.silent))}",
+            f"no response from {len(listing.errors)} of the nodes: {', '.join(sorted(listing.errors))}",
             reason="NodesSilent",
             hint="their incidents are not shown",
         )
@@ -223,6 +223,6 @@ async def _fetch(node: str, cluster_flags: ClusterFlags) -> tuple[IncidentResult
             )
         leases = {node_name: leases[node_name]}
     listing = await fetch_all(list(leases.values()), cluster_target)
-    for _, error in sorted(listing.silent.items()):
+    for _, error in sorted(listing.errors.items()):
         io.err(io.printable(f"warning: {error.message}"))
     return listing, leases, cluster_target

@@ -127,7 +127,7 @@ async def run_restarts(
         io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
 
     async def restart_group(target: str) -> None:
-        stop_deadline = plans[target].instants.kill
+        stop_deadline = plans[target].schedule.kill
         parameters = {"deadline_s": stop_deadline, "below_min": below_min, "now": now}
         written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
         if not wait:

@@ -79,10 +79,10 @@ async def _top(plural: str, watch: bool, output: Output, no_headers: bool, clust
             if in_place:
                 io.out("\x1b[H\x1b[J", end="")
             _show(sample, kind, output, watch=watch, headers=not no_headers)
-            for node, problem in sorted(sample.silent.items()):
+            for node, problem in sorted(sample.errors.items()):
                 if node not in reported_nodes:
                     io.err(io.printable(f"note: no sample from node/{node}: {problem}"))
-            reported_nodes |= set(sample.silent)
+            reported_nodes |= set(sample.errors)
             if sample.away:
                 io.err(f"etcd is unreachable ({sample.away}); showing stale data")
             io.flush()

@@ -105,7 +105,7 @@ async def _fetch_incidents(
     if not ids & findings:
         return {}
     listing = await fetch_all(list(snapshot.node_leases.values()), cluster_target)
-    missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.silent.items())]
+    missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.errors.items())]
     files: Files = {}
     for incident in [info for info in listing.incidents if info.id in ids][:MAX_INCIDENTS]:
         try:

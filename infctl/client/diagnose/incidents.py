@@ -28,10 +28,10 @@ MAX_BYTES = 32 << 20
 
 @dataclass(frozen=True, slots=True)
 class IncidentResults:
-    """`incidents` is newest first; `silent` holds the errors by node."""
+    """`incidents` is newest first; `errors` is by node."""
 
     incidents: list[IncidentInfo]
-    silent: dict[str, InfctlError]
+    errors: dict[str, InfctlError]
 
 
 async def fetch_all(leases: Sequence[NodeLease], cluster_target: ClusterTarget) -> IncidentResults:
@@ -68,9 +68,9 @@ def find_incident(listing: IncidentResults, incident: str) -> IncidentInfo:
         raise UsageError(f"several nodes have an incident {incident}: {nodes}", reason="Ambiguous", hint="pass --node")
     if incidents:
         return incidents[0]
-    if listing.silent and not listing.incidents:
-        raise next(iter(listing.silent.values()))
-    unreachable = f"; unreachable: {', '.join(sorted(listing.silent))}" if listing.silent else ""
+    if listing.errors and not listing.incidents:
+        raise next(iter(listing.errors.values()))
+    unreachable = f"; unreachable: {', '.join(sorted(listing.errors))}" if listing.errors else ""
     raise NotFound(f"no incident {incident}{unreachable}", hint="infctl incident ls")
 
 

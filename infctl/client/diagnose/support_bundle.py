@@ -56,7 +56,7 @@ async def collect(cluster_target: ClusterTarget) -> dict[str, Any]:
             )
             listing = await fetch_all(list(snapshot.node_leases.values()), cluster_target)
             files["incidents.json"] = msgspec.to_builtins(listing.incidents)
-            missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.silent.items())]
+            missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.errors.items())]
             missing += [f"{key}: cannot be decoded" for key in snapshot.unreadable]
     about = {
         "infctl": __version__,

@@ -31,7 +31,7 @@ from infctl.view.state.snapshot import Snapshot
 class GroupPlan:
     """One affected group. `waits` is the rule that would block it now.
 
-    `fate` is the forecast for its streams, or None if there are none or too little is known about them. `replaced`:
+    `forecast` is for its streams, or None if there are none or too little is known about them. `replaced`:
     a drain of its node waits for the controller to start another group.
     """
 
@@ -41,23 +41,23 @@ class GroupPlan:
     serves: bool
     streams: int
     waits: DisruptionBlock | None
-    fate: Forecast | None = None
+    forecast: Forecast | None = None
     replaced: bool = False
     launch_wait: float = 0.0  # its pool's
 
 
 @dataclass(frozen=True, slots=True)
 class DrainPlan:
-    """`executors` are the nodes whose daemons carry out the drain, and `unheard` those not responding.
+    """`executors` are the nodes whose daemons carry out the drain, and `unresponsive` those not responding.
 
-    `instants` are relative to the start of the drain.
+    `schedule` is relative to the start of the drain.
     """
 
     target: str
     executors: tuple[str, ...]
-    unheard: tuple[str, ...]
+    unresponsive: tuple[str, ...]
     groups: tuple[GroupPlan, ...]
-    instants: DrainSchedule
+    schedule: DrainSchedule
 
     @property
     def streams(self) -> int:
@@ -100,11 +100,11 @@ async def make_plan(
     return DrainPlan(
         target=target,
         executors=tuple(nodes),
-        unheard=tuple(node for node in nodes if node not in snapshot.node_leases),
+        unresponsive=tuple(node for node in nodes if node not in snapshot.node_leases),
         groups=tuple(
             _plan_group(snapshot, group, below_min, disrupted, schedule, leaving, kind == "node") for group in names
         ),
-        instants=schedule,
+        schedule=schedule,
     )
 
 
@@ -163,7 +163,7 @@ def _plan_group(
         serves=endpoint is not None,
         streams=sum(load.streams for load in known_loads),
         waits=waits,
-        fate=_forecast_streams(snapshot, endpoint, sum(load.tokens for load in known_loads), schedule, leaving)
+        forecast=_forecast_streams(snapshot, endpoint, sum(load.tokens for load in known_loads), schedule, leaving)
         if endpoint
         else None,
         replaced=by_node and bool(spec.template_hash) and name in ready and snapshot.pause is None,

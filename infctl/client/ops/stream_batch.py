@@ -26,7 +26,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.store.stream_intents import KEPT, about_streams
 
-TIMEOUT = 60.0  # a gateway abandons a migration after 15 s and retries its status write
+OUTCOME_TIMEOUT_S = 60.0  # a gateway abandons a migration after 15 s and retries its status write
 INTENTS_PER_LEASE = 64  # each also gets a status; with roles on, newer servers check all keys of a lease on a put
 _FATES = {
     "cancelled": Fate.DONE,
@@ -103,7 +103,7 @@ async def carry_out(
                     batch.kind, record.stream, [record], by=actor(), reason=batch.reason, parameters=batch.parameters
                 )
                 puts.append(Put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease))
-                in_flight[intent.intent] = (record.stream, time.monotonic() + TIMEOUT)
+                in_flight[intent.intent] = (record.stream, time.monotonic() + OUTCOME_TIMEOUT_S)
             if puts:
                 await store.txn([], puts)
             next_item = next_item or asyncio.ensure_future(anext(watch))
@@ -118,7 +118,7 @@ async def carry_out(
             for name, (stream, deadline) in list(in_flight.items()):
                 if time.monotonic() >= deadline:
                     del in_flight[name]
-                    timed_out = f"no response from its gateway within {TIMEOUT:.0f} s"
+                    timed_out = f"no response from its gateway within {OUTCOME_TIMEOUT_S:.0f} s"
                     yield Outcome(stream, Fate.OPEN, "etcd is unreachable" if liveness.away else timed_out)
     finally:
         if next_item is not None:

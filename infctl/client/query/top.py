@@ -24,11 +24,11 @@ DAEMON_TIMEOUT_S = 3.0  # seconds; keeps one slow daemon from delaying the rest
 
 @dataclass(frozen=True, slots=True)
 class TopSample:
-    """`silent` holds daemon errors by node. `away` is set while etcd is unreachable and the data is stale."""
+    """`errors` holds daemon errors by node. `away` is set while etcd is unreachable and the data is stale."""
 
     items: list[Doc]
     revision: int
-    silent: dict[str, str] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
     away: str = ""
 
 

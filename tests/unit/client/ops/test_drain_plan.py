@@ -45,7 +45,7 @@ async def test_node_plan_lists_other_owners_and_unresponsive_daemons(
     await store.put(KEYS.node_lease("a"), encode(NodeLease(node="a", boot_id="", incarnation="")))
     plan = await make_plan(store, KEYS, "node/b")
     assert [(g.name, g.node) for g in plan.groups] == [("w", "c"), ("x", "a"), ("y", "b")]
-    assert (plan.executors, plan.unheard) == (("b", "a", "c"), ("b", "c"))
+    assert (plan.executors, plan.unresponsive) == (("b", "a", "c"), ("b", "c"))
     show_plan(plan, "drain")
     err = capsys.readouterr().err
     assert "drain node/b: 3 groups" in err
@@ -55,7 +55,7 @@ async def test_node_plan_lists_other_owners_and_unresponsive_daemons(
     assert "node/a is not responding" not in err and "its part is skipped" in err
 
     group_plan = await make_plan(store, KEYS, "group/y")
-    assert (group_plan.executors, group_plan.unheard) == (("b",), ("b",))
+    assert (group_plan.executors, group_plan.unresponsive) == (("b",), ("b",))
     show_plan(group_plan, "drain")
     err = capsys.readouterr().err
     assert "  group/y: unknown" in err and "nothing is done" in err

@@ -57,7 +57,7 @@ class Gateway:
 
 
 async def test_a_stream_whose_gateway_does_not_respond_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_batch, "TIMEOUT", 0.01)
+    monkeypatch.setattr(stream_batch, "OUTCOME_TIMEOUT_S", 0.01)
     store = MemoryStore()
     await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
     outcomes = [
@@ -94,7 +94,7 @@ async def test_outcome_per_stream_with_bounded_concurrency() -> None:
 
 
 async def test_timeout_during_an_outage_names_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_batch, "TIMEOUT", 0.3)
+    monkeypatch.setattr(stream_batch, "OUTCOME_TIMEOUT_S", 0.3)
     store = MemoryStore()
     messages = list[str]()
     collected = list[Outcome]()
