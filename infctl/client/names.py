@@ -1,7 +1,7 @@
 """Object names for shell completion, from etcd's JSON gateway or a local cache; grpc is too slow to import.
 
-Invariant: a lookup takes at most `LOOKUP_TIMEOUT_S` seconds, reads no values except node status (for GPU names), raises only
-OSError and InfctlError, and returns only valid names.
+Invariant: a lookup takes at most `LOOKUP_TIMEOUT_S` seconds, reads no values except node status (for GPU names),
+raises only OSError and InfctlError, and returns only valid names.
 """
 
 from __future__ import annotations
