@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, TextFormat, Yes, check_output
+from infctl.cli.options import ClusterFlags, Reason, TextFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 
 if TYPE_CHECKING:
@@ -52,51 +52,42 @@ def command() -> Any:
         sections={
             "Commands": {
                 "status": ("Show which node runs the controller.", lambda: leaf("status", status, STATUS)),
-                "pause": ("Stop it from changing groups.", lambda: leaf("pause", _switch(paused=True), PAUSE)),
-                "resume": ("Let it change groups again.", lambda: leaf("resume", _switch(paused=False), RESUME)),
+                "pause": ("Stop it from changing groups.", lambda: leaf("pause", _build_switch(paused=True), PAUSE)),
+                "resume": ("Let it change groups again.", lambda: leaf("resume", _build_switch(paused=False), RESUME)),
             }
         },
     )
 
 
-def status(
-    output: TextFormat = "text", endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
-) -> None:
+def status(cluster_flags: ClusterFlags, output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
 
     async def run() -> ControllerView:
-        async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
             return await _show(store, keys, output)
 
     if run_async(run()).state != "running":
         raise typer.Exit(1)
 
 
-def _switch(*, paused: bool) -> Callable[..., None]:
-    def switch(
-        reason: Reason = "",
-        yes: Yes = False,
-        output: TextFormat = "text",
-        endpoints: Endpoints = "",
-        context: ContextName = "",
-        cluster: Cluster = "",
-    ) -> None:
+def _build_switch(*, paused: bool) -> Callable[..., None]:
+    def switch(cluster_flags: ClusterFlags, reason: Reason = "", yes: Yes = False, output: TextFormat = "text") -> None:
         check_output(output, "text", "json", "yaml")
         from infctl.cli import io
         from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
         from infctl.cli.runner import run_async
-        from infctl.client.connect import find_cluster, open_cluster
+        from infctl.client.connect import open_cluster
         from infctl.client.ops.controller import set_paused
 
-        place = find_cluster(endpoints, context, cluster)
+        cluster_target = cluster_flags.resolve()
         question = f"{'Pause' if paused else 'Resume'} the controller?"
-        why = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), place)
+        confirmed_reason = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), cluster_target)
 
         async def run() -> None:
-            async with open_cluster(place) as (store, keys):
-                changed = await set_paused(store, keys, paused=paused, reason=why)
+            async with open_cluster(cluster_target) as (store, keys):
+                changed = await set_paused(store, keys, paused=paused, reason=confirmed_reason)
                 if output != "text":
                     await _show(store, keys, output)
                 elif changed:

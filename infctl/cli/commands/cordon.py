@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Labels, Reason, Yes
+from infctl.cli.options import ClusterFlags, Labels, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -30,37 +30,39 @@ def command() -> Any:
 
 
 def cordon(
+    cluster_flags: ClusterFlags,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="node/NAME...", show_default=False)] = None,
     labels: Labels = "",
     reason: Reason = "",
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.multi_target import targets_of
     from infctl.cli.runner import run_async
 
-    run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), endpoints, context, cluster))
+    run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), cluster_flags))
 
 
-async def _cordon(
-    nodes: list[str], labels: str, given: ConfirmFlags, endpoints: str, context: str, cluster: str
-) -> None:
+async def _cordon(nodes: list[str], labels: str, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import confirm_change
-    from infctl.cli.multi_target import chosen, risk_of, run_each, together
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.cli.multi_target import confirmation_word, risk_of, run_each, select_targets
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.intents import set_cordon
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        nodes = await chosen(store, keys, nodes, labels)
-        reason = confirm_change(f"Cordon {', '.join(nodes)}?", risk_of(nodes, labels), together(nodes), given, place)
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
+        nodes = await select_targets(store, keys, nodes, labels)
+        reason = confirm_change(
+            f"Cordon {', '.join(nodes)}?",
+            risk_of(nodes, labels),
+            confirmation_word(nodes),
+            confirm_flags,
+            cluster_target,
+        )
 
-        async def one(node: str) -> None:
-            done = await set_cordon(store, keys, node.partition("/")[2], cordoned=True, reason=reason)
-            io.out(f"{node} {'' if done.changed else 'already '}cordoned")
+        async def cordon_node(node: str) -> None:
+            outcome = await set_cordon(store, keys, node.partition("/")[2], cordoned=True, reason=reason)
+            io.out(f"{node} {'' if outcome.changed else 'already '}cordoned")
 
-        await run_each(nodes, one)
+        await run_each(nodes, cordon_node)

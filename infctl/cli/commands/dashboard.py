@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -29,8 +29,8 @@ Examples:
 """
 
 VIEWS = ("overview", "nodes", "groups", "gpus", "streams", "gateways", "events", "logs")
-ONCE_S = 10.0
-PAGE = (120, 50)  # columns and lines when there is no terminal
+ONCE_TIMEOUT_S = 10.0
+DEFAULT_SIZE = (120, 50)  # columns and lines when there is no terminal
 
 
 def command() -> Any:
@@ -38,6 +38,7 @@ def command() -> Any:
 
 
 def dashboard(
+    cluster_flags: ClusterFlags,
     view: Annotated[str, typer.Option("--view", metavar="VIEW", help=f"One of: {', '.join(VIEWS)}.")] = "overview",
     once: Annotated[bool, typer.Option("--once", help="Print one snapshot as text and exit.")] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help="Start with actions locked.")] = False,
@@ -45,15 +46,12 @@ def dashboard(
     replay: Annotated[Path | None, typer.Option("--replay", metavar="FILE", help="Replay a recording.")] = None,
     plain: Annotated[bool, typer.Option("--ascii", help="Use only ASCII characters.")] = False,
     light: Annotated[bool, typer.Option("--light", help="Use colours for a light background.")] = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if view not in VIEWS:
         from infctl.view.kinds import nearest
 
-        near = nearest(view, list(VIEWS))
-        hint = f"did you mean {near}?" if near else f"one of: {', '.join(VIEWS)}"
+        suggestion = nearest(view, list(VIEWS))
+        hint = f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(VIEWS)}"
         raise UsageError(f"unknown view {view!r}", hint=hint)
     if record and replay:
         raise UsageError("--record cannot be combined with --replay")
@@ -62,33 +60,37 @@ def dashboard(
 
     from infctl.cli import io
 
-    once = once or not all(io.is_tty(one) for one in (sys.stdin, sys.stdout, sys.stderr))
-    from infctl.client.connect import ClusterTarget, find_cluster
+    once = once or not all(io.is_tty(stream) for stream in (sys.stdin, sys.stdout, sys.stderr))
+    from infctl.client.connect import ClusterTarget
     from infctl.tui.app import Dashboard, Settings
     from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
 
-    place: ClusterTarget | None = None
+    cluster_target: ClusterTarget | None = None
     feed: Feed
     if replay:
         feed = RecordingFeed(replay)
     else:
-        place = find_cluster(endpoints, context, cluster)
-        feed = ClusterFeed(place, record)
-    named = {"--endpoints": endpoints, "--context": context, "--cluster": cluster}
+        cluster_target = cluster_flags.resolve()
+        feed = ClusterFeed(cluster_target, record)
+    flag_values = {
+        "--endpoints": cluster_flags.endpoints,
+        "--context": cluster_flags.context,
+        "--cluster": cluster_flags.cluster,
+    }
     settings = Settings(
-        place=place,
-        cluster=tuple(word for flag, value in named.items() if value for word in (flag, value)),
+        place=cluster_target,
+        cluster=tuple(word for flag, value in flag_values.items() if value for word in (flag, value)),
         view=view,
         locked=read_only,
-        protected=place is not None and place.protected,
+        protected=cluster_target is not None and cluster_target.protected,
         plain=plain,
         light=light,
         once=once,
     )
-    _run(Dashboard(feed, settings, _settled), once=once)
+    _run(Dashboard(feed, settings, _freeze_heap), once=once)
 
 
-def _settled() -> None:
+def _freeze_heap() -> None:
     """Exclude the loaded snapshot from garbage collection, whose repeated scans would delay key presses."""
     import gc
 
@@ -115,18 +117,20 @@ def _run(app: Dashboard, *, once: bool) -> None:
         return
     import asyncio
 
-    async def picture() -> str | None:
-        width = io.width(PAGE[0])
-        async with asyncio.timeout(ONCE_S):
-            return await app.run_async(headless=True, size=(width, PAGE[1]))
+    async def render_once() -> str | None:
+        width = io.width(DEFAULT_SIZE[0])
+        async with asyncio.timeout(ONCE_TIMEOUT_S):
+            return await app.run_async(headless=True, size=(width, DEFAULT_SIZE[1]))
 
     try:
-        text = asyncio.run(picture())
+        text = asyncio.run(render_once())
     except TimeoutError:
         from infctl.domain.errors import StoreUnavailable
 
-        away = app.beat.away if app.beat else ""
-        raise StoreUnavailable(f"etcd did not respond within {ONCE_S:g} s{f': {away}' if away else ''}") from None
+        outage = app.beat.away if app.beat else ""
+        raise StoreUnavailable(
+            f"etcd did not respond within {ONCE_TIMEOUT_S:g} s{f': {outage}' if outage else ''}"
+        ) from None
     if app.failure is not None:
         raise app.failure
     if app.return_code:

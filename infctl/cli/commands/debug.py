@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import LazyGroup, leaf
 
 HELP = "Collect diagnostics for a bug report."
@@ -24,42 +24,41 @@ Examples:
 
 
 def command() -> Any:
-    made = {"bundle": ("Write a diagnostic bundle.", lambda: leaf("bundle", bundle, BUNDLE))}
-    return LazyGroup("debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": made})
+    commands = {"bundle": ("Write a diagnostic bundle.", lambda: leaf("bundle", bundle, BUNDLE))}
+    return LazyGroup(
+        "debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": commands}
+    )
 
 
 def bundle(
+    cluster_flags: ClusterFlags,
     file: Annotated[
         str,
         typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
     ] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
 
-    run_async(_bundle(file, endpoints, context, cluster))
+    run_async(_bundle(file, cluster_flags))
 
 
-async def _bundle(file: str, *find_by: str) -> None:
+async def _bundle(file: str, cluster_flags: ClusterFlags) -> None:
     from datetime import UTC, datetime
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster
-    from infctl.client.diagnose.incidents import written_aside
+    from infctl.client.diagnose.incidents import write_atomically
     from infctl.client.diagnose.support_bundle import collect, write
     from infctl.domain.errors import InfctlError
     from infctl.view.humanize import size
 
-    place = find_cluster(*find_by)
-    files = await collect(place)
-    folder = f"infctl-{place.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    cluster_target = cluster_flags.resolve()
+    files = await collect(cluster_target)
+    folder = f"infctl-{cluster_target.cluster}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     path = Path(file or f"{folder}.tar.gz")
     try:
-        async with written_aside(path) as into:
-            write(files, folder, into)
+        async with write_atomically(path) as archive:
+            write(files, folder, archive)
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
     for missing in files["about.json"]["missing"]:

@@ -7,18 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import (
-    Cluster,
-    Confirm,
-    ContextName,
-    Endpoints,
-    NoHeaders,
-    Reason,
-    TableFormat,
-    TextFormat,
-    Yes,
-    check_output,
-)
+from infctl.cli.options import ClusterFlags, Confirm, NoHeaders, Reason, TableFormat, TextFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import StoreDenied, UsageError
 from infctl.domain.tools.execution import State
@@ -26,7 +15,7 @@ from infctl.domain.tools.execution import State
 if TYPE_CHECKING:
     from infctl.cli.confirmation import ConfirmFlags
 
-MAX_RESULT = 64 << 10  # bytes
+MAX_RESULT_BYTES = 64 << 10  # bytes
 
 HELP = """Inspect the tool calls that clients have claimed, and resolve those whose outcome is unknown.
 
@@ -78,74 +67,66 @@ def command() -> Any:
 
 
 def ls(
+    cluster_flags: ClusterFlags,
     state: Annotated[State | None, typer.Option("--state", help="Only calls in this state.")] = None,
     client: Client = "",
     output: TableFormat = "table",
     no_headers: NoHeaders = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "table", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_ls(state, client, output, no_headers, endpoints, context, cluster))
+    run_async(_ls(state, client, output, no_headers, cluster_flags))
 
 
-async def _ls(state: State | None, client: str, output: str, no_headers: bool, *find_by: str) -> None:
+async def _ls(state: State | None, client: str, output: str, no_headers: bool, cluster_flags: ClusterFlags) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.table import print_cells
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import list_calls
     from infctl.client.state.read import unreadable_warning
     from infctl.view.humanize import age
     from infctl.view.reports.tools import as_documents
 
-    place = find_cluster(*find_by)
+    cluster_target = cluster_flags.resolve()
     now = datetime.now().astimezone()
-    async with open_cluster(place) as (store, keys):
+    async with open_cluster(cluster_target) as (store, keys):
         entries, revision = await list_calls(store, keys, lambda key: io.err(unreadable_warning(key)))
-    entries = [one for one in entries if state in (None, one.state) and client in ("", one.principal)]
+    entries = [entry for entry in entries if state in (None, entry.state) and client in ("", entry.principal)]
     if output != "table":
         (print_json if output == "json" else print_yaml)(as_documents(entries, revision))
     elif entries:
         rows = [
-            (str(one.key), one.state.value, one.record.execution.name, one.principal,
-             str(one.record.execution.attempts), age(one.record.created_at, now))
-            for one in entries
+            (str(entry.key), entry.state.value, entry.record.execution.name, entry.principal,
+             str(entry.record.execution.attempts), age(entry.record.created_at, now))
+            for entry in entries
         ]  # fmt: skip
         print_cells(("KEY", "STATE", "TOOL", "CLIENT", "ATTEMPTS", "AGE"), rows, headers=not no_headers, right=(4,))
     else:
         io.err(
-            f"no {'matching ' if state or client else ''}tool executions in cluster {place.cluster} ({place.origin})"
+            f"no {'matching ' if state or client else ''}tool executions "
+            f"in cluster {cluster_target.cluster} ({cluster_target.origin})"
         )
 
 
-def show(
-    key: Key,
-    client: Client = "",
-    output: TextFormat = "text",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
-) -> None:
+def show(cluster_flags: ClusterFlags, key: Key, client: Client = "", output: TextFormat = "text") -> None:
     check_output(output, "text", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    run_async(_show(key, client, output, endpoints, context, cluster))
+    run_async(_show(key, client, output, cluster_flags))
 
 
-async def _show(key: str, client: str, output: str, *find_by: str) -> None:
+async def _show(key: str, client: str, output: str, cluster_flags: ClusterFlags) -> None:
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.tools import find_call, read_data
     from infctl.view.reports.tools import as_documents, describe
 
-    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = None
         with suppress(StoreDenied):  # a viewer
@@ -157,6 +138,7 @@ async def _show(key: str, client: str, output: str, *find_by: str) -> None:
 
 
 def resolve(
+    cluster_flags: ClusterFlags,
     key: Key,
     succeeded: Annotated[bool, typer.Option("--succeeded", help="It took effect; callers get --result.")] = False,
     result: Annotated[str, typer.Option("--result", metavar="JSON", help="The result. Default: null.")] = "",
@@ -166,54 +148,58 @@ def resolve(
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
-    if succeeded + failed + release != 1:
+    if [succeeded, failed, release].count(True) != 1:
         raise UsageError("pass one of --succeeded, --failed and --release")
     if result and not succeeded:
         raise UsageError("--result needs --succeeded")
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
 
-    outcome = State.SUCCEEDED if succeeded else State.FAILED if failed else State.RELEASED
-    given = ConfirmFlags(reason, yes, confirm)
-    run_async(_resolve(key, client, outcome, _result(result), given, endpoints, context, cluster))
+    if succeeded:
+        outcome = State.SUCCEEDED
+    elif failed:
+        outcome = State.FAILED
+    else:
+        outcome = State.RELEASED
+    confirm_flags = ConfirmFlags(reason, yes, confirm)
+    run_async(_resolve(key, client, outcome, _parse_result(result), confirm_flags, cluster_flags))
 
 
-def _result(text: str) -> Any:
+def _parse_result(text: str) -> Any:
     import msgspec
 
-    if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT:
-        raise UsageError(f"--result is larger than {MAX_RESULT} bytes")
+    if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT_BYTES:
+        raise UsageError(f"--result is larger than {MAX_RESULT_BYTES} bytes")
     try:
         return msgspec.json.decode(raw or b"null")
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise UsageError(f"--result: {error}", hint="""text needs double quotes: --result '"paid"'""") from None
 
 
-async def _resolve(key: str, client: str, outcome: State, result: Any, given: ConfirmFlags, *find_by: str) -> None:
+async def _resolve(
+    key: str, client: str, outcome: State, result: Any, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags
+) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.ops.tools import find_call, read_data, resolve_call, resolved
+    from infctl.client.connect import open_cluster
+    from infctl.client.ops.tools import encode_resolved, find_call, read_data, resolve_call
     from infctl.store.tool_records import ToolData
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
         entry = await find_call(store, keys, key, client)
         data = await read_data(store, keys, entry)
         if (entry.state, data.result) == (outcome, result):
             io.out(f"{entry.key} unchanged")
             return
-        resolved(entry, outcome)  # refuse before asking
+        encode_resolved(entry, outcome)  # refuse before asking
         question = f"Record {entry.key} as {outcome}?"
         risk = Risk.MEDIUM
         if outcome is State.RELEASED:
             question = f"Let {entry.key} run again? If it took effect, it does so twice."
             risk = Risk.HIGH
-        reason = confirm_change(question, risk, str(entry.key), given, place)
+        reason = confirm_change(question, risk, str(entry.key), confirm_flags, cluster_target)
         error = (reason or "an operator recorded it as failed") if outcome is State.FAILED else ""
         data = ToolData(arguments=data.arguments, result=result, error=error)
         await resolve_call(store, keys, entry, outcome, data, reason)
