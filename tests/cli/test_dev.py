@@ -87,8 +87,8 @@ def test_down_ignores_a_reused_pid(dev: Run, tmp_path: Path) -> None:
         entries = [{"name": n, "pid": bystander.pid, "start": 1, "boot": boot} for n in ("noded", "gateway")]
         (folder / "processes.json").write_text(json.dumps(entries))
         state = {"group": "a", "boot_id": boot, "processes": [{"pid": bystander.pid, "start": 1, "title": ""}]}
-        (folder / "node").mkdir()
-        (folder / "node" / "a.json").write_text(json.dumps(state))
+        (folder / "node/groups").mkdir(parents=True)
+        (folder / "node/groups/a.json").write_text(json.dumps(state))
         assert dev("dev", "down").stdout == "nothing was running\n"
         assert bystander.poll() is None
     finally:

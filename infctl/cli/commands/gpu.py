@@ -211,7 +211,7 @@ async def _clear(
 
 
 async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], cluster_flags: ClusterFlags) -> tuple[Snapshot, Gpu]:
-    """Read the prefixes `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
+    """Read `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_available

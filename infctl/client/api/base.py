@@ -58,7 +58,7 @@ class ReadApi:
 
     @asynccontextmanager
     async def get(self, path: str, read_timeout: float | None) -> AsyncIterator[httpx.Response]:
-        """Yield a 200 response from the expected process. `read_timeout` is the read timeout; None disables it."""
+        """Yield a 200 response from the expected process. A `read_timeout` of None waits forever."""
         timeout = httpx.Timeout(RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S, read=read_timeout)
         has_responded = False
         try:

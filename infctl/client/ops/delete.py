@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import Conflict, NotFound
+from infctl.domain.errors import Conflict, NotFound, StoreFull
 from infctl.ports.store import Compare, Delete, Op, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
@@ -85,9 +85,8 @@ async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str,
     """Delete the object. Raises Conflict if it has changed, or is serving and `force` is not set."""
     kind, _, name = target.address.partition("/")
     if kind == "pool":
-        await _check_pool_deletable(
-            store, keys, name, target.revision
-        )  # the confirmation prompt may have been open for minutes
+        # the confirmation prompt may have been open for minutes
+        await _check_pool_deletable(store, keys, name, target.revision)
         compares = [Compare.unchanged(keys.pool_spec(name), target.revision)]
         deletes: list[Op] = [Delete(f"{keys.pools}{name}/", prefix=True), Delete(keys.disruption(name))]
     else:
@@ -97,7 +96,10 @@ async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str,
         deletes = [Delete(keys.group_spec(name))]
     event = operator_event("spec.deleted", target.address, reason="", message=reason)
     with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
-        written = await audited_write(store, keys, compares, deletes, event)
+        try:
+            written = await audited_write(store, keys, compares, deletes, event)
+        except StoreFull:  # a full etcd takes no event, but must still let operators delete
+            written = (await store.txn(compares, deletes)).succeeded
     if not written:
         check(await read_object(store, keys, target.address), force=force)
         raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")

@@ -61,7 +61,7 @@ async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
 
 
 def _count_pieces(tokenizer: Tokenizer, text: str, starts: list[int], size: int, cache: dict[int, int]) -> list[int]:
-    """Return the tokens that each piece adds to the text before it. `cache` caches counts by the hash of a text."""
+    """Return the tokens that each piece adds to the text before it. `cache` holds counts by the hash of a text."""
     pairs = [(text[max(0, start - LEAD_IN) : start], text[max(0, start - LEAD_IN) : start + size]) for start in starts]
     uncounted = list({part for pair in pairs for part in pair if hash(part) not in cache})
     cache.update(

@@ -70,6 +70,14 @@ async def test_lost_response_keeps_the_audit_event(write) -> None:
     assert len((await store.range(KEYS.events)).kvs) == 1
 
 
+async def test_delete_works_in_a_full_store() -> None:
+    store = MemoryStore()
+    await store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    store.full = True
+    await _delete(store, await read_object(store, KEYS, "pool/p"))
+    assert await store.get(KEYS.pool_spec("p")) is None
+
+
 def test_denied_write_is_not_uncertain() -> None:
     with pytest.raises(StoreDenied, match=r"^no$"), uncertain_write("it may be so", "look"):
         raise StoreDenied("no")
