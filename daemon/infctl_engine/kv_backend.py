@@ -49,22 +49,31 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
 
     def _keys(self, pool: str, keys: list[str]) -> list[str]:
         """Add what the daemon's identity cannot know: this rank's share, and the format that the engine chose."""
-        c = self._config
+        config = self._config
         host = self.mem_pool_host
         rank = self._find_writer(pool)
-        shard = rank, c.tp_size, c.pp_rank, c.pp_size, c.attn_cp_rank, c.attn_cp_size, c.dcp_rank, c.dcp_size
-        form = c.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
+        shard = (
+            rank,
+            config.tp_size,
+            config.pp_rank,
+            config.pp_size,
+            config.attn_cp_rank,
+            config.attn_cp_size,
+            config.dcp_rank,
+            config.dcp_size,
+        )
+        form = config.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
         return [f"{pool} {shard} {form} {key}" for key in keys]
 
     def _load(self, name: str, pool: Any, keys: list[str], indices: Any) -> list[bool]:
         span = l3_page_span(pool)
-        like = pool.get_dummy_flat_data_page()
+        dummy_page = pool.get_dummy_flat_data_page()
 
-        def use(index: int, data: memoryview) -> None:
-            page = torch.frombuffer(data, dtype=like.dtype) if data.nbytes else like
+        def copy_page(index: int, data: memoryview) -> None:
+            page = torch.frombuffer(data, dtype=dummy_page.dtype) if data.nbytes else dummy_page
             pool.set_from_flat_data_page(int(indices[index * span]), page)
 
-        loaded = self._tier.load(self._keys(name, keys), like.nbytes, span * (name == _KV), use)
+        loaded = self._tier.load(self._keys(name, keys), dummy_page.nbytes, span * (name == _KV), copy_page)
         return [index < loaded for index in range(len(keys))]
 
     def _save(self, name: str, pool: Any, keys: list[str], indices: Any, info: Any) -> list[bool]:
@@ -73,8 +82,8 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         def data(index: int) -> memoryview:
             return memoryview(pool.get_data_page(int(indices[index * span])).contiguous().view(torch.uint8).numpy())
 
-        before = self._keys(name, info.prefix_keys[-1:]) if info and info.prefix_keys else []
-        saved = self._tier.save(self._keys(name, keys), next(iter(before), None), span * (name == _KV), data)
+        parent_keys = self._keys(name, info.prefix_keys[-1:]) if info and info.prefix_keys else []
+        saved = self._tier.save(self._keys(name, keys), next(iter(parent_keys), None), span * (name == _KV), data)
         return [index < saved for index in range(len(keys))]
 
     def prefilled(self, rid: str, last_key: str) -> None:
@@ -101,13 +110,13 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         usable = set(range(1, pages + 1))
         hits = {_KV: pages}
         for transfer in pool_transfers or ():
-            there = self._tier.present(self._keys(transfer.name, keys[:pages]), prefix=False)
+            presence = self._tier.present(self._keys(transfer.name, keys[:pages]), prefix=False)
             trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
             needed = max(1, len(transfer.keys or ())) if trailing else pages
             lengths = set()
             run = 0
-            for length, found in enumerate(there, start=1):
-                run = run + 1 if found else 0
+            for length, is_present in enumerate(presence, start=1):
+                run = run + 1 if is_present else 0
                 if run >= min(length, needed):
                     lengths.add(length)
             hits[transfer.name] = max(lengths, default=0)
@@ -116,11 +125,19 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         pools = self.registered_pools
-        return {t.name: self._load(t.name, pools[t.name], t.keys or [], t.host_indices) for t in transfers}
+        return {
+            transfer.name: self._load(transfer.name, pools[transfer.name], transfer.keys or [], transfer.host_indices)
+            for transfer in transfers
+        }
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         pools = self.registered_pools
-        return {t.name: self._save(t.name, pools[t.name], t.keys or [], t.host_indices, extra_info) for t in transfers}
+        return {
+            transfer.name: self._save(
+                transfer.name, pools[transfer.name], transfer.keys or [], transfer.host_indices, extra_info
+            )
+            for transfer in transfers
+        }
 
     def exists(self, key: str) -> bool:
         return bool(self.batch_exists([key]))

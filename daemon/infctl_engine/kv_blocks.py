@@ -60,8 +60,8 @@ def record_of(folder: Path, identity: str, name: str) -> Path:
 
 def check_private(folder: Path) -> None:
     """Raise OSError unless the folder is this user's alone: KV reveals prompts, and planted KV changes answers."""
-    found = folder.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    status = folder.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise PermissionError(f"{folder} must be a directory with mode 0700 that belongs to the engines' user")
 
 

@@ -24,7 +24,7 @@ from typing import Any
 
 from infctl_engine import kv_blocks as blocks
 
-ABANDONED = 30.0  # seconds after which an unfinished write is an orphan, whatever became of its launch
+ABANDONED_SECONDS = 30.0  # seconds after which an unfinished write is an orphan, whatever became of its launch
 EVICT_ABOVE, EVICT_TO = 0.9, 0.8  # shares of the size limit
 _FAN_OUT = re.compile(r"[0-9a-f]{2}")
 
@@ -59,55 +59,60 @@ class _Copy:
     used_at: float
 
 
-def _children(folder: Path, named: re.Pattern[str], *, files: bool = False) -> Iterator[tuple[Path, os.stat_result]]:
+def _children(folder: Path, pattern: re.Pattern[str], *, files: bool = False) -> Iterator[tuple[Path, os.stat_result]]:
     with contextlib.suppress(FileNotFoundError):
         for entry in [] if folder.is_symlink() else list(os.scandir(folder)):
             is_kind = entry.is_file if files else entry.is_dir
-            if named.fullmatch(entry.name) and is_kind(follow_symlinks=False):
+            if pattern.fullmatch(entry.name) and is_kind(follow_symlinks=False):
                 with contextlib.suppress(FileNotFoundError):
                     yield Path(entry), entry.stat(follow_symlinks=False)
 
 
-def _copy(path: Path, found: os.stat_result, identity: str = "") -> _Copy:
+def _describe_copy(path: Path, stat: os.stat_result, identity: str = "") -> _Copy:
     parts = blocks.FILE.fullmatch(path.name)
     assert parts is not None
-    return _Copy(path, identity, parts["launch"], parts["parent"], found.st_size, found.st_mtime)
+    return _Copy(path, identity, parts["launch"], parts["parent"], stat.st_size, stat.st_mtime)
 
 
-def _published(folder: Path) -> tuple[list[_Copy], list[Path]]:
+def _list_published(folder: Path) -> tuple[list[_Copy], list[Path]]:
     """Return all copies, and the records that have long been without one."""
-    found = []
-    empty = []
+    copies = []
+    empty_records = []
     for identity, _ in _children(folder / blocks.BLOCKS, blocks.NAME):
         for part, _ in _children(identity, _FAN_OUT):
-            for record, changed in _children(part, blocks.NAME):
-                here = [_copy(*file, identity.name) for file in _children(record, blocks.FILE, files=True)]
-                found += here
-                if not here and changed.st_mtime < time.time() - ABANDONED:
-                    empty.append(record)
-    return found, empty
+            for record, record_stat in _children(part, blocks.NAME):
+                record_copies = [
+                    _describe_copy(*file, identity.name) for file in _children(record, blocks.FILE, files=True)
+                ]
+                copies += record_copies
+                if not record_copies and record_stat.st_mtime < time.time() - ABANDONED_SECONDS:
+                    empty_records.append(record)
+    return copies, empty_records
 
 
-def _orphaned(staged: _Copy, order: Order) -> bool:
+def _is_orphan(staged: _Copy, order: Order) -> bool:
     group = staged.launch.rpartition("-")[0]
-    return order.launches.get(group, staged.launch) != staged.launch or staged.used_at < time.time() - ABANDONED
+    return order.launches.get(group, staged.launch) != staged.launch or staged.used_at < time.time() - ABANDONED_SECONDS
 
 
-def _by_last_use(found: list[_Copy]) -> list[tuple[float, _Copy]]:
+def _sort_by_last_use(copies: list[_Copy]) -> list[tuple[float, _Copy]]:
     """Sort for eviction. A block is useless without those before it, so they count as used with it and go after it."""
-    parents = {one.path.parent.name: one.parent for one in found}
-    used: dict[str, tuple[float, int]] = {}
-    for one in sorted(found, key=lambda one: -one.used_at):
-        name = one.path.parent.name
+    parents = {copy.path.parent.name: copy.parent for copy in copies}
+    sort_keys: dict[str, tuple[float, int]] = {}
+    for copy in sorted(copies, key=lambda copy: -copy.used_at):
+        name = copy.path.parent.name
         chain = []
-        while name in parents and name not in used:
-            used[name] = one.used_at, 0
+        while name in parents and name not in sort_keys:
+            sort_keys[name] = copy.used_at, 0
             chain.append(name)
             name = parents[name]
-        above = used.get(name, (0.0, 0))[1]
+        parent_rank = sort_keys.get(name, (0.0, 0))[1]
         for depth, link in enumerate(reversed(chain), start=1):
-            used[link] = one.used_at, above - depth
-    return [(used[one.path.parent.name][0], one) for one in sorted(found, key=lambda one: used[one.path.parent.name])]
+            sort_keys[link] = copy.used_at, parent_rank - depth
+    return [
+        (sort_keys[copy.path.parent.name][0], copy)
+        for copy in sorted(copies, key=lambda copy: sort_keys[copy.path.parent.name])
+    ]
 
 
 def _is_bad(copy: _Copy) -> bool:
@@ -120,23 +125,23 @@ def _is_bad(copy: _Copy) -> bool:
     return False
 
 
-def _to_remove(found: list[_Copy], bad: set[Path], order: Order) -> dict[Path, str]:
+def _choose_removals(copies: list[_Copy], bad: set[Path], order: Order) -> dict[Path, str]:
     """Return the copies to delete, each with its reason."""
-    gone = dict.fromkeys(bad, "corrupt")
-    gone |= {one.path: "dropped" for one in found if one.launch in order.drop or "*" in order.drop}
-    kept = _by_last_use([one for one in found if one.path not in gone])
-    total = sum(one.size for _, one in kept)
+    removals = dict.fromkeys(bad, "corrupt")
+    removals |= {copy.path: "dropped" for copy in copies if copy.launch in order.drop or "*" in order.drop}
+    candidates = _sort_by_last_use([copy for copy in copies if copy.path not in removals])
+    total = sum(copy.size for _, copy in candidates)
     limit = min(order.size, total + blocks.free_bytes(Path(order.folder)))
-    most = limit * EVICT_TO if order.size and total > limit * EVICT_ABOVE else total
+    target_bytes = limit * EVICT_TO if order.size and total > limit * EVICT_ABOVE else total
     oldest = time.time() - order.max_age if order.max_age else 0.0
-    for used_at, one in kept:
-        if used_at < oldest or total > most:
-            gone[one.path] = "expired" if used_at < oldest else "evicted"
-            total -= one.size
-    return gone
+    for used_at, copy in candidates:
+        if used_at < oldest or total > target_bytes:
+            removals[copy.path] = "expired" if used_at < oldest else "evicted"
+            total -= copy.size
+    return removals
 
 
-def _recent(order: Order) -> dict[str, Any]:
+def _read_recent_usage(order: Order) -> dict[str, Any]:
     """Return the last sweep's usage if it stands in for this one. A large store is swept less often."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         usage = json.loads(Path(order.folder, blocks.USAGE).read_bytes())
@@ -150,29 +155,31 @@ def sweep(order: Order) -> dict[str, Any]:
     folder = Path(order.folder)
     began = time.time()
     blocks.check_private(folder)
-    staged = [_copy(*file) for file in _children(folder / blocks.STAGING, blocks.FILE, files=True)]
-    orphans = [one for one in staged if _orphaned(one, order)]
+    staged = [_describe_copy(*file) for file in _children(folder / blocks.STAGING, blocks.FILE, files=True)]
+    orphans = [copy for copy in staged if _is_orphan(copy, order)]
     report: dict[str, Any] = {"writing": len(staged) - len(orphans)}
-    usage = {} if order.drop else _recent(order)
-    found, empty = ([], []) if usage else _published(folder)
-    bad = {one.path for one in found if order.verify and _is_bad(one)}
+    usage = {} if order.drop else _read_recent_usage(order)
+    copies, empty_records = ([], []) if usage else _list_published(folder)
+    bad = {copy.path for copy in copies if order.verify and _is_bad(copy)}
     if order.clean:
-        for one in orphans:
-            one.path.unlink(missing_ok=True)
-        for record in empty:
+        for copy in orphans:
+            copy.path.unlink(missing_ok=True)
+        for record in empty_records:
             with contextlib.suppress(OSError):
                 record.rmdir()
-        gone = _to_remove(found, bad, order)
-        for path in gone:
+        removals = _choose_removals(copies, bad, order)
+        for path in removals:
             blocks.remove(path)
-        report["removed"] = Counter(gone.values()) + Counter(orphan=len(orphans) + len(empty))
-        report["freed"] = sum(one.size for one in orphans) + sum(one.size for one in found if one.path in gone)
-        found = [one for one in found if one.path not in gone]
+        report["removed"] = Counter(removals.values()) + Counter(orphan=len(orphans) + len(empty_records))
+        report["freed"] = sum(copy.size for copy in orphans) + sum(
+            copy.size for copy in copies if copy.path in removals
+        )
+        copies = [copy for copy in copies if copy.path not in removals]
     else:
-        report |= {"orphans": len(orphans) + len(empty), "corrupt": sorted(map(str, bad))}
+        report |= {"orphans": len(orphans) + len(empty_records), "corrupt": sorted(map(str, bad))}
     if not usage:
-        usage = {"blocks": len(found), "bytes": sum(one.size for one in found)}
-        report["by_identity"] = Counter(one.identity for one in found)
+        usage = {"blocks": len(copies), "bytes": sum(copy.size for copy in copies)}
+        report["by_identity"] = Counter(copy.identity for copy in copies)
         if order.clean:
             _record_usage(folder, usage | {"swept_at": time.time(), "seconds": time.time() - began})
     return report | usage
@@ -192,19 +199,19 @@ def _record_usage(folder: Path, usage: dict[str, Any]) -> None:
 
 def _create(folder: Path, uid: int, gid: int) -> None:
     """Create the folder as its owner, which a file server that distrusts root requires, or else as root."""
-    me = os.geteuid()
+    own_uid = os.geteuid()
     try:
         os.seteuid(uid)
         try:
             folder.mkdir(mode=0o700)
         finally:
-            os.seteuid(me)
+            os.seteuid(own_uid)
     except PermissionError:
         folder.mkdir(mode=0o700)
         os.chown(folder, uid, gid, follow_symlinks=False)
 
 
-def _enter(order: Order) -> None:
+def _become_owner(order: Order) -> None:
     """Create the folder if the order says so, and become its owner."""
     folder = Path(order.folder)
     if order.owner:
@@ -220,10 +227,10 @@ def _enter(order: Order) -> None:
 if __name__ == "__main__":
     os.umask(0o077)
     os.nice(10)
-    given = Order(**json.load(sys.stdin))
+    stdin_order = Order(**json.load(sys.stdin))
     try:
-        _enter(given)
-        json.dump(sweep(given), sys.stdout)
+        _become_owner(stdin_order)
+        json.dump(sweep(stdin_order), sys.stdout)
     except OSError as error:
         hint = " (under systemd, add it to infctl-noded's ReadWritePaths)" * (error.errno == errno.EROFS)
         sys.exit(f"{error.filename}: {error.strerror}{hint}" if error.filename else str(error))

@@ -66,7 +66,7 @@ class _Threads:
 
     @property
     def paused(self) -> bool:
-        return time.monotonic() < self._paused_until or not all(one.done() for one in self._stuck)
+        return time.monotonic() < self._paused_until or not all(future.done() for future in self._stuck)
 
     def pause(self) -> None:
         self._paused_until = time.monotonic() + PAUSE
@@ -89,8 +89,8 @@ class _Threads:
                     raise _Slow(f"no answer within {self._timeout:g} s")
                 yield running.popleft().result()
         finally:
-            for one in running:
-                one.cancel()
+            for future in running:
+                future.cancel()
 
     def call(self, job: Callable[[], T]) -> T:
         return next(self.run(iter([job])))
@@ -106,7 +106,7 @@ class Tier:
         self._settings = settings
         self._folder = Path(settings.folder)
         self._prefill_rate = prefill_rate
-        self._first = first
+        self._is_first_rank = first
         self._reads = _Threads(settings.timeout)
         self._writes = _Threads(settings.timeout * _WRITE_TIMEOUTS)
         self._protector = futures.ThreadPoolExecutor(1, "infctl-kv")
@@ -119,15 +119,15 @@ class Tier:
 
     def present(self, keys: Sequence[str], *, prefix: bool = True) -> list[bool]:
         """Check which blocks are published. With `prefix`, all after the first missing one count as missing."""
-        found: list[bool] = []
+        presence: list[bool] = []
         if not self._reads.paused:
-            with self._guarded():
+            with self._count_failures():
                 self._reads.call(partial(blocks.check_private, self._folder))
-                for there in self._reads.run(partial(blocks.copies, self._record(key)) for key in keys):
-                    if prefix and not there:
+                for copies in self._reads.run(partial(blocks.copies, self._record_path(key)) for key in keys):
+                    if prefix and not copies:
                         break
-                    found.append(bool(there))
-        return found + [False] * (len(keys) - len(found))
+                    presence.append(bool(copies))
+        return presence + [False] * (len(keys) - len(presence))
 
     def load(self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None]) -> int:
         """Call `use` with the index and KV of each leading block that is intact, and return their number.
@@ -138,7 +138,7 @@ class Tier:
         began = time.monotonic()
         rate = self._prefill_rate()
         if not self._reads.paused:
-            with self._guarded():
+            with self._count_failures():
                 self._reads.call(partial(blocks.check_private, self._folder))
                 # One for each read in flight. They belong to this call, so a late read cannot reach another's KV.
                 buffers = cycle(memoryview(bytearray(size)) for _ in range(_THREADS))
@@ -147,11 +147,11 @@ class Tier:
                         break
                     use(loaded, data)
                     loaded += 1
-                    late = time.monotonic() - began - self._settings.timeout / 4
-                    if rate and tokens and late > max(loaded, _THREADS) * tokens / rate:
+                    elapsed = time.monotonic() - began - self._settings.timeout / 4
+                    if rate and tokens and elapsed > max(loaded, _THREADS) * tokens / rate:
                         self._reads.pause()
                         raise _Slow("loading is slower than computing")
-        tokens *= self._first
+        tokens *= self._is_first_rank
         self._count(reused=loaded * tokens, recomputed=(len(keys) - loaded) * tokens)
         self._report(COUNTS, self.counts)
         return loaded
@@ -162,20 +162,20 @@ class Tier:
         given_up = threading.Event()
 
         def jobs(room: float) -> Iterator[Callable[[], int]]:
-            for index, (key, before) in enumerate(zip(keys, (after, *keys), strict=False)):
-                parent = self._record(before).name if before else blocks.NO_PARENT
+            for index, (key, parent_key) in enumerate(zip(keys, (after, *keys), strict=False)):
+                parent = self._record_path(parent_key).name if parent_key else blocks.NO_PARENT
                 yield partial(self._write, key, parent, data(index), room, given_up)
 
         if not self._writes.paused:
-            with self._guarded():
+            with self._count_failures():
                 try:
-                    for written in self._writes.run(jobs(self._writes.call(self._room))):
+                    for written in self._writes.run(jobs(self._writes.call(self._measure_room))):
                         saved += 1
-                        self._count(written=tokens * self._first * written)
+                        self._count(written=tokens * self._is_first_rank * written)
                 finally:
                     given_up.set()  # the engine may now reuse the memory that late writes still read
             self._report(COUNTS, self.counts)
-            if self.times.published(keys[:saved]) and self._first:
+            if self.times.published(keys[:saved]) and self._is_first_rank:
                 self._report(PUBLISHED, self.times.seconds)
         return saved
 
@@ -187,10 +187,10 @@ class Tier:
     def _postdate(self, prompts: Iterable[Iterable[str]]) -> None:
         """Date each prompt's last stored block ahead. A sweep counts the blocks before it as used at that time too."""
         used_at = time.time() + _PROTECT_SECONDS
-        with self._guarded():
+        with self._count_failures():
             blocks.check_private(self._folder)
             for keys in prompts:
-                stored = (copy for key in keys for copy in blocks.copies(self._record(key)))
+                stored = (copy for key in keys for copy in blocks.copies(self._record_path(key)))
                 if last_copy := next(stored, None):
                     with contextlib.suppress(FileNotFoundError):
                         os.utime(last_copy, (used_at, used_at))
@@ -201,12 +201,12 @@ class Tier:
         self._count(unsupported=1)
         self._report(COUNTS, self.counts)
 
-    def _record(self, key: str) -> Path:
+    def _record_path(self, key: str) -> Path:
         identity = self._settings.identity
         return blocks.record_of(self._folder, identity, blocks.name_of(identity, key))
 
     def _read(self, key: str, buffer: memoryview) -> memoryview | None:
-        for copy in blocks.copies(self._record(key)):
+        for copy in blocks.copies(self._record_path(key)):
             try:
                 data = blocks.read(copy, buffer)
             except FileNotFoundError:
@@ -220,7 +220,7 @@ class Tier:
             return data
         return None
 
-    def _room(self) -> float:
+    def _measure_room(self) -> float:
         """Return how many bytes this rank may write between the last sweep and the next."""
         blocks.check_private(self._folder)
         try:
@@ -235,7 +235,7 @@ class Tier:
         return min(self._settings.size - used, self._written + blocks.free_bytes(self._folder))
 
     def _write(self, key: str, parent: str, data: memoryview, room: float, given_up: threading.Event) -> bool:
-        record = self._record(key)
+        record = self._record_path(key)
         if blocks.copies(record):
             return False
         with self._lock:
@@ -245,7 +245,7 @@ class Tier:
         return blocks.write(self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set())
 
     @contextlib.contextmanager
-    def _guarded(self) -> Iterator[None]:
+    def _count_failures(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:
@@ -256,9 +256,9 @@ class Tier:
                 self._logged_at = time.monotonic()
                 log.warning("infctl: going on without the KV store (%s): %s", reason, error)
 
-    def _count(self, **more: int) -> None:
+    def _count(self, **increments: int) -> None:
         with self._lock:
-            self.counts.update(more)
+            self.counts.update(increments)
 
     def _report(self, name: str, numbers: Mapping[str, float]) -> None:
         """Leave the numbers for the daemon on the local disk, which works when the store does not."""

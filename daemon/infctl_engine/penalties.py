@@ -17,8 +17,8 @@ def reset_history(original: Original, pool: Any, reqs: Any, *args: Any, **kwargs
                 continue
             pool.pending_init[index][:0] = carried(req)
             # The history also counts towards min_new_tokens, from which the gateway has already subtracted it.
-            if (least := req.sampling_params.min_new_tokens) and (params := pool.pending_params.get(index)):
-                pool.pending_params[index] = params._replace(min_new_tokens=least + len(carried(req)))
+            if (min_new_tokens := req.sampling_params.min_new_tokens) and (params := pool.pending_params.get(index)):
+                pool.pending_params[index] = params._replace(min_new_tokens=min_new_tokens + len(carried(req)))
     return result
 
 
@@ -45,14 +45,14 @@ def _fill_row(orchestrator: Any, row: int, req: Any, lag: int) -> None:
     counts = Counter(token for token in req.origin_input_ids[end - len(carried(req)) : end] if token < req.vocab_size)
     ids = torch.tensor(list(counts), dtype=torch.int64, device=orchestrator.device)
     params = req.sampling_params
-    used = orchestrator.penalizers
-    if (one := used[penaltylib.BatchedRepetitionPenalizer]).is_prepared():
-        one.cumulated_repetition_penalties[row, ids] = params.repetition_penalty
-    if (one := used[penaltylib.BatchedPresencePenalizer]).is_prepared():
-        one.cumulated_presence_penalties[row, ids] = params.presence_penalty
-    if (one := used[penaltylib.BatchedFrequencyPenalizer]).is_prepared():
+    penalizers = orchestrator.penalizers
+    if (penalizer := penalizers[penaltylib.BatchedRepetitionPenalizer]).is_prepared():
+        penalizer.cumulated_repetition_penalties[row, ids] = params.repetition_penalty
+    if (penalizer := penalizers[penaltylib.BatchedPresencePenalizer]).is_prepared():
+        penalizer.cumulated_presence_penalties[row, ids] = params.presence_penalty
+    if (penalizer := penalizers[penaltylib.BatchedFrequencyPenalizer]).is_prepared():
         times = torch.tensor(list(counts.values()), dtype=torch.float32, device=ids.device)
-        one.cumulated_frequency_penalties[row, ids] = times * params.frequency_penalty
+        penalizer.cumulated_frequency_penalties[row, ids] = times * params.frequency_penalty
 
 
 def count_last_tokens(original: Original, batch: Any) -> Any:

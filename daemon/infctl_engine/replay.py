@@ -32,12 +32,12 @@ def restoring(req: Any) -> Iterator[None]:
         (getattr(req, "customized_info", None) or {}).pop(RECEIPT, None)
 
 
-def _count(req: Any) -> Any:
+def _carried_count(req: Any) -> Any:
     params = getattr(getattr(req, "sampling_params", None), "custom_params", None)
     return params.get(COUNT) if isinstance(params, dict) else None
 
 
-def _fits(req: Any, k: Any) -> bool:
+def _is_valid_count(req: Any, k: Any) -> bool:
     """Check that k counts tokens after the prompt. An image's padding is outside the vocabulary."""
     ids = req.origin_input_ids
     return type(k) is int and 0 < k < len(ids) and min(ids[-k:]) >= 0 and max(ids[-k:]) < req.vocab_size
@@ -45,12 +45,12 @@ def _fits(req: Any, k: Any) -> bool:
 
 def _admit(req: Any) -> None:
     """Restore a replay, once it has a grammar object of its own or needs none."""
-    if (k := _count(req)) is None:
+    if (k := _carried_count(req)) is None:
         return
     with restoring(req):
         if req.to_finish is not None or req.finished():
             return
-        if not _fits(req, k):
+        if not _is_valid_count(req, k):
             req.set_finish_with_abort(f"infctl: {COUNT} is not a number of tokens after the prompt")
             return
         ids = req.origin_input_ids[-k:]
@@ -77,17 +77,17 @@ def look_up_grammar(original: Original, manager: Any, req: Any, *args: Any, **kw
 
     SGLang chooses some grammars by how the prompt ends, so it sees the prompt alone meanwhile.
     """
-    if (k := _count(req)) is None:
+    if (k := _carried_count(req)) is None:
         return original(manager, req, *args, **kwargs)
-    whole = prompt = None
+    input_ids = prompt = None
     with restoring(req):
-        if _fits(req, k):
-            whole = req.origin_input_ids
+        if _is_valid_count(req, k):
+            input_ids = req.origin_input_ids
             prompt = req.origin_input_ids[:-k]
             req.origin_input_ids = prompt
     queued = original(manager, req, *args, **kwargs)
     if prompt is not None and req.origin_input_ids is prompt:  # an abort replaces the ids
-        req.origin_input_ids = whole
+        req.origin_input_ids = input_ids
     if not queued:
         _admit(req)
     return queued
@@ -107,12 +107,12 @@ def check_stop(original: Original, req: Any, *args: Any, **kwargs: Any) -> Any:
         return original(req, *args, **kwargs)
     with restoring(req):
         if req.sampling_params.stop_regex_strs:
-            own = req.output_ids
-            req.output_ids = ids + own
+            output_ids = req.output_ids
+            req.output_ids = ids + output_ids
             try:
                 stopped = original(req, *args, **kwargs)
             finally:
-                req.output_ids = own
+                req.output_ids = output_ids
             if stopped and req.finished_len is not None:
                 req.finished_len -= len(ids)
             return stopped

@@ -57,7 +57,7 @@ async def generate(generation: GenerateReqInput, request: Request) -> Response:
         generation.sampling_params.setdefault("custom_params", {})[COUNT] = sum(options.steps)
     trace = {name: request.headers[name] for name in ("traceparent", "tracestate") if name in request.headers}
     generation.external_trace_header = trace or None
-    events = _events(request.app.state.openai_serving_chat, generation, options)
+    events = _stream_events(request.app.state.openai_serving_chat, generation, options)
     return _EventStream(events, media_type="text/event-stream")
 
 
@@ -65,13 +65,13 @@ def _refusal(message: str) -> Response:
     return Response(_encode({"error": {"message": message}}), 400, media_type="application/json")
 
 
-async def _events(serving: Any, generation: Any, options: Options) -> AsyncGenerator[bytes, None]:
+async def _stream_events(serving: Any, generation: Any, options: Options) -> AsyncGenerator[bytes, None]:
     rid = generation.rid
     try:
         async with contextlib.AsyncExitStack() as stack:
             feed = None
             if options.parser_state:
-                parser = _parser(serving, generation, options)
+                parser = _make_parser(serving, generation, options)
                 stack.callback(parser.close)
                 feed = TokenFeed(parser, generation.input_ids, options)
             outputs = serving.tokenizer_manager.generate_request(generation, None)
@@ -88,7 +88,7 @@ async def _events(serving: Any, generation: Any, options: Options) -> AsyncGener
     yield _DONE
 
 
-def _parser(serving: Any, generation: Any, options: Options) -> chat.SglangParser:
+def _make_parser(serving: Any, generation: Any, options: Options) -> chat.SglangParser:
     try:
         return chat.SglangParser(serving, generation, options.parser_state)
     except Exception as error:

@@ -81,8 +81,8 @@ class TokenFeed:
         text = self._decode(self._parser.trim_stop(ids, finish) if ids else [], is_last=True)
         stop = finish.get("matched")
         if isinstance(stop, str):
-            _, found, after = "".join([*(piece for _, piece in steps), text]).partition(stop)
-            while len(text) < len(found + after):
+            _, matched_stop, after = "".join([*(piece for _, piece in steps), text]).partition(stop)
+            while len(text) < len(matched_stop + after):
                 group, piece = steps.pop()
                 ids = group + ids
                 text = piece + text

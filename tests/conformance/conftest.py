@@ -97,12 +97,12 @@ def start_sim(model: Path, tmp_path: Path) -> Iterator[Start]:
     """Provide a function that starts simulators with custom flags. Kill them after the test."""
     running: list[Sim] = []
 
-    def go(*flags: str, ready: bool = True) -> Sim:
+    def start_one(*flags: str, ready: bool = True) -> Sim:
         running.append(launch(model, tmp_path, *flags))
         if ready:
             wait_ready(running[-1])
         return running[-1]
 
-    yield go
+    yield start_one
     for sim in running:
         sim.end()

@@ -49,9 +49,9 @@ _SGLANG = [
 ]  # fmt: skip
 
 
-def command(kind: str, model: Path, port: int, more: Sequence[str] = ()) -> list[str]:
+def command(kind: str, model: Path, port: int, flags: Sequence[str] = ()) -> list[str]:
     """The command line of one engine."""
-    tail = ["--model-path", str(model), "--port", str(port), *_COMMON, *more]
+    tail = ["--model-path", str(model), "--port", str(port), *_COMMON, *flags]
     if kind == "sim":
         return [sys.executable, "-m", "infctl_daemon.engine.sim", *tail, "--sim-decode-seconds", "0.01", "--sim-recite"]
     return [str(SGLANG_PYTHON), "-m", "sglang.launch_server", *tail, *_SGLANG]
@@ -148,7 +148,7 @@ def _state(pid: int) -> str | None:
 
 def children(pid: int) -> dict[str, int]:
     """Ranks and detokenizer of an engine, by their titles."""
-    found: dict[str, int] = {}
+    pids: dict[str, int] = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
@@ -161,20 +161,22 @@ def children(pid: int) -> dict[str, int]:
             continue
         rank = re.match(r"(?:sim|sglang)::scheduler(?:_TP(\d+))?", title)
         if rank:
-            found[rank[1] or "0"] = int(entry.name)
+            pids[rank[1] or "0"] = int(entry.name)
         elif re.match(r"(?:sim|sglang)::detokenizer", title):
-            found["detokenizer"] = int(entry.name)
-    return found
+            pids["detokenizer"] = int(entry.name)
+    return pids
 
 
-def launch(kind: str, model: Path, folder: Path, *more: str, diagnostics: bool = False, plugin: bool = False) -> Engine:
+def launch(
+    kind: str, model: Path, folder: Path, *flags: str, diagnostics: bool = False, plugin: bool = False
+) -> Engine:
     """Start an engine without waiting for it."""
     env = environment(kind, diagnostics=diagnostics)
     port = free_port()
     log = folder / f"{kind}-{port}.log"
     with log.open("wb") as out:
         process = subprocess.Popen(
-            command(kind, model, port, more),
+            command(kind, model, port, flags),
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,

@@ -80,7 +80,7 @@ ADMIN_CALLS = ("abort", "weights", "continue", "adapter-load")
 OPEN_CALLS = ("no-key",)
 
 
-def shown(content: dict[str, Any] | str | None) -> Any:
+def abbreviate(content: dict[str, Any] | str | None) -> Any:
     """The request as it is kept: a long prompt by its length."""
     if isinstance(content, dict) and len(content.get("input_ids", ())) > 100:
         return {**content, "input_ids": f"{len(content['input_ids'])} times {content['input_ids'][0]}"}
@@ -104,12 +104,12 @@ def record(engine: Engine, names: list[str]) -> None:
             method, path, content = CALLS[name]
             answer = send(client, name, API_KEY, ADMIN_KEY)
             body = re.sub(r'/[^"\' ]*/(?:models/[^"/]+|site-packages/[^"\\]*?\.py)', "MODEL", answer.text)
-            kept = ("content-type", "transfer-encoding", "server", "allow")
+            header_names = ("content-type", "transfer-encoding", "server", "allow")
             sample = {
                 "sglang": version,
-                "request": {"method": method, "path": path, "body": shown(content)},
+                "request": {"method": method, "path": path, "body": abbreviate(content)},
                 "status": answer.status_code,
-                "headers": {k: v for k, v in answer.headers.items() if k in kept},
+                "headers": {k: v for k, v in answer.headers.items() if k in header_names},
                 "body": body,
             }
             text = json.dumps(sample, indent=1, ensure_ascii=False) + "\n"

@@ -20,11 +20,11 @@ GREEDY = {"temperature": 0, "max_new_tokens": 60}
 class Sim(Engine):
     admin_port: int = 0
 
-    def fault(self, **what: object) -> None:
-        answer = httpx.post(f"http://127.0.0.1:{self.admin_port}/fault", json=what, timeout=30)
+    def fault(self, **fields: object) -> None:
+        answer = httpx.post(f"http://127.0.0.1:{self.admin_port}/fault", json=fields, timeout=30)
         assert answer.status_code == 200, answer.text
 
-    def say(self, n: int = 8) -> list[int]:
+    def generate(self, n: int = 8) -> list[int]:
         body = {**BODY, "stream": False, "sampling_params": {**GREEDY, "max_new_tokens": n}}
         return list(httpx.post(self.url + "/generate", json=body, timeout=60).json()["output_ids"])
 
@@ -35,11 +35,11 @@ Start = Callable[..., Sim]
 def launch(model: Path, folder: Path, *flags: str) -> Sim:
     port, admin = free_ports(2)
     log = folder / f"{port}.log"
-    words = ["--model-path", str(model), "--port", str(port), "--sim-admin-port", str(admin)]
-    words += ["--sim-decode-seconds", "0.01", "--sim-load-seconds", "0.05", *flags]
+    arguments = ["--model-path", str(model), "--port", str(port), "--sim-admin-port", str(admin)]
+    arguments += ["--sim-decode-seconds", "0.01", "--sim-load-seconds", "0.05", *flags]
     with log.open("wb") as out:
         process = subprocess.Popen(
-            [sys.executable, "-m", "infctl_daemon.engine.sim", *words],
+            [sys.executable, "-m", "infctl_daemon.engine.sim", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,

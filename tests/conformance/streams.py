@@ -111,7 +111,7 @@ async def loads(engine: Engine) -> dict[str, Any]:
     return dict(answer["loads"][0])
 
 
-async def standing(engine: Engine, seconds: float = 1.7) -> dict[str, Any]:
+async def wait_for_stall(engine: Engine, seconds: float = 1.7) -> dict[str, Any]:
     """The load once its time has stood still for so long; an engine that turns moves it every second at least. On a
     busy machine what was under way when a rank was frozen may be told late."""
     last = await loads(engine)

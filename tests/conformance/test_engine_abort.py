@@ -13,9 +13,9 @@ CUT = ["id", "finish_reason", "weight_version", "e2e_latency", "weight_versions"
 CUT += ["response_sent_to_client_ts"]
 
 
-async def abort(engine: Engine, **what: object) -> None:
+async def abort(engine: Engine, **fields: object) -> None:
     async with engine.admin() as client:
-        answer = await client.post("/abort_request", json=what)
+        answer = await client.post("/abort_request", json=fields)
     assert (answer.status_code, answer.content) == (200, b"")
 
 
@@ -29,16 +29,16 @@ def after(n: int, engine: Engine, rid: str):
 
 async def test_abort_of_a_running_request_ends_its_stream_at_once(engine: Engine):
     rid = fresh_rid("ab")
-    got = await stream(engine, body(rid, max_new=1500), on_frame=after(4, engine, rid))
-    assert got.finish == ABORTED
-    assert list(got.finish) == ["type", "message", "status_code", "err_type"]
-    assert got.done
-    assert 4 <= len(got.ids) < 1400
-    assert got.last["meta_info"]["completion_tokens"] == len(got.ids)
-    assert "prompt_tokens" in got.last["meta_info"]
+    response = await stream(engine, body(rid, max_new=1500), on_frame=after(4, engine, rid))
+    assert response.finish == ABORTED
+    assert list(response.finish) == ["type", "message", "status_code", "err_type"]
+    assert response.done
+    assert 4 <= len(response.ids) < 1400
+    assert response.last["meta_info"]["completion_tokens"] == len(response.ids)
+    assert "prompt_tokens" in response.last["meta_info"]
 
 
-async def test_abort_of_a_whole_answer_gives_what_there_is(engine: Engine):
+async def test_abort_returns_partial_answer(engine: Engine):
     await quiet(engine)  # the load may still show the previous test's request
     rid = fresh_rid("abw")
     task = asyncio.create_task(call(engine, body(rid, max_new=1500, stream=False)))
@@ -62,11 +62,11 @@ async def test_abort_of_an_unknown_or_empty_rid_is_ignored(engine: Engine):
             await abort(engine, rid="")
             await abort(engine, rid="never-seen")
 
-    got = await stream(engine, body(rid, max_new=8), on_frame=on_frame)
-    assert got.finish == {"type": "length", "length": 8}
+    response = await stream(engine, body(rid, max_new=8), on_frame=on_frame)
+    assert response.finish == {"type": "length", "length": 8}
 
 
-async def test_abort_of_a_live_rid_takes_along_every_rid_it_is_a_prefix_of(engine: Engine):
+async def test_abort_matches_by_prefix(engine: Engine):
     short = fresh_rid("pre")
     flows = asyncio.Event()
 
@@ -78,13 +78,13 @@ async def test_abort_of_a_live_rid_takes_along_every_rid_it_is_a_prefix_of(engin
             await flows.wait()
             await abort(engine, rid=short)
 
-    one, two, other = await asyncio.gather(
+    first, second, other = await asyncio.gather(
         stream(engine, body(short, max_new=1500), on_frame=on_frame),
         stream(engine, body(short + "-1", max_new=1500), on_frame=begun),
         stream(engine, body(fresh_rid("zz"), max_new=12)),
     )
-    assert one.finish == ABORTED
-    assert two.finish == ABORTED
+    assert first.finish == ABORTED
+    assert second.finish == ABORTED
     assert other.finish["type"] == "length"
 
 
@@ -99,10 +99,10 @@ async def test_abort_all(engine: Engine):
             await flows.wait()
             await abort(engine, abort_all=True)
 
-    one, two = await asyncio.gather(
+    first, second = await asyncio.gather(
         stream(engine, body(max_new=1500), on_frame=on_frame), stream(engine, body(max_new=1500), on_frame=begun)
     )
-    assert one.finish == two.finish == ABORTED
+    assert first.finish == second.finish == ABORTED
 
 
 async def test_client_that_leaves_is_aborted(engine: Engine):
@@ -129,40 +129,40 @@ async def test_client_that_leaves_is_aborted(engine: Engine):
 async def test_live_rid_is_refused(engine: Engine):
     rid = fresh_rid("dup")
     message = f"Duplicate request ID detected: {rid}"
-    seen: list[httpx.Response] = []
+    duplicates: list[httpx.Response] = []
 
     async def on_frame(count: int) -> None:
         if count == 2:
-            seen.append(await call(engine, body(rid, max_new=2, stream=False)))
+            duplicates.append(await call(engine, body(rid, max_new=2, stream=False)))
             await abort(engine, rid=rid)
 
-    got = await stream(engine, body(rid, max_new=1500), on_frame=on_frame)
-    assert seen[0].status_code == 400
-    assert seen[0].json() == {"error": {"message": message}}
-    assert got.finish == ABORTED
+    response = await stream(engine, body(rid, max_new=1500), on_frame=on_frame)
+    assert duplicates[0].status_code == 400
+    assert duplicates[0].json() == {"error": {"message": message}}
+    assert response.finish == ABORTED
     again = await call(engine, body(rid, max_new=2, stream=False))
     assert finish_of(again.json()) == {"type": "length", "length": 2}
 
 
-async def test_refused_stream_aborts_the_live_one_of_that_rid_two_seconds_later(engine: Engine):
+async def test_stream_end_aborts_its_rid_later(engine: Engine):
     """The end of any stream aborts its rid two seconds later, whoever has it then: never use a rid twice."""
     rid = fresh_rid("dup")
     expected = {"message": f"Duplicate request ID detected: {rid}", "type": "invalid_request_error"}
-    seen: list[Stream] = []
-    asked: list[float] = []
+    duplicates: list[Stream] = []
+    sent_at: list[float] = []
 
     async def on_frame(count: int) -> None:
         if count == 2:
-            asked.append(time.monotonic())  # before its end, which we may see late
-            seen.append(await stream(engine, body(rid, max_new=2)))
+            sent_at.append(time.monotonic())  # before its end, which we may see late
+            duplicates.append(await stream(engine, body(rid, max_new=2)))
 
-    got = await stream(engine, body(rid, max_new=1500), on_frame=on_frame)
-    (second,) = seen
+    response = await stream(engine, body(rid, max_new=1500), on_frame=on_frame)
+    (second,) = duplicates
     assert second.status == 200
     assert second.frames == [{"error": {**expected, "code": 400, "retryable": False}}]
     assert second.done
-    assert got.finish == ABORTED
-    assert got.ended - asked[0] > 1.9
+    assert response.finish == ABORTED
+    assert response.ended - sent_at[0] > 1.9
 
 
 async def test_queue_full_and_abort_while_waiting(engine: Engine):

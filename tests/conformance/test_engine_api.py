@@ -44,7 +44,7 @@ async def test_health_and_ready_are_open_and_the_rest_needs_the_key(engine: Engi
         assert (await client.get("/v1/loads")).status_code == 401
 
 
-async def test_each_key_opens_its_own_doors_only(engine: Engine):
+async def test_api_key_and_admin_key_are_separate(engine: Engine):
     async with engine.client(API_KEY) as client:
         assert (await client.get("/ping")).status_code == 200
         assert (await client.post("/abort_request", json={"rid": "x"})).status_code == 401
@@ -80,48 +80,48 @@ async def test_bodies_need_the_json_content_type(engine: Engine):
 
 async def test_model_info(engine: Engine):
     async with engine.client() as client:
-        got = (await client.get("/model_info")).json()
+        reply = (await client.get("/model_info")).json()
         old = (await client.get("/get_model_info")).json()
-    assert got == old
-    assert got["served_model_name"] == NAME
-    assert got["weight_version"] == REVISION
-    assert got["is_generation"] is True
-    assert got["disaggregation_mode"] == "null"
-    assert got["preferred_sampling_params"] is None
+    assert reply == old
+    assert reply["served_model_name"] == NAME
+    assert reply["weight_version"] == REVISION
+    assert reply["is_generation"] is True
+    assert reply["disaggregation_mode"] == "null"
+    assert reply["preferred_sampling_params"] is None
 
 
 async def test_server_info(engine: Engine):
     async with engine.client() as client:
-        got = (await client.get("/server_info")).json()
-    assert got["weight_version"] == REVISION
-    assert (got["tp_size"], got["random_seed"], got["port"]) == (1, 1, engine.port)
-    assert got["incremental_streaming_output"] is False
-    assert isinstance(got["internal_states"], list)
-    assert got["version"].count(".") >= 2
-    assert got["stream_interval"] == 1
+        reply = (await client.get("/server_info")).json()
+    assert reply["weight_version"] == REVISION
+    assert (reply["tp_size"], reply["random_seed"], reply["port"]) == (1, 1, engine.port)
+    assert reply["incremental_streaming_output"] is False
+    assert isinstance(reply["internal_states"], list)
+    assert reply["version"].count(".") >= 2
+    assert reply["stream_interval"] == 1
 
 
 async def test_models(engine: Engine):
     async with engine.client() as client:
-        got = (await client.get("/v1/models")).json()
-        one = await client.get(f"/v1/models/{NAME}")
-        none = await client.get("/v1/models/other")
-    (card,) = got["data"]
+        reply = (await client.get("/v1/models")).json()
+        known_model = await client.get(f"/v1/models/{NAME}")
+        unknown_model = await client.get("/v1/models/other")
+    (card,) = reply["data"]
     assert list(card) == ["id", "object", "created", "owned_by", "root", "parent", "max_model_len"]
-    assert (got["object"], card["id"], card["max_model_len"]) == ("list", NAME, CONTEXT)
-    assert one.status_code == 200
-    assert one.json()["id"] == NAME
-    assert none.status_code == 404
-    assert none.json()["error"]["code"] == "model_not_found"
+    assert (reply["object"], card["id"], card["max_model_len"]) == ("list", NAME, CONTEXT)
+    assert known_model.status_code == 200
+    assert known_model.json()["id"] == NAME
+    assert unknown_model.status_code == 404
+    assert unknown_model.json()["error"]["code"] == "model_not_found"
 
 
 async def test_text_to_ids_and_back(engine: Engine):
     text = "the worker says: é, 漢字, 🙂\n"
     async with engine.client() as client:
-        got = (await client.post("/tokenize", json={"model": NAME, "prompt": text})).json()
-        assert list(got) == ["tokens", "count", "max_model_len"]
-        assert (got["count"], got["max_model_len"]) == (len(got["tokens"]), CONTEXT)
-        back = (await client.post("/detokenize", json={"tokens": got["tokens"]})).json()
+        reply = (await client.post("/tokenize", json={"model": NAME, "prompt": text})).json()
+        assert list(reply) == ["tokens", "count", "max_model_len"]
+        assert (reply["count"], reply["max_model_len"]) == (len(reply["tokens"]), CONTEXT)
+        back = (await client.post("/detokenize", json={"tokens": reply["tokens"]})).json()
         assert back == {"text": text}
         many = (await client.post("/v1/tokenize", json={"prompt": ["ab", "c"]})).json()
         assert many["count"] == [len(t) for t in many["tokens"]]
@@ -130,8 +130,8 @@ async def test_text_to_ids_and_back(engine: Engine):
 async def test_chat_to_ids(engine: Engine):
     chat = {"messages": [{"role": "user", "content": "hi"}]}
     async with engine.client() as client:
-        got = (await client.post("/tokenize", json=chat)).json()["tokens"]
-        back = await client.post("/detokenize", json={"tokens": got, "skip_special_tokens": False})
+        reply = (await client.post("/tokenize", json=chat)).json()["tokens"]
+        back = await client.post("/detokenize", json={"tokens": reply, "skip_special_tokens": False})
     assert back.json()["text"] == "<|user|>\nhi<|end|>\n<|assistant|>\n"
 
 
@@ -145,42 +145,42 @@ async def test_tokenize_needs_a_prompt_or_messages(engine: Engine):
 
 async def test_loads_move_when_idle(engine: Engine):
     await quiet(engine)
-    seen: set[float] = set()
+    timestamps: set[float] = set()
 
     async def moved() -> bool:
         load = await loads(engine)
-        seen.add(load["timestamp"])
+        timestamps.add(load["timestamp"])
         assert (load["num_running_reqs"], load["num_waiting_reqs"]) == (0, 0)
-        return len(seen) >= 3
+        return len(timestamps) >= 3
 
     await until(moved, 8, "the load time moves")
-    assert abs(max(seen) - time.time()) < 60
+    assert abs(max(timestamps) - time.time()) < 60
 
 
 async def test_loads_move_and_count_while_decoding(engine: Engine):
     await quiet(engine)
-    seen: list[dict] = []
+    snapshots: list[dict] = []
 
     async def on_frame(count: int) -> None:
         if count % 5 == 0:
-            seen.append(await loads(engine))
+            snapshots.append(await loads(engine))
 
     await stream(engine, body(max_new=200), on_frame=on_frame)
-    stamps = [s["timestamp"] for s in seen]
+    stamps = [s["timestamp"] for s in snapshots]
     assert stamps == sorted(stamps)
     assert len(set(stamps)) >= 2  # on a busy machine many frames come at once
-    assert any(s["num_running_reqs"] == 1 for s in seen)
-    assert max(s["num_used_tokens"] for s in seen) > 5
+    assert any(s["num_running_reqs"] == 1 for s in snapshots)
+    assert max(s["num_used_tokens"] for s in snapshots) > 5
 
 
 async def test_loads_shape(engine: Engine):
     async with engine.client() as client:
-        got = (await client.get("/v1/loads")).json()
+        reply = (await client.get("/v1/loads")).json()
     new = [] if engine.old else ["process_start_time"]
-    assert list(got) == ["timestamp", "version", "accelerator", "num_accelerators", *new, "loads"]
-    assert got["num_accelerators"] == 1
-    assert len(got["loads"]) == 1
-    assert got["loads"][0]["dp_rank"] == 0
+    assert list(reply) == ["timestamp", "version", "accelerator", "num_accelerators", *new, "loads"]
+    assert reply["num_accelerators"] == 1
+    assert len(reply["loads"]) == 1
+    assert reply["loads"][0]["dp_rank"] == 0
 
 
 async def test_calls_share_a_connection(engine: Engine):

@@ -12,17 +12,17 @@ PAIR = [[70, 71, 72], [80, 81, 82]]
 
 
 def batch(rid: Any = None, *, max_new: int = 4, stream: bool = False, ids: Any = PAIR, **more: Any) -> dict[str, Any]:
-    made = body("-", max_new=max_new, stream=stream, ids=ids, **more)
-    return {**made, "rid": rid}
+    request = body("-", max_new=max_new, stream=stream, ids=ids, **more)
+    return {**request, "rid": rid}
 
 
 async def alone(engine: Engine, ids: list[int], n: int) -> list[int]:
     return list((await call(engine, body(max_new=n, ids=ids, stream=False))).json()["output_ids"])
 
 
-def by_index(got: Stream) -> dict[int, list[dict[str, Any]]]:
+def by_index(response: Stream) -> dict[int, list[dict[str, Any]]]:
     out: dict[int, list[dict[str, Any]]] = {}
-    for frame in got.frames:
+    for frame in response.frames:
         assert list(frame) == ["text", "output_ids", "meta_info", "index"]
         out.setdefault(frame["index"], []).append(frame)
     return out
@@ -37,17 +37,17 @@ async def test_whole_batch_is_a_list_in_the_order_of_the_prompts(engine: Engine)
 
 
 async def test_frames_of_a_batch_carry_their_index(engine: Engine):
-    one = fresh_rid("ba")
-    two = fresh_rid("bb")
-    got = await stream(engine, batch([one, two], stream=True, max_new=6))
-    frames = by_index(got)
+    first = fresh_rid("ba")
+    second = fresh_rid("bb")
+    response = await stream(engine, batch([first, second], stream=True, max_new=6))
+    frames = by_index(response)
     assert set(frames) == {0, 1}
-    for index, rid in enumerate((one, two)):
+    for index, rid in enumerate((first, second)):
         assert all(f["meta_info"]["id"] == rid for f in frames[index])
         assert finish_of(frames[index][-1]) == {"type": "length", "length": 6}
         assert frames[index][-1]["output_ids"] == await alone(engine, PAIR[index], 6)
-    assert got.raw.count(b"data: [DONE]") == 1
-    assert got.done
+    assert response.raw.count(b"data: [DONE]") == 1
+    assert response.done
 
 
 async def test_a_batch_of_one_is_a_batch(engine: Engine):
@@ -64,14 +64,14 @@ async def test_several_answers_get_ids_of_their_own(engine: Engine):
     assert len(ids) == 2
     assert not any(i.startswith(rid) for i in ids)
     assert all(a["meta_info"]["cached_tokens"] == len(PAIR[0]) - 1 for a in answers)
-    got = by_index(await stream(engine, batch(rid, ids=PAIR[0], n=2, stream=True)))
-    assert set(got) == {0, 1}
+    response = by_index(await stream(engine, batch(rid, ids=PAIR[0], n=2, stream=True)))
+    assert set(response) == {0, 1}
 
 
-async def test_answers_of_a_prompt_stand_beside_each_other(engine: Engine):
+async def test_samples_of_a_prompt_are_adjacent(engine: Engine):
     answers = (await call(engine, batch(None, n=2))).json()
-    one, two = [await alone(engine, ids, 4) for ids in PAIR]
-    assert [a["output_ids"] for a in answers] == [one, one, two, two]
+    first, second = [await alone(engine, ids, 4) for ids in PAIR]
+    assert [a["output_ids"] for a in answers] == [first, first, second, second]
 
 
 async def test_each_prompt_has_its_own_parameters(engine: Engine):
@@ -79,10 +79,10 @@ async def test_each_prompt_has_its_own_parameters(engine: Engine):
     params = request["sampling_params"]
     request |= {"sampling_params": [params, {**params, "max_new_tokens": 2}]}
     request |= {"return_logprob": True, "top_logprobs_num": [1, 0]}
-    one, two = (await call(engine, request)).json()
-    assert (len(one["output_ids"]), len(two["output_ids"])) == (4, 2)
-    assert "output_top_logprobs" in one["meta_info"]
-    assert "output_top_logprobs" not in two["meta_info"]
+    first, second = (await call(engine, request)).json()
+    assert (len(first["output_ids"]), len(second["output_ids"])) == (4, 2)
+    assert "output_top_logprobs" in first["meta_info"]
+    assert "output_top_logprobs" not in second["meta_info"]
 
 
 async def test_zero_answers_are_refused(engine: Engine):
@@ -107,13 +107,13 @@ async def test_no_prompts(engine: Engine):
         (["same", "same"], "Duplicate request IDs detected within the request: ['same']"),
     ],
 )
-async def test_ids_that_cannot_be(engine: Engine, rid: list[str], message: str):
+async def test_invalid_rids_are_refused(engine: Engine, rid: list[str], message: str):
     answer = await call(engine, batch(rid))
     assert (answer.status_code, answer.json()) == (400, {"error": {"message": message}})
-    got = await stream(engine, batch(rid, stream=True))
+    response = await stream(engine, batch(rid, stream=True))
     error = {"message": message, "type": "invalid_request_error", "code": 400, "retryable": False}
-    assert got.frames == [{"error": error}]
-    assert got.done
+    assert response.frames == [{"error": error}]
+    assert response.done
 
 
 async def test_one_prompt_too_long_spoils_a_whole_batch(engine: Engine):
@@ -122,16 +122,16 @@ async def test_one_prompt_too_long_spoils_a_whole_batch(engine: Engine):
     answer = await call(engine, batch(fresh_rid("long"), ids=ids))
     assert answer.status_code == 400
     assert answer.json()["error"]["message"].startswith("Input length (4091 tokens) exceeds")
-    got = await stream(engine, batch(fresh_rid("long"), ids=ids, stream=True))
+    response = await stream(engine, batch(fresh_rid("long"), ids=ids, stream=True))
     if engine.old:
-        frames = by_index(got)
+        frames = by_index(response)
         assert finish_of(frames[0][-1]) == {"type": "length", "length": 4}
         assert finish_of(frames[1][-1])["status_code"] == 400
     else:
-        assert [frame["error"]["code"] for frame in got.frames] == [400]
+        assert [frame["error"]["code"] for frame in response.frames] == [400]
 
 
-async def test_a_burst_counts_against_the_queue_before_anything_of_it_runs(engine: Engine):
+async def test_burst_counts_against_queue_limit(engine: Engine):
     """Places in the batch are free, and still no more than the queue holds is taken."""
     await quiet(engine)
     ids = [[90, i] for i in range(MAX_RUNNING + MAX_QUEUED + 2)]
@@ -158,10 +158,10 @@ async def test_lists_that_do_not_fit_are_an_internal_error(engine: Engine, wrong
     async with engine.client() as client:
         answer = await client.post("/generate", json=wrong)
         assert (answer.status_code, answer.text) == (500, "Internal Server Error")
-    got = await stream(engine, {**wrong, "stream": True})
-    assert got.status == 200
-    assert got.broken
-    assert got.raw == []
+    response = await stream(engine, {**wrong, "stream": True})
+    assert response.status == 200
+    assert response.broken
+    assert response.raw == []
 
 
 async def test_different_numbers_of_answers_are_refused(engine: Engine):

@@ -7,7 +7,7 @@ import pytest
 from tests.conformance.engines import Engine
 
 USER = {"role": "user", "content": "the worker"}
-SAID = {"role": "assistant", "content": "sends"}
+ASSISTANT = {"role": "assistant", "content": "sends"}
 TOOL = {"type": "function", "function": {"name": "look", "description": "d", "parameters": {"type": "object"}}}
 
 
@@ -36,24 +36,24 @@ OPEN = "<|assistant|>\n"
 
 async def test_a_conversation_ends_with_an_open_turn(engine: Engine):
     assert await text(engine, messages=[USER]) == line("user", "the worker") + OPEN
-    conversation = [{"role": "system", "content": "be"}, USER, SAID, {"role": "user", "content": "on"}]
+    conversation = [{"role": "system", "content": "be"}, USER, ASSISTANT, {"role": "user", "content": "on"}]
     expected = line("system", "be") + line("user", "the worker") + line("assistant", "sends") + line("user", "on")
     assert await text(engine, messages=conversation) == expected + OPEN
 
 
-async def test_last_word_of_an_assistant_counts_as_the_users(engine: Engine):
-    assert await text(engine, messages=[USER, SAID]) == line("user", "the worker") + line("user", "sends") + OPEN
+async def test_final_assistant_message_becomes_user(engine: Engine):
+    assert await text(engine, messages=[USER, ASSISTANT]) == line("user", "the worker") + line("user", "sends") + OPEN
 
 
-async def test_unless_the_generation_prompt_is_spelled_out(engine: Engine):
+async def test_explicit_generation_prompt_keeps_assistant_role(engine: Engine):
     both = line("user", "the worker") + line("assistant", "sends")
-    assert await text(engine, messages=[USER, SAID], add_generation_prompt=False) == both
-    assert await text(engine, messages=[USER, SAID], add_generation_prompt=True) == both + OPEN
+    assert await text(engine, messages=[USER, ASSISTANT], add_generation_prompt=False) == both
+    assert await text(engine, messages=[USER, ASSISTANT], add_generation_prompt=True) == both + OPEN
 
 
 async def test_last_message_can_be_continued(engine: Engine):
     expected = line("user", "the worker") + OPEN + "sends"
-    assert await text(engine, messages=[USER, SAID], continue_final_message=True) == expected
+    assert await text(engine, messages=[USER, ASSISTANT], continue_final_message=True) == expected
 
 
 async def test_parts_of_a_message_are_joined_by_a_space(engine: Engine):
@@ -90,9 +90,9 @@ async def test_no_messages(engine: Engine):
     assert (status, body) == (400, {"object": "error", **error})
 
 
-async def test_a_turn_cannot_be_continued_that_is_not_opened(engine: Engine):
+async def test_continue_needs_generation_prompt(engine: Engine):
     status, body = await tokenize(
-        engine, messages=[USER, SAID], continue_final_message=True, add_generation_prompt=False
+        engine, messages=[USER, ASSISTANT], continue_final_message=True, add_generation_prompt=False
     )
     assert status == 400
     assert body["message"] == "continue_final_message needs add_generation_prompt to open the assistant turn."
@@ -107,7 +107,7 @@ async def test_a_turn_cannot_be_continued_that_is_not_opened(engine: Engine):
         ({"messages": [{"role": "user"}]}, "messages"),
     ],
 )
-async def test_what_does_not_fit_the_schema(engine: Engine, content: dict[str, Any], field: str):
+async def test_malformed_chat_is_refused(engine: Engine, content: dict[str, Any], field: str):
     status, body = await tokenize(engine, **content)
     assert status == 400
     assert body["type"] == "Bad Request"

@@ -28,13 +28,13 @@ async def send(engine: Engine, request: dict[str, Any]) -> tuple[asyncio.StreamR
     return reader, writer
 
 
-async def rest(reader: asyncio.StreamReader) -> bytes:
-    got = b""
-    while not got.endswith(b"0\r\n\r\n"):
+async def read_rest(reader: asyncio.StreamReader) -> bytes:
+    received = b""
+    while not received.endswith(b"0\r\n\r\n"):
         data = await reader.read(1 << 16)
         assert data, "closed before the end"
-        got += data
-    return got
+        received += data
+    return received
 
 
 async def test_slow_reader_misses_frames_and_no_tokens(engine: Engine):
@@ -50,7 +50,7 @@ async def test_slow_reader_misses_frames_and_no_tokens(engine: Engine):
         return load["timestamp"] > started and load["num_running_reqs"] == 0
 
     await until(finished, 60, "the engine has generated every token")
-    raw = head + await asyncio.wait_for(rest(reader), 60)
+    raw = head + await asyncio.wait_for(read_rest(reader), 60)
     writer.close()
     frames = [f for f in raw.split(b"data: ") if f.startswith(b'{"text"')]
     assert len(frames) < n
@@ -64,13 +64,13 @@ async def test_slow_reader_misses_frames_and_no_tokens(engine: Engine):
 async def test_idle_connection_is_closed_after_five_seconds(engine: Engine):
     sent = time.monotonic()
     reader, writer = await send(engine, body(max_new=2))
-    await asyncio.wait_for(rest(reader), 45)
+    await asyncio.wait_for(read_rest(reader), 45)
     assert await asyncio.wait_for(reader.read(1), 45) == b""
     assert KEEP_ALIVE - 0.5 < time.monotonic() - sent < KEEP_ALIVE + 20
     writer.close()
 
 
-async def test_fields_of_a_prefill_decode_router_are_taken_by_an_engine_that_is_neither(engine: Engine):
+async def test_unified_engine_accepts_bootstrap_fields(engine: Engine):
     fields = {"bootstrap_host": "2.2.2.2", "bootstrap_port": 8998, "bootstrap_room": 2**62 + 5}
     plain = await call(engine, body(max_new=4, stream=False))
     paired = await call(engine, {**body(max_new=4, stream=False), **fields})
@@ -101,6 +101,6 @@ async def test_extra_key_is_a_cache_of_its_own(engine: Engine):
 
 
 async def test_ids_of_the_prompt_on_request(engine: Engine):
-    got = await stream(engine, {**body(max_new=3, ids=[70, 71, 72]), "return_prompt_token_ids": True})
-    assert all(list(f)[-1] == "prompt_token_ids" for f in got.frames)
-    assert all(f["prompt_token_ids"] == [70, 71, 72] for f in got.frames)
+    response = await stream(engine, {**body(max_new=3, ids=[70, 71, 72]), "return_prompt_token_ids": True})
+    assert all(list(f)[-1] == "prompt_token_ids" for f in response.frames)
+    assert all(f["prompt_token_ids"] == [70, 71, 72] for f in response.frames)

@@ -20,7 +20,7 @@ from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.runtime import log
 from tests.conformance.engines import CONTEXT, Engine, launch, wait_up
-from tests.conformance.streams import body, call, quiet, standing, stream, until
+from tests.conformance.streams import body, call, quiet, stream, until, wait_for_stall
 from tests.conformance.test_process_faults import answers, ended, refuses
 from tests.support.engines.real_engine import SGLANG_MODEL
 from tests.support.network.certs import HAVE_OPENSSL, Authority, shown_at
@@ -32,9 +32,9 @@ Pair = tuple[Engine, Engine]
 def authority(kind: str, tmp_path_factory: pytest.TempPathFactory) -> Authority:
     if not HAVE_OPENSSL:
         pytest.skip("openssl is not installed")
-    made = Authority(tmp_path_factory.mktemp(f"{kind}-ca"))
-    made.issue("engine")
-    return made
+    issuer = Authority(tmp_path_factory.mktemp(f"{kind}-ca"))
+    issuer.issue("engine")
+    return issuer
 
 
 @pytest.fixture(scope="module")
@@ -53,56 +53,54 @@ def pair(
         model = folder / "model"
         write_model(model, context=CONTEXT)
     flags = ["--tp", "2", "--nnodes", "2", "--dist-init-addr", f"127.0.0.1:{free_port()}", "--node-rank"]
-    one = launch(kind, model, Path(folder), *flags, "1")
+    member = launch(kind, model, Path(folder), *flags, "1")
     engine_tls.give()
-    zero = launch(kind, model, Path(folder), *flags, "0", *engine_tls.flags)
-    zero.trust = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
+    leader = launch(kind, model, Path(folder), *flags, "0", *engine_tls.flags)
+    leader.trust = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
     try:
-        wait_up(zero, "/ready", {"main", "0", "detokenizer"})
-        wait_up(one, "/health", {"main", "1"})
-        yield zero, one
+        wait_up(leader, "/ready", {"main", "0", "detokenizer"})
+        wait_up(member, "/health", {"main", "1"})
+        yield leader, member
     finally:
-        for engine in (zero, one):
+        for engine in (leader, member):
             for pid in engine.frozen:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGCONT)
             engine.end()
 
 
-async def test_node_without_rank_0_says_200_to_three_paths_and_404_to_all_others(pair: Pair):
-    _, one = pair
-    async with one.client(None) as client:
-        got = {
+async def test_member_serves_only_health_routes(pair: Pair):
+    _, member = pair
+    async with member.client(None) as client:
+        statuses = {
             path: (await client.get(path)).status_code
             for path in ("/ping", "/health", "/health_generate", "/ready", "/v1/loads", "/model_info", "/server_info")
         }
         generate = await client.post("/generate", json=body(stream=False))
-    assert got == {
+    assert statuses == {
         **dict.fromkeys(("/ping", "/health", "/health_generate"), 200),
         **dict.fromkeys(("/ready", "/v1/loads", "/model_info", "/server_info"), 404),
     }
     assert (generate.status_code, generate.json()) == (404, {"detail": "Not Found"})
 
 
-async def test_a_renewed_certificate_is_shown_without_a_restart_and_nobody_is_heard_without_tls(
-    pair: Pair, authority: Authority, engine_tls: EngineTls
-):
-    zero, _ = pair
+async def test_tls_is_required_and_renewed_without_restart(pair: Pair, authority: Authority, engine_tls: EngineTls):
+    leader, _ = pair
     for _ in range(2):  # SGLang sees the first change of a file in any case
         authority.issue("engine")
         engine_tls.give()
         renewed = (authority.folder / "engine.pem").read_text()
 
         async def shows(renewed: str = renewed) -> bool:
-            return await shown_at(zero.port, authority) == renewed
+            return await shown_at(leader.port, authority) == renewed
 
         await until(shows, 15, "the new certificate")
     async with httpx.AsyncClient() as client:
         with pytest.raises(httpx.TransportError):
-            await client.get(f"http://127.0.0.1:{zero.port}/ready")
+            await client.get(f"http://127.0.0.1:{leader.port}/ready")
 
 
-async def test_two_nodes_say_what_one_says_token_for_token(pair: Pair, two_ranks: Engine):
+async def test_two_nodes_equal_one_node(pair: Pair, two_ranks: Engine):
     apart = await call(pair[0], body(max_new=24, stream=False))
     alone = await call(two_ranks, body(max_new=24, stream=False))
     assert apart.json()["output_ids"] == alone.json()["output_ids"]
@@ -111,63 +109,63 @@ async def test_two_nodes_say_what_one_says_token_for_token(pair: Pair, two_ranks
 
 
 async def test_sigterm_to_the_other_node_changes_nothing(pair: Pair):
-    zero, one = pair
+    leader, member = pair
 
     async def on_frame(count: int) -> None:
         if count == 4:
-            one.send("main", signal.SIGTERM)
+            member.send("main", signal.SIGTERM)
             await asyncio.sleep(0.5)
 
-    got = await stream(zero, body(max_new=24), on_frame=on_frame)
-    assert got.finish == {"type": "length", "length": 24}
-    assert [await answers(zero, "/ready"), await answers(one, "/health")] == [200, 200]
-    assert not await ended(one)
+    response = await stream(leader, body(max_new=24), on_frame=on_frame)
+    assert response.finish == {"type": "length", "length": 24}
+    assert [await answers(leader, "/ready"), await answers(member, "/health")] == [200, 200]
+    assert not await ended(member)
 
 
-async def test_frozen_rank_of_the_other_node_stops_the_load_time_while_both_ports_answer(pair: Pair):
-    zero, one = pair
-    await quiet(zero)
-    seen: dict[str, object] = {}
+async def test_frozen_member_rank_stops_heartbeat(pair: Pair):
+    leader, member = pair
+    await quiet(leader)
+    observed: dict[str, object] = {}
 
     async def on_frame(count: int) -> None:
         if count != 6:
             return
-        one.send("1", signal.SIGSTOP)
-        seen["running"] = (await standing(zero))["num_running_reqs"]
-        seen["leader"] = await answers(zero, "/ready")
-        seen["other"] = await answers(one, "/health")
-        one.send("1", signal.SIGCONT)
+        member.send("1", signal.SIGSTOP)
+        observed["running"] = (await wait_for_stall(leader))["num_running_reqs"]
+        observed["leader"] = await answers(leader, "/ready")
+        observed["other"] = await answers(member, "/health")
+        member.send("1", signal.SIGCONT)
 
-    tokens = {"sim": 400, "sglang": 24}[zero.kind]  # still under way when the signal comes, at each one's pace
-    got = await stream(zero, body(max_new=tokens), on_frame=on_frame)
-    assert seen == {"running": 1, "leader": 200, "other": 200}
-    assert got.finish == {"type": "length", "length": tokens}
+    tokens = {"sim": 400, "sglang": 24}[leader.kind]  # still under way when the signal comes, at each one's pace
+    response = await stream(leader, body(max_new=tokens), on_frame=on_frame)
+    assert observed == {"running": 1, "leader": 200, "other": 200}
+    assert response.finish == {"type": "length", "length": tokens}
 
 
-async def test_killed_rank_of_the_other_node_ends_both_the_leader_by_sigkill(pair: Pair):
+async def test_killed_member_rank_ends_both_nodes(pair: Pair):
     """The other node ends by itself as well, and with exit code 0: its code tells nothing."""
-    zero, one = pair
-    at: list[float] = []
+    leader, member = pair
+    killed_at: list[float] = []
 
     async def on_frame(count: int) -> None:
         if count == 6:
-            at.append(time.monotonic())
-            one.send("1", signal.SIGKILL)
+            killed_at.append(time.monotonic())
+            member.send("1", signal.SIGKILL)
 
-    got = await stream(zero, body(max_new=400), on_frame=on_frame)
-    assert got.broken
-    assert not got.done
-    assert got.ended - at[0] < 30
+    response = await stream(leader, body(max_new=400), on_frame=on_frame)
+    assert response.broken
+    assert not response.done
+    assert response.ended - killed_at[0] < 30
 
     async def closed() -> bool:
-        return await refuses(zero)
+        return await refuses(leader)
 
     await until(closed, 10, "the leader's port refuses")
 
     async def both() -> bool:
-        return await ended(zero) and await ended(one)
+        return await ended(leader) and await ended(member)
 
     await until(both, 40, "every process of both nodes is gone")
-    assert (zero.process.returncode, one.process.returncode) == (-signal.SIGKILL, 0)
+    assert (leader.process.returncode, member.process.returncode) == (-signal.SIGKILL, 0)
     with pytest.raises(httpx.ConnectError):
-        await answers(one, "/health")
+        await answers(member, "/health")

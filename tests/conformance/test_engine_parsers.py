@@ -40,14 +40,14 @@ async def ask(engine: Engine, path: str, **body: Any) -> dict[str, Any]:
     ],
 )
 async def test_calls_in_a_text(engine: Engine, parser: str, text: str, content: str, calls: list[Any]):
-    told = await ask(engine, "/parse_function_call", text=text, tools=TOOLS, tool_call_parser=parser)
-    found = [{"tool_index": index, "name": name, "parameters": arguments} for index, name, arguments in calls]
-    assert told == {"normal_text": content, "calls": found}
+    parsed = await ask(engine, "/parse_function_call", text=text, tools=TOOLS, tool_call_parser=parser)
+    expected_calls = [{"tool_index": index, "name": name, "parameters": arguments} for index, name, arguments in calls]
+    assert parsed == {"normal_text": content, "calls": expected_calls}
 
 
 async def test_without_tools_there_are_no_calls(engine: Engine):
-    told = await ask(engine, "/parse_function_call", text=GOOD, tools=[], tool_call_parser="qwen")
-    assert told == {"normal_text": GOOD, "calls": []}
+    parsed = await ask(engine, "/parse_function_call", text=GOOD, tools=[], tool_call_parser="qwen")
+    assert parsed == {"normal_text": GOOD, "calls": []}
 
 
 @pytest.mark.parametrize(
@@ -60,5 +60,5 @@ async def test_without_tools_there_are_no_calls(engine: Engine):
     ],
 )
 async def test_thinking_in_a_text(engine: Engine, parser: str, text: str, thinking: str, answer: str):
-    told = await ask(engine, "/separate_reasoning", text=text, reasoning_parser=parser)
-    assert told == {"reasoning_text": thinking, "text": answer}
+    parsed = await ask(engine, "/separate_reasoning", text=text, reasoning_parser=parser)
+    assert parsed == {"reasoning_text": thinking, "text": answer}

@@ -31,9 +31,9 @@ def shapes(text: str, keys: Container[str]) -> Any:
         return shape(json.loads(text), keys) if text else None
     out: list[Any] = []
     for block in filter(None, text.split("\n\n")):
-        found = "DONE" if block == "data: [DONE]" else shape(json.loads(block[6:]), keys)
-        if not out or out[-1] != found:
-            out.append(found)
+        frame_shape = "DONE" if block == "data: [DONE]" else shape(json.loads(block[6:]), keys)
+        if not out or out[-1] != frame_shape:
+            out.append(frame_shape)
     return out
 
 
@@ -55,8 +55,8 @@ def test_answer_has_the_recorded_shape(engine: Engine, name: str):
             answer = send(client, name, API_KEY, ADMIN_KEY)
     assert answer.status_code == recorded["status"]
     for header, value in recorded["headers"].items():
-        got = answer.headers.get(header)
-        assert sorted(got.replace(" ", "").split(",")) == sorted(value.replace(" ", "").split(",")), header
+        actual = answer.headers.get(header)
+        assert sorted(actual.replace(" ", "").split(",")) == sorted(value.replace(" ", "").split(",")), header
     fewer_keys = engine.old or (engine.kind == "sim" and name in PARTLY_SIMULATED)
     keys = set(re.findall(r'"(\w+)":', answer.text if fewer_keys else answer.text + recorded["body"]))
     assert shapes(answer.text, keys) == shapes(recorded["body"], keys)

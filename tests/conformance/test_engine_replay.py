@@ -20,9 +20,9 @@ async def whole(engine: Engine) -> tuple[list[int], list[int]]:
         return _WHOLE[engine.kind]
     async with engine.client() as client:
         prompt = (await client.post("/tokenize", json={"prompt": "one rank of the group is lost"})).json()["tokens"]
-    got = await stream(engine, body(max_new=TOKENS, ids=prompt))
-    assert len(got.ids) == TOKENS
-    return _WHOLE.setdefault(engine.kind, (prompt, got.ids))
+    response = await stream(engine, body(max_new=TOKENS, ids=prompt))
+    assert len(response.ids) == TOKENS
+    return _WHOLE.setdefault(engine.kind, (prompt, response.ids))
 
 
 async def test_greedy_replay_is_exact_at_every_cut(engine: Engine, whole: tuple[list[int], list[int]]):
@@ -47,25 +47,25 @@ async def test_output_has_no_short_period(whole: tuple[list[int], list[int]]):
 
 async def test_other_streams_beside_it_change_nothing(engine: Engine, whole: tuple[list[int], list[int]]):
     prompt, ids = whole
-    got = await asyncio.gather(
+    responses = await asyncio.gather(
         stream(engine, body(max_new=24, ids=prompt)),
         stream(engine, body(max_new=24, text="another prompt beside it")),
         stream(engine, body(max_new=24, ids=prompt)),
     )
-    assert got[0].ids == got[2].ids == ids[:24]
+    assert responses[0].ids == responses[2].ids == ids[:24]
 
 
-async def test_a_seed_repeats_and_continues_a_sample_without_deterministic_mode(engine: Engine):
+async def test_seed_works_without_deterministic_mode(engine: Engine):
     """0.5.23 ignores the seed."""
 
     async def sample(seed: int | None, ids: list[int]) -> list[int]:
         return (await stream(engine, body(max_new=27 - len(ids), ids=ids, temperature=1.0, sampling_seed=seed))).ids
 
     prompt = [70, 71, 72]
-    one = await sample(7, prompt)
-    assert (await sample(7, prompt) == one) is not engine.old
-    assert (await sample(7, prompt + one[:5]) == one[5:]) is not engine.old
-    assert await sample(8, prompt) != one
+    seeded = await sample(7, prompt)
+    assert (await sample(7, prompt) == seeded) is not engine.old
+    assert (await sample(7, prompt + seeded[:5]) == seeded[5:]) is not engine.old
+    assert await sample(8, prompt) != seeded
     assert await sample(None, prompt) != await sample(None, prompt)
 
 

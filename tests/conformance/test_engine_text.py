@@ -31,10 +31,10 @@ async def test_text_becomes_the_ids_that_the_engine_would_use(engine: Engine, te
 async def test_ids_become_the_text_that_the_engine_sends(engine: Engine):
     tokenizer = await tokenizer_of(engine)
     prompt = tokenizer.encode(PROMPT).ids
-    got = await stream(engine, body(max_new=60, ids=prompt))
+    response = await stream(engine, body(max_new=60, ids=prompt))
     detok = Detokenizer(tokenizer, prompt)
-    shown = "".join(detok.feed([token]) for token in got.ids)
-    assert shown + detok.finish(None) == got.last["text"]
+    decoded = "".join(detok.feed([token]) for token in response.ids)
+    assert decoded + detok.finish(None) == response.last["text"]
 
 
 async def test_a_stop_string_is_cut_at_the_same_place(engine: Engine):
@@ -43,8 +43,8 @@ async def test_a_stop_string_is_cut_at_the_same_place(engine: Engine):
     free = await stream(engine, body(max_new=40, ids=prompt))
     text = free.last["text"]
     stop = next(text[i : i + 3] for i in range(10, len(text)) if text[i : i + 3].isascii() and text[i : i + 3].strip())
-    got = await stream(engine, body(max_new=40, ids=prompt, stop=[stop]))
+    response = await stream(engine, body(max_new=40, ids=prompt, stop=[stop]))
     detok = Detokenizer(tokenizer, prompt, stops=[stop])
-    shown = "".join(detok.feed([token]) for token in got.ids)
-    assert got.finish == {"type": "stop", "matched": stop}
-    assert shown + detok.finish(stop) == got.last["text"]
+    decoded = "".join(detok.feed([token]) for token in response.ids)
+    assert response.finish == {"type": "stop", "matched": stop}
+    assert decoded + detok.finish(stop) == response.last["text"]

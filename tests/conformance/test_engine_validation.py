@@ -28,17 +28,22 @@ async def post(engine: Engine, content: bytes):
     ],
     ids=["cut", "empty", "list", "text-int", "ids-str", "ids-of-str", "rid-int", "nan", "infinity"],
 )
-async def test_body_that_does_not_fit_the_schema_is_400_even_for_a_stream(engine: Engine, content: bytes):
+async def test_malformed_body_is_400(engine: Engine, content: bytes):
     answer = await post(engine, content)
     assert answer.status_code == 400
-    got = answer.json()
-    assert list(got) == ["object", "message", "type", "param", "code"]
-    assert (got["object"], got["type"], got["param"], got["code"]) == ("error", "Bad Request", None, 400)
-    assert "validation error" in got["message"]
+    response = answer.json()
+    assert list(response) == ["object", "message", "type", "param", "code"]
+    assert (response["object"], response["type"], response["param"], response["code"]) == (
+        "error",
+        "Bad Request",
+        None,
+        400,
+    )
+    assert "validation error" in response["message"]
 
 
 @pytest.mark.parametrize(
-    ("params", "says"),
+    ("params", "message"),
     [
         ({"max_new_tokens": "x"}, 'invalid type: string "x", expected i64'),
         ({"max_new_tokens": 1.5}, "invalid type: floating point `1.5`, expected i64"),
@@ -48,13 +53,11 @@ async def test_body_that_does_not_fit_the_schema_is_400_even_for_a_stream(engine
     ],
 )
 @pytest.mark.parametrize("streaming", [True, False])
-async def test_sampling_parameters_that_break_the_contract_are_400_even_for_a_stream(
-    engine: Engine, params: dict, says: str, streaming: bool
-):
+async def test_mistyped_sampling_parameters_are_400(engine: Engine, params: dict, message: str, streaming: bool):
     answer = await call(engine, {"text": "a", "stream": streaming, "sampling_params": params})
     assert answer.status_code == 400
     assert list(answer.json()) == ["error"]
-    assert answer.json()["error"].startswith(says)
+    assert answer.json()["error"].startswith(message)
 
 
 REFUSED = [
@@ -73,15 +76,13 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("prompt", "params", "message"), REFUSED, ids=[r[2][:28] for r in REFUSED])
-async def test_refused_request_is_an_error_frame_in_a_stream_and_400_otherwise(
-    engine: Engine, prompt: dict, params: dict, message: str
-):
-    got = await stream(engine, {**prompt, "stream": True, "sampling_params": params})
-    assert got.status == 200
+async def test_refusal_is_error_frame_or_400(engine: Engine, prompt: dict, params: dict, message: str):
+    response = await stream(engine, {**prompt, "stream": True, "sampling_params": params})
+    assert response.status == 200
     error = {"message": message, "type": "invalid_request_error", "code": 400, "retryable": False}
-    assert got.frames == [{"error": error}]
-    assert list(got.frames[0]["error"]) == ["message", "type", "code", "retryable"]
-    assert got.done
+    assert response.frames == [{"error": error}]
+    assert list(response.frames[0]["error"]) == ["message", "type", "code", "retryable"]
+    assert response.done
     answer = await call(engine, {**prompt, "stream": False, "sampling_params": params})
     assert answer.status_code == 400
     assert answer.json() == {"error": {"message": message}}
@@ -100,16 +101,16 @@ async def test_a_request_beyond_the_context_is_refused(
 ):
     answer = await call(engine, body(max_new=max_new, ids=[50] * prompt, stream=False))
     assert answer.status_code == 400
-    said = answer.json()["error"]["message"]
-    assert said.startswith(old_message or message if engine.old else message)
-    assert engine.old or "This model's maximum context length is" in said
-    got = await stream(engine, body(max_new=max_new, ids=[50] * prompt))
+    error_message = answer.json()["error"]["message"]
+    assert error_message.startswith(old_message or message if engine.old else message)
+    assert engine.old or "This model's maximum context length is" in error_message
+    response = await stream(engine, body(max_new=max_new, ids=[50] * prompt))
     by_scheduler = engine.old and prompt == CONTEXT - 5  # an abort frame instead of an error frame
-    assert (got.finish if by_scheduler else got.last["error"])["message"] == said
-    assert got.status == 200 and got.done
+    assert (response.finish if by_scheduler else response.last["error"])["message"] == error_message
+    assert response.status == 200 and response.done
 
 
-async def test_the_limits_that_the_engine_reports_are_those_that_it_applies(engine: Engine):
+async def test_reported_length_limits_are_applied(engine: Engine):
     async with engine.client() as client:
         info = (await client.get("/server_info")).json()
     assert (info.get("max_req_len"), info["max_req_input_len"]) == (None if engine.old else CONTEXT, CONTEXT - 6)
@@ -146,16 +147,22 @@ LORA_OFF = (
 async def test_adapter_of_an_engine_without_adapters_is_refused(engine: Engine):
     answer = await call(engine, {**body(stream=False), "lora_path": "one"})
     assert (answer.status_code, answer.json()) == (400, {"error": {"message": LORA_OFF}})
-    got = await stream(engine, {**body(), "lora_path": "one"})
-    assert got.status == 200
-    assert got.frames[0]["error"]["message"] == LORA_OFF
+    response = await stream(engine, {**body(), "lora_path": "one"})
+    assert response.status == 200
+    assert response.frames[0]["error"]["message"] == LORA_OFF
     plain = await call(engine, {**body(stream=False), "lora_path": ""})
     assert plain.status_code == 200
 
 
 async def test_adapters_cannot_be_loaded_into_an_engine_without_them(engine: Engine):
-    said = "LoRA is not enabled. Please set `--enable-lora` to enable LoRA."
-    expected = {"rid": None, "http_worker_ipc": None, "success": False, "error_message": said, "loaded_adapters": None}
+    error_message = "LoRA is not enabled. Please set `--enable-lora` to enable LoRA."
+    expected = {
+        "rid": None,
+        "http_worker_ipc": None,
+        "success": False,
+        "error_message": error_message,
+        "loaded_adapters": None,
+    }
     async with engine.admin() as client:
         load = await client.post("/load_lora_adapter", json={"lora_name": "one", "lora_path": "/x"})
         unload = await client.post("/unload_lora_adapter", json={"lora_name": "one"})

@@ -30,15 +30,15 @@ def flags_in_daemon():
 
 def test_each_accepted_spelling_means_what_it_means_to_sglang():
     need_sglang()
-    done = subprocess.run([SGLANG_PYTHON, "-c", DUMP], capture_output=True, text=True, timeout=200, check=True)
-    options = json.loads(done.stdout.splitlines()[-1])
-    every = [name for names, _ in options for name in names]
-    allowed = [name for name in every if not meanings(name)]
+    process = subprocess.run([SGLANG_PYTHON, "-c", DUMP], capture_output=True, text=True, timeout=200, check=True)
+    options = json.loads(process.stdout.splitlines()[-1])
+    all_flags = [name for names, _ in options for name in names]
+    allowed = [name for name in all_flags if not meanings(name)]
     assert not [(name, flag) for flag in flags_in_daemon() for name in allowed if name != flag and spells(name, flag)]
     for names, nargs in options:
         reserved = bool({*OURS, *BREAKS} & set(names))
         prefixes = {name[:end] for name in names for end in range(3, len(name))}
-        unique = {prefix for prefix in prefixes if sum(name.startswith(prefix) for name in every) == 1}
+        unique = {prefix for prefix in prefixes if sum(name.startswith(prefix) for name in all_flags) == 1}
         for spelling in (*names, *unique):
             meant = meanings(spelling)
             assert bool(set(meant) & set(names)) == bool(meant) == reserved, spelling

@@ -29,8 +29,8 @@ CONTEXT_ERROR = "maximum context length is"
 
 def source(path):
     need_sglang()
-    (found,) = SGLANG_PYTHON.parents[1].glob(f"lib/python*/site-packages/sglang/srt/{path}")
-    return ast.parse(found.read_text())
+    (file,) = SGLANG_PYTHON.parents[1].glob(f"lib/python*/site-packages/sglang/srt/{path}")
+    return ast.parse(file.read_text())
 
 
 def fields_of(path, name):
@@ -62,22 +62,22 @@ def test_every_field_of_sglang_is_classified():
     assert set(ast.literal_eval(roles)) <= set(ROLES)
 
 
-def missing(ours, theirs, skip, path=""):
-    """Yield each place where `ours` lacks or contradicts `theirs`. It may have more."""
-    if isinstance(theirs, dict) and isinstance(ours, dict):
-        for key in theirs.keys() - skip:
-            generated = key == "id" and re.fullmatch("[0-9a-f]{32}", str(theirs[key]))
-            if key not in ours:
+def missing(actual, expected, skip, path=""):
+    """Yield each place where `actual` lacks or contradicts `expected`. It may have more."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        for key in expected.keys() - skip:
+            generated = key == "id" and re.fullmatch("[0-9a-f]{32}", str(expected[key]))
+            if key not in actual:
                 yield f"{path}.{key} is missing"
             elif key not in VOLATILE and not generated:
-                yield from missing(ours[key], theirs[key], skip, f"{path}.{key}")
-    elif isinstance(theirs, list) and isinstance(ours, list) and len(ours) == len(theirs):
-        for number, pair in enumerate(zip(ours, theirs, strict=True)):
+                yield from missing(actual[key], expected[key], skip, f"{path}.{key}")
+    elif isinstance(expected, list) and isinstance(actual, list) and len(actual) == len(expected):
+        for number, pair in enumerate(zip(actual, expected, strict=True)):
             yield from missing(*pair, skip, f"{path}[{number}]")
-    elif theirs is None and path.endswith("prompt_tokens_details"):
+    elif expected is None and path.endswith("prompt_tokens_details"):
         return
-    elif ours != (pytest.approx(theirs, abs=0.01) if isinstance(theirs, float) else theirs):
-        yield f"{path} is {ours!r:.200}, not {theirs!r:.200}"
+    elif actual != (pytest.approx(expected, abs=0.01) if isinstance(expected, float) else expected):
+        yield f"{path} is {actual!r:.200}, not {expected!r:.200}"
 
 
 def merged(whole, chunk):
@@ -124,11 +124,13 @@ async def test_the_gateway_answers_as_sglang_does(engine, tmp_path):
         for http in (direct, through):
             body = SMALLEST[route] | ({} if lenient and http is direct else fields) | {"cache_salt": uuid.uuid4().hex}
             answers.append([await http.post(route, json=body) for _ in range(repeat)][-1])
-        theirs, ours = (outcome(route, answer) for answer in answers)
-        several = "'n': 2" in str(fields) or len(theirs.get("choices", ())) > 1
-        if found := list(missing(ours, theirs, NOT_COMPARED | ONE_CHOICE_ONLY if several else NOT_COMPARED)):
-            problems.append(f"{route} {fields!s:.300}: {found} {[one.text[:250] for one in answers if one.is_error]}")
-        return theirs
+        expected, actual = (outcome(route, answer) for answer in answers)
+        several = "'n': 2" in str(fields) or len(expected.get("choices", ())) > 1
+        if differences := list(missing(actual, expected, NOT_COMPARED | ONE_CHOICE_ONLY if several else NOT_COMPARED)):
+            problems.append(
+                f"{route} {fields!s:.300}: {differences} {[answer.text[:250] for answer in answers if answer.is_error]}"
+            )
+        return expected
 
     async with (
         gateway(engine, tmp_path, eos_ids=[END]) as url,

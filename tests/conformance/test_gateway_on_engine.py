@@ -92,11 +92,11 @@ def _spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
 async def _ready(log: Path, process: subprocess.Popen[bytes]) -> str:
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline and process.poll() is None:
-        found = re.search(r'"url": "([^"]+)"', log.read_text())
-        if found:
+        match = re.search(r'"url": "([^"]+)"', log.read_text())
+        if match:
             async with httpx.AsyncClient(timeout=30) as client:
-                if (await client.get(found[1] + "/ready")).status_code == 200:
-                    return found[1]
+                if (await client.get(match[1] + "/ready")).status_code == 200:
+                    return match[1]
         await asyncio.sleep(0.05)
     raise AssertionError("the gateway is not ready:\n" + log.read_text()[-3000:])
 
@@ -113,9 +113,13 @@ async def fresh(engine: Engine) -> None:
 
 async def native(engine: Engine, ids: list[int], new: int, **more: Any) -> dict[str, Any]:
     await fresh(engine)
-    asked = {"input_ids": ids, "sampling_params": {"temperature": 0, "max_new_tokens": new, "ignore_eos": True}, **more}
+    request = {
+        "input_ids": ids,
+        "sampling_params": {"temperature": 0, "max_new_tokens": new, "ignore_eos": True},
+        **more,
+    }
     async with engine.client() as direct:
-        answer = await direct.post("/generate", json=asked)
+        answer = await direct.post("/generate", json=request)
     assert answer.status_code == 200, answer.text
     return dict(answer.json())
 
@@ -128,32 +132,32 @@ async def test_a_chat_is_rendered_and_answered_as_by_the_engine(engine: Engine, 
     expected = await native(engine, ids, 24, sampling_params=greedy | {"skip_special_tokens": "tools" not in extra})
     async with gateway(engine, tmp_path) as url, client(url) as ai:
         await fresh(engine)
-        asked = {"model": NAME, "messages": MESSAGES, "temperature": 0, "max_tokens": 24, **extra}
-        whole = await ai.chat.completions.create(**asked, extra_body={"return_token_ids": True, "ignore_eos": True})
+        request = {"model": NAME, "messages": MESSAGES, "temperature": 0, "max_tokens": 24, **extra}
+        whole = await ai.chat.completions.create(**request, extra_body={"return_token_ids": True, "ignore_eos": True})
         assert whole.choices[0].token_ids == expected["output_ids"]  # type: ignore[attr-defined]
         assert whole.choices[0].message.content == expected["text"]
         assert whole.usage and whole.usage.prompt_tokens == len(ids)
         await fresh(engine)
         streamed = ""
-        async for chunk in await ai.chat.completions.create(**asked, stream=True, extra_body={"ignore_eos": True}):
+        async for chunk in await ai.chat.completions.create(**request, stream=True, extra_body={"ignore_eos": True}):
             streamed += "".join(c.delta.content or "" for c in chunk.choices)
         assert streamed == expected["text"]
     if engine.kind == "sglang":
         await fresh(engine)
         async with client(engine.url) as ai:
-            own = await ai.chat.completions.create(**asked, extra_body={"ignore_eos": True})
+            own = await ai.chat.completions.create(**request, extra_body={"ignore_eos": True})
         assert own.choices[0].message.content == expected["text"]
         assert own.usage and own.usage.prompt_tokens == len(ids)
 
 
-async def test_calls_that_only_the_engine_can_read_are_read_by_it(engine: Engine, tmp_path: Path):
+async def test_engine_parses_unknown_call_format(engine: Engine, tmp_path: Path):
     """The real engine's small model calls nothing: what it says comes whole, after the engine has looked at it."""
-    said = "<tool_call>\n<function=look>\n<parameter=a>\nb\n</parameter>\n</function>\n</tool_call>"
-    messages: list[Any] = [{"role": "user", "content": f"Say exactly: So.\n{said}"}]
-    asked: dict[str, Any] = {"model": NAME, "messages": messages, "temperature": 0, "max_tokens": 200, "tools": TOOLS}
+    call_text = "<tool_call>\n<function=look>\n<parameter=a>\nb\n</parameter>\n</function>\n</tool_call>"
+    messages: list[Any] = [{"role": "user", "content": f"Say exactly: So.\n{call_text}"}]
+    request: dict[str, Any] = {"model": NAME, "messages": messages, "temperature": 0, "max_tokens": 200, "tools": TOOLS}
     parsers = {"tool_call_parser": "qwen3_coder", "reasoning_parser": "minimax-append-think"}
     async with gateway(engine, tmp_path, **parsers) as url, client(url) as ai:
-        (choice,) = (await ai.chat.completions.create(**asked)).choices
+        (choice,) = (await ai.chat.completions.create(**request)).choices
     assert choice.message.content and choice.message.content.startswith("<think>")
     if engine.kind == "sim":
         assert choice.message.content == "<think>So." and choice.finish_reason == "tool_calls"
@@ -171,9 +175,15 @@ async def test_a_forced_call_is_a_grammar_that_the_engine_enforces(engine: Engin
     }
     tool: Any = {"type": "function", "function": {"name": "look", "parameters": parameters}}
     messages: list[Any] = [{"role": "user", "content": 'Say exactly: [{"name": "look", "parameters": {"a": "b"}}]'}]
-    asked: dict[str, Any] = {"model": NAME, "messages": messages, "temperature": 0, "max_tokens": 400, "tools": [tool]}
+    request: dict[str, Any] = {
+        "model": NAME,
+        "messages": messages,
+        "temperature": 0,
+        "max_tokens": 400,
+        "tools": [tool],
+    }
     async with gateway(engine, tmp_path) as url, client(url) as ai:
-        answer = await ai.chat.completions.create(tool_choice="required", parallel_tool_calls=False, **asked)
+        answer = await ai.chat.completions.create(tool_choice="required", parallel_tool_calls=False, **request)
     (choice,) = answer.choices
     assert choice.finish_reason == "tool_calls", choice
     (call,) = choice.message.tool_calls or ()
@@ -183,12 +193,12 @@ async def test_a_forced_call_is_a_grammar_that_the_engine_enforces(engine: Engin
 async def test_log_probabilities_are_the_engines(engine: Engine, tmp_path: Path):
     async with engine.client() as direct:
         ids = (await direct.post("/tokenize", json={"prompt": "the worker sends"})).json()["tokens"]
-    told = {"return_logprob": True, "top_logprobs_num": 2, "logprob_start_len": 0}
-    expected = (await native(engine, ids, 8, **told))["meta_info"]
+    logprob_fields = {"return_logprob": True, "top_logprobs_num": 2, "logprob_start_len": 0}
+    expected = (await native(engine, ids, 8, **logprob_fields))["meta_info"]
     async with gateway(engine, tmp_path) as url, client(url) as ai:
         await fresh(engine)
-        asked = {"model": NAME, "prompt": ids, "temperature": 0, "max_tokens": 8, "echo": True, "logprobs": 2}
-        whole = await ai.completions.create(**asked, extra_body={"ignore_eos": True})  # type: ignore[call-overload]
+        request = {"model": NAME, "prompt": ids, "temperature": 0, "max_tokens": 8, "echo": True, "logprobs": 2}
+        whole = await ai.completions.create(**request, extra_body={"ignore_eos": True})  # type: ignore[call-overload]
     logprobs = whole.choices[0].logprobs
     assert logprobs and len(logprobs.tokens) == len(ids) + 8
     values = [e[0] for e in expected["input_token_logprobs"] + expected["output_token_logprobs"]]
@@ -200,8 +210,8 @@ async def test_several_answers_and_a_whole_batch_at_once(engine: Engine, tmp_pat
     prompts = ["the worker sends", "one two three"]
     async with gateway(engine, tmp_path) as url, client(url) as ai:
         await fresh(engine)
-        asked = {"model": NAME, "prompt": prompts, "n": 2, "temperature": 0, "max_tokens": 6}
-        whole = await ai.completions.create(**asked, extra_body={"ignore_eos": True, "return_token_ids": True})
+        request = {"model": NAME, "prompt": prompts, "n": 2, "temperature": 0, "max_tokens": 6}
+        whole = await ai.completions.create(**request, extra_body={"ignore_eos": True, "return_token_ids": True})
     assert [c.index for c in whole.choices] == [0, 1, 2, 3] and whole.usage
     assert all(len(c.token_ids) == 6 for c in whole.choices)
     assert whole.usage.completion_tokens == 24
@@ -214,8 +224,8 @@ async def test_a_chat_that_the_template_refuses_is_the_clients_error(engine: Eng
     async with engine.client() as direct:
         own = await direct.post("/tokenize", json={"messages": messages})
     async with gateway(engine, tmp_path) as url, httpx.AsyncClient() as http:
-        asked = {"model": NAME, "messages": messages, "max_tokens": 2}
-        answer = await http.post(f"{url}/v1/chat/completions", json=asked, timeout=30)
+        request = {"model": NAME, "messages": messages, "max_tokens": 2}
+        answer = await http.post(f"{url}/v1/chat/completions", json=request, timeout=30)
     if own.status_code == 200:
         assert answer.status_code == 200
     else:
@@ -230,8 +240,8 @@ async def test_responses_on_pooled_connections_are_the_engines_own(engine: Engin
         for ids, answer in zip(prompts, expected, strict=True):
             await fresh(engine)
             sampling = {"temperature": 0, "max_new_tokens": len(ids), "ignore_eos": True}
-            async with http.post(f"{url}/generate", json={"input_ids": ids, "sampling_params": sampling}) as got:
-                assert (await got.json())["output_ids"] == answer
+            async with http.post(f"{url}/generate", json={"input_ids": ids, "sampling_params": sampling}) as response:
+                assert (await response.json())["output_ids"] == answer
             await asyncio.sleep(0.4)  # two seconds after an answer the engine aborts its id: others run by then
     assert "worker.suspected" not in (tmp_path / "gateway.log").read_text()
 
@@ -247,19 +257,19 @@ async def test_the_tokenizer_and_info_routes_answer_as_the_engine_does(engine, t
     }  # fmt: skip
     async with (
         gateway(engine, tmp_path) as url,
-        httpx.AsyncClient(base_url=url, timeout=60) as ours,
-        engine.client() as theirs,
+        httpx.AsyncClient(base_url=url, timeout=60) as through,
+        engine.client() as direct,
     ):
-        for path, body in ((path, body) for path, some in requests.items() for body in some):
-            expected = (await theirs.post(path, json=body)).json()
+        for path, body in ((path, body) for path, bodies in requests.items() for body in bodies):
+            expected = (await direct.post(path, json=body)).json()
             expected |= {"max_model_len": CONTEXT} if path == "/tokenize" else {}
             for prefix in ("", "/v1"):
-                assert (await ours.post(prefix + path, json=body)).json() == expected, body
+                assert (await through.post(prefix + path, json=body)).json() == expected, body
         for name in ("model_info", "server_info"):
-            whole = (await theirs.get(f"/{name}")).json()
-            public = await ours.get(f"/get_{name}")
-            assert public.json() == (await ours.get(f"/{name}?model={NAME}")).json()
+            whole = (await direct.get(f"/{name}")).json()
+            public = await through.get(f"/get_{name}")
+            assert public.json() == (await through.get(f"/{name}?model={NAME}")).json()
             assert public.json().items() <= whole.items() and API_KEY not in public.text
             assert {"model_path", "tokenizer_path", "served_model_name"} <= public.json().keys()
         assert public.json()["tp_size"] == 1 and not {"host", "port", "internal_states"} & public.json().keys()
-        assert (await ours.get("/health_generate")).status_code == 200
+        assert (await through.get("/health_generate")).status_code == 200

@@ -13,10 +13,10 @@ pytestmark = pytest.mark.sglang
 
 USER = {"role": "user", "content": "The worker waits"}
 LOOK = {"type": "function", "name": "look", "description": "Look around", "parameters": {"type": "object"}}
-SAID = {"type": "output_text", "text": "Wait.", "annotations": []}
+OUTPUT_TEXT = {"type": "output_text", "text": "Wait.", "annotations": []}
 TURN = [
     {"type": "reasoning", "id": "rs_1", "summary": [{"type": "summary_text", "text": "So."}]},
-    {"type": "message", "id": "msg_1", "role": "assistant", "status": "completed", "content": [SAID]},
+    {"type": "message", "id": "msg_1", "role": "assistant", "status": "completed", "content": [OUTPUT_TEXT]},
     {"type": "function_call", "call_id": "c1", "name": "look", "arguments": "{}"},
     {"type": "function_call_output", "call_id": "c1", "output": [{"type": "input_text", "text": "Nothing."}]},
 ]
@@ -69,7 +69,7 @@ async def test_the_gateway_responds_as_sglang_does(engine, tmp_path):
         for fields in BODIES:
             body = {"model": NAME, "input": [USER], "max_output_tokens": 4, "temperature": 0, **fields}
             answers = [await http.post("/v1/responses", json=body) for http in (direct, through)]
-            theirs, ours = map(outcome, answers)
-            if ours != theirs or (answers[0].is_success and answers[0].json().keys() - answers[1].json().keys()):
-                problems.append(f"{fields!s:.200}: {ours} != {theirs}: {[one.text[:300] for one in answers]}")
+            expected, actual = map(outcome, answers)
+            if actual != expected or (answers[0].is_success and answers[0].json().keys() - answers[1].json().keys()):
+                problems.append(f"{fields!s:.200}: {actual} != {expected}: {[answer.text[:300] for answer in answers]}")
     assert not problems, "\n".join(problems)

@@ -51,7 +51,9 @@ async def test_a_model_with_random_weights_writes_a_valid_call(engine):
         parsed = await ask(engine, "/parse_function_call", text=text, tool_call_parser=remote_name(parser), tools=TOOLS)
         return [(call["name"], json.loads(call["parameters"])) for call in parsed["calls"]] or text
 
-    cases = [(parser, syntax) for syntax, parser in {one: name for name, one in reversed(SYNTAXES.items())}.items()]
+    cases = [
+        (parser, syntax) for syntax, parser in {syntax: name for name, syntax in reversed(SYNTAXES.items())}.items()
+    ]
     cases.append(("mistral", syntax_of("mistral", args_token=True)))
-    found = await asyncio.gather(*(calls(*case) for case in cases))
-    assert [(case[0], one) for case, one in zip(cases, found, strict=True) if one != EXPECTED] == []
+    outcomes = await asyncio.gather(*(calls(*case) for case in cases))
+    assert [(case[0], outcome) for case, outcome in zip(cases, outcomes, strict=True) if outcome != EXPECTED] == []

@@ -7,21 +7,21 @@ from tests.conformance.engines import NAME
 from tests.conformance.test_gateway_on_engine import fresh, gateway
 
 
-def text(words):
-    return {"type": "text", "text": words, "cache_control": {"type": "ephemeral"}}
+def text(content):
+    return {"type": "text", "text": content, "cache_control": {"type": "ephemeral"}}
 
 
 USER = {"role": "user", "content": "The worker waits"}
 TOOLS = [{"name": "look", "description": "Look around", "input_schema": {"properties": {"up": {"type": "integer"}}}}]
 CALL = {"type": "tool_use", "id": "t1", "name": "look", "input": {"up": 1}}
-FOUND = {"type": "search_result", "title": "Leases", "source": "notes", "content": [text("The lease holds.")]}
+SEARCH_RESULT = {"type": "search_result", "title": "Leases", "source": "notes", "content": [text("The lease holds.")]}
 NULLS = ("system", "tools", "tool_choice", "thinking", "stop_sequences", "stream", "top_k", "metadata", "output_config")
 BODIES = {
     "plain": {},
     "nulls": dict.fromkeys(NULLS),
     "lax numbers": {"max_tokens": 2.0, "top_k": "1"},
     "system": {"system": [text("Say what happens."), text("Be brief.")], "metadata": {"user_id": "u"}, "betas": ["x"]},
-    "blocks": {"messages": [{"role": "user", "content": [text("The worker"), FOUND]}]},
+    "blocks": {"messages": [{"role": "user", "content": [text("The worker"), SEARCH_RESULT]}]},
     "options": {"thinking": {"type": "disabled"}, "top_k": 1, "top_p": 0.5, "cache_salt": "s"},
     "effort": {"output_config": {"effort": "high"}},
     "server tool": {"tools": [*TOOLS, {"type": "web_search_20250305", "name": "web_search"}]},
@@ -52,16 +52,16 @@ async def answers(http, body):
 async def test_messages_are_rendered_and_answered_as_by_the_engine(engine, tmp_path):
     if engine.kind == "sim":
         pytest.skip("only SGLang has a route to compare with")
-    ours = {}
-    theirs = {}
+    actual = {}
+    expected = {}
     async with (
         gateway(engine, tmp_path) as url,
         httpx.AsyncClient(base_url=url, timeout=60, trust_env=False) as through,
         engine.client() as direct,
     ):
         for name, fields in BODIES.items():
-            for http, results in ((through, ours), (direct, theirs)):
+            for http, results in ((through, actual), (direct, expected)):
                 await fresh(engine)
                 body = {"model": NAME, "max_tokens": 6, "temperature": 0, "messages": [USER], **fields}
                 results[name] = await answers(http, body)
-    assert ours == theirs
+    assert actual == expected

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from tests.conformance.engines import HEALTH_TIMEOUT, Engine
-from tests.conformance.streams import body, call, loads, quiet, standing, stream, until
+from tests.conformance.streams import body, call, loads, quiet, stream, until, wait_for_stall
 
 STILL_SECONDS = 2.0
 
@@ -40,33 +40,33 @@ async def ended(engine: Engine) -> bool:
 
 
 @pytest.mark.parametrize("rank", ["0", "1"])
-async def test_frozen_rank_stops_streams_and_the_load_time_while_http_answers(two_ranks: Engine, rank: str):
+async def test_frozen_rank_stops_streams_and_heartbeat(two_ranks: Engine, rank: str):
     engine = two_ranks
     await quiet(engine)
-    seen: dict[str, object] = {}
+    observed: dict[str, object] = {}
 
     async def on_frame(count: int) -> None:
         if count != 6:
             return
         engine.send(rank, signal.SIGSTOP)
-        seen["running"] = (await standing(engine))["num_running_reqs"]
+        observed["running"] = (await wait_for_stall(engine))["num_running_reqs"]
         for path in ("/ready", "/model_info", "/v1/models"):
-            seen[path] = await answers(engine, path)
-        seen["/server_info"] = await answers(engine, "/server_info", 0.7)
-        seen["/health"] = await answers(engine, "/health", 1.3)
+            observed[path] = await answers(engine, path)
+        observed["/server_info"] = await answers(engine, "/server_info", 0.7)
+        observed["/health"] = await answers(engine, "/health", 1.3)
         engine.send(rank, signal.SIGCONT)
 
     tokens = {"sim": 400, "sglang": 24}[engine.kind]  # still under way when the signal comes, at each one's pace
-    got = await stream(engine, body(max_new=tokens), on_frame=on_frame)
-    assert seen["running"] == 1
-    assert [seen[p] for p in ("/ready", "/model_info", "/v1/models")] == [200, 200, 200]
-    assert seen["/server_info"] is None
-    assert seen["/health"] is None
-    assert max(b - a for a, b in zip(got.at, got.at[1:], strict=False)) > STILL_SECONDS
-    assert got.finish == {"type": "length", "length": tokens}
+    response = await stream(engine, body(max_new=tokens), on_frame=on_frame)
+    assert observed["running"] == 1
+    assert [observed[p] for p in ("/ready", "/model_info", "/v1/models")] == [200, 200, 200]
+    assert observed["/server_info"] is None
+    assert observed["/health"] is None
+    assert max(b - a for a, b in zip(response.at, response.at[1:], strict=False)) > STILL_SECONDS
+    assert response.finish == {"type": "length", "length": tokens}
 
 
-async def test_health_fails_after_its_timeout_and_ready_repeats_that_until_the_next_check(two_ranks: Engine):
+async def test_ready_repeats_failed_health_check(two_ranks: Engine):
     engine = two_ranks
     await quiet(engine)
     engine.send("1", signal.SIGSTOP)
@@ -87,12 +87,12 @@ async def test_frozen_rank_stops_the_load_time_of_an_idle_engine(two_ranks: Engi
     await quiet(engine)
     engine.send(rank, signal.SIGSTOP)
     try:
-        one = (await standing(engine, 2.2))["timestamp"]  # a turn of the idle engine is a second
+        frozen_stamp = (await wait_for_stall(engine, 2.2))["timestamp"]  # a turn of the idle engine is a second
     finally:
         engine.send(rank, signal.SIGCONT)
 
     async def moves() -> bool:
-        return bool((await loads(engine))["timestamp"] != one)
+        return bool((await loads(engine))["timestamp"] != frozen_stamp)
 
     await until(moves, 10, "the load time moves again")
 
@@ -119,10 +119,10 @@ async def test_frozen_detokenizer_stops_streams_while_the_load_time_moves(two_ra
         engine.send("detokenizer", signal.SIGCONT)
 
     tokens = {"sim": 600, "sglang": 150}[engine.kind]  # busy all the while, at each one's pace
-    got = await stream(engine, body(max_new=tokens), on_frame=on_frame)
+    response = await stream(engine, body(max_new=tokens), on_frame=on_frame)
     assert health == [200], "a busy scheduler answers for itself"
-    assert max(b - a for a, b in zip(got.at, got.at[1:], strict=False)) > STILL_SECONDS
-    assert len(got.ids) == tokens
+    assert max(b - a for a, b in zip(response.at, response.at[1:], strict=False)) > STILL_SECONDS
+    assert len(response.ids) == tokens
 
 
 async def test_sigterm_drains_still_accepts_and_exits_with_zero(two_ranks: Engine):
@@ -143,9 +143,9 @@ async def test_sigterm_drains_still_accepts_and_exits_with_zero(two_ranks: Engin
         late.append(await call(engine, body(max_new=3, stream=False)))
 
     tokens = {"sim": 600, "sglang": 60}[engine.kind]  # long enough to see the drain, at each one's pace
-    got = await stream(engine, body(max_new=tokens), on_frame=on_frame, seconds=100)
-    assert got.finish == {"type": "length", "length": tokens}
-    assert got.done
+    response = await stream(engine, body(max_new=tokens), on_frame=on_frame, seconds=100)
+    assert response.finish == {"type": "length", "length": tokens}
+    assert response.done
     assert flags == [503, 503]
     assert late[0].status_code == 200
     assert len(late[0].json()["output_ids"]) == 3
@@ -157,7 +157,7 @@ async def test_sigterm_drains_still_accepts_and_exits_with_zero(two_ranks: Engin
     assert engine.process.returncode == 0
 
 
-async def test_killed_rank_ends_every_stream_without_a_word_and_the_whole_tree(two_ranks: Engine):
+async def test_killed_rank_cuts_streams_and_ends_tree(two_ranks: Engine):
     engine = two_ranks
     at: list[float] = []
     flows = asyncio.Event()
@@ -171,14 +171,14 @@ async def test_killed_rank_ends_every_stream_without_a_word_and_the_whole_tree(t
             at.append(time.monotonic())
             engine.send("1", signal.SIGKILL)
 
-    got, beside = await asyncio.gather(
+    response, beside = await asyncio.gather(
         stream(engine, body(max_new=400), on_frame=on_frame), stream(engine, body(max_new=400), on_frame=begun)
     )
-    for one in (got, beside):
-        assert one.broken
-        assert not one.done
-        assert one.finish is None
-        assert one.ended - at[0] < 4.5, "with the diagnostics it would be five seconds"
+    for cut_stream in (response, beside):
+        assert cut_stream.broken
+        assert not cut_stream.done
+        assert cut_stream.finish is None
+        assert cut_stream.ended - at[0] < 4.5, "with the diagnostics it would be five seconds"
 
     async def closed() -> bool:
         return await refuses(engine)
@@ -192,7 +192,7 @@ async def test_killed_rank_ends_every_stream_without_a_word_and_the_whole_tree(t
     assert engine.process.returncode == -signal.SIGKILL
 
 
-async def test_prompt_without_tokens_kills_the_engine_which_freezes_first_by_default(engine: Engine):
+async def test_empty_prompt_freezes_then_kills_engine(engine: Engine):
     """A real poison request of this version. With the diagnostics at default nothing answers for five seconds."""
     at: list[float] = []
     silent: list[int | None] = []
@@ -215,11 +215,11 @@ async def test_prompt_without_tokens_kills_the_engine_which_freezes_first_by_def
         if count == 6:
             tasks.extend([asyncio.create_task(poison()), asyncio.create_task(watch())])
 
-    got = await stream(engine, body(max_new=400), on_frame=on_frame)
+    response = await stream(engine, body(max_new=400), on_frame=on_frame)
     await asyncio.gather(*tasks)
-    assert got.broken
-    assert got.finish is None
-    assert 4.5 < got.ended - at[0] < 20
+    assert response.broken
+    assert response.finish is None
+    assert 4.5 < response.ended - at[0] < 20
     assert silent == [None]
 
     async def gone() -> bool:

@@ -16,9 +16,9 @@ def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start):
     sim = start_sim("--max-total-tokens", "150")
     free = start_sim()
     body = {"input_ids": [[300 + i, 301, 302] for i in range(3)], "sampling_params": GREEDY}  # they start together
-    got, expected = (httpx.post(one.url + "/generate", json=body, timeout=30).json() for one in (sim, free))
-    assert [g["output_ids"] for g in got] == [e["output_ids"] for e in expected]
-    assert sum(g["meta_info"]["num_retractions"] for g in got) > 0
+    actual, expected = (httpx.post(engine.url + "/generate", json=body, timeout=30).json() for engine in (sim, free))
+    assert [g["output_ids"] for g in actual] == [e["output_ids"] for e in expected]
+    assert sum(g["meta_info"]["num_retractions"] for g in actual) > 0
 
 
 def test_prompt_longer_than_the_memory_is_refused(start_sim: Start):
@@ -29,7 +29,7 @@ def test_prompt_longer_than_the_memory_is_refused(start_sim: Start):
         assert answer.status_code == expected, length
 
 
-def test_the_memory_and_a_speculative_reserve_limit_the_length_of_a_request(start_sim: Start):
+def test_speculative_reserve_limits_request_length(start_sim: Start):
     sim = start_sim("--max-total-tokens", "100", "--speculative-algorithm", "EAGLE", "--sim-decode-seconds", "0")
     for max_new, expected in ((6, 200), (7, 400)):
         body = {"input_ids": [300] * 90, "sampling_params": {**GREEDY, "max_new_tokens": max_new}}

@@ -38,27 +38,27 @@ def sim(lasting: Sim) -> Iterator[Sim]:
 async def watch(sim: Sim, n: int = 60, seconds: float = 40.0, flowing: asyncio.Event | None = None) -> tuple[int, bool]:
     """Tokens received of a stream of n, and whether it ended well. Sets `flowing` when the first have come."""
     body = {**BODY, "sampling_params": {**GREEDY, "max_new_tokens": n}}
-    got = 0
+    received = 0
     async with asyncio.timeout(seconds), httpx.AsyncClient(timeout=seconds) as client:
         try:
             async with client.stream("POST", sim.url + "/generate", json=body) as response:
                 async for line in response.aiter_lines():
                     if line == "data: [DONE]":
-                        return got, True
+                        return received, True
                     if line:
-                        got = len(json.loads(line[6:])["output_ids"])
-                        if flowing and got > 5:
+                        received = len(json.loads(line[6:])["output_ids"])
+                        if flowing and received > 5:
                             flowing.set()
         except httpx.HTTPError:
             pass
-    return got, False
+    return received, False
 
 
 async def test_rank_dies_when_a_stream_has_so_many_tokens(start_sim: Start):
     sim = start_sim("--tp", "2", "--sim-fault", "die:rank=1,tokens=20")
-    got, ended_well = await watch(sim, n=500)
+    received, ended_well = await watch(sim, n=500)
     assert not ended_well
-    assert 20 <= got < 400
+    assert 20 <= received < 400
     assert wait_gone(sim) == -signal.SIGKILL
 
 
@@ -117,29 +117,29 @@ def test_refuse_connections_for_a_while(sim: Sim):
 def test_refuse_with_503(sim: Sim):
     deadline = time.monotonic() + 45
 
-    def says() -> int:
+    def read_status() -> int:
         assert time.monotonic() < deadline
         return httpx.get(sim.url + "/v1/models", timeout=30).status_code
 
     sim.fault(kind="refuse", mode="503", seconds=1.0)
-    while says() != 503:
+    while read_status() != 503:
         sim.fault(kind="refuse", mode="503", seconds=1.0)  # on a busy machine the second was over before we asked
-    while says() != 200:
+    while read_status() != 200:
         time.sleep(0.02)
 
 
 def test_wrong_tokens_and_back(sim: Sim):
-    right = sim.say()
+    right = sim.generate()
     sim.fault(kind="wrong_token")
-    assert sim.say() != right
+    assert sim.generate() != right
     sim.fault(kind="clear")
-    assert sim.say() == right
+    assert sim.generate() == right
 
 
 def test_slow(sim: Sim):
     sim.fault(kind="slow", factor=8)
     began = time.monotonic()
-    sim.say(20)
+    sim.generate(20)
     assert time.monotonic() - began > 1.4, "19 steps of 0.08 s are no sooner over on any machine"
 
 
@@ -173,24 +173,24 @@ def test_a_detokenizer_that_leaves_with_code_0_is_not_missed(start_sim: Start):
     assert sim.alive and sim.survivors() == ["main", "0"]
 
 
-def test_names_in_shared_memory_outlive_a_killed_tree_and_no_other(start_sim: Start):
+def test_shared_memory_outlives_only_sigkill(start_sim: Start):
     def names(sim: Sim) -> set[str]:
         mapped = procfs.shared_memory(sim.process.pid)
         suffix = f"_{sim.pids.get('0')}_0"
-        found = {name for name in os.listdir("/dev/shm") if name in mapped or name.endswith(suffix)}
+        segments = {name for name in os.listdir("/dev/shm") if name in mapped or name.endswith(suffix)}
         # Pids are reused, so an older file with this pid is from a rank that another test killed.
-        return {name for name in found if os.stat(f"/dev/shm/{name}").st_mtime > began - 1}
+        return {name for name in segments if os.stat(f"/dev/shm/{name}").st_mtime > began - 1}
 
     began = time.time()
     assert names(start_sim()) == set()
     killed = start_sim("--sim-named-memory")
-    asked = start_sim("--sim-named-memory")
+    terminated = start_sim("--sim-named-memory")
     left = names(killed)
-    tidy = names(asked)
+    tidy = names(terminated)
     assert len(left) == len(tidy) == 2
     killed.send("main", signal.SIGKILL)
-    asked.send("main", signal.SIGTERM)
-    assert (wait_gone(killed), wait_gone(asked)) == (-signal.SIGKILL, 0)
+    terminated.send("main", signal.SIGTERM)
+    assert (wait_gone(killed), wait_gone(terminated)) == (-signal.SIGKILL, 0)
     assert left <= set(os.listdir("/dev/shm")) and not tidy & set(os.listdir("/dev/shm"))
     for name in left:
         os.unlink(f"/dev/shm/{name}")
@@ -220,7 +220,7 @@ def test_port_is_closed_while_loading(start_sim: Start):
 async def test_watchdog_ends_an_engine_that_makes_no_progress(start_sim: Start):
     sim = start_sim("--tp", "2", "--watchdog-timeout", "1.5", "--sim-fault", "freeze:rank=1,tokens=5")
     began = time.monotonic()
-    _got, ended_well = await watch(sim, n=2000)
+    _received, ended_well = await watch(sim, n=2000)
     assert not ended_well
     assert 1.0 < time.monotonic() - began < 35
     assert wait_gone(sim) == -signal.SIGKILL
@@ -230,7 +230,7 @@ def test_flags_of_a_file_and_the_command_line_wins(tmp_path: Path, caplog: pytes
     file = tmp_path / "engine.yaml"
     file.write_text("model-path: m\ntp_size: 2\nport: 1234\nenable-metrics: true\nsleep-on-idle: true\napi-key: null\n")
     options = argv.parse(["--config", str(file), "--port", "99"])
-    assert (options.model_path, options.world, options.port, options.api_key) == ("m", 2, 99, None)
+    assert (options.model_path, options.world_size, options.port, options.api_key) == ("m", 2, 99, None)
     assert "--enable-metrics" in caplog.text
 
 
@@ -247,13 +247,13 @@ def test_flags_of_a_file_and_the_command_line_wins(tmp_path: Path, caplog: pytes
         ("--node-rank 1", "is not one of 0 to 0"),
     ],
 )
-def test_flags_that_cannot_be_meant(words: str, why: str, capsys: pytest.CaptureFixture[str]):
+def test_invalid_flags_are_refused(words: str, why: str, capsys: pytest.CaptureFixture[str]):
     with pytest.raises(SystemExit):
         argv.parse([*(["--model-path", "m"] if words else []), *words.split()])
     assert why in capsys.readouterr().err
 
 
-def test_ranks_of_a_node_go_on_from_those_of_the_node_before():
+def test_ranks_are_numbered_across_nodes():
     words = ["--model-path", "m", "--tp", "2", "--pp", "2", "--nnodes", "2", "--dist-init-addr", "[::1]:29500"]
     assert [list(argv.parse([*words, "--node-rank", rank]).ranks) for rank in ("0", "1")] == [[0, 1], [2, 3]]
 
@@ -269,13 +269,13 @@ def test_fault_of_the_command_line():
     assert parse("wrong_token:on=false") == {"kind": "wrong_token", "on": False}
 
 
-WOUNDS = ("cut", "garbage", "bad_id", "taken_back", "abort_500", "abort_503")
+WIRE_FAULTS = ("cut", "garbage", "bad_id", "taken_back", "abort_500", "abort_503")
 
 
-@pytest.mark.parametrize("do", WOUNDS)
-async def test_a_gateways_call_is_hurt_in_mid_stream_and_the_engine_forgets_it(sim: Sim, do: str):
+@pytest.mark.parametrize("do", WIRE_FAULTS)
+async def test_wire_fault_breaks_stream_and_aborts_request(sim: Sim, do: str):
     # a name of its own: an engine aborts what it has lost a while later, by name
-    rid = "r" + "ghijkl"[WOUNDS.index(do)] * 26 + "-000100010001"
+    rid = "r" + "ghijkl"[WIRE_FAULTS.index(do)] * 26 + "-000100010001"
     body = {**BODY, "rid": rid, "sampling_params": {**GREEDY, "max_new_tokens": 400}}
     lines: list[bytes] = []
     async with asyncio.timeout(20), httpx.AsyncClient(timeout=20) as client:
@@ -285,23 +285,23 @@ async def test_a_gateways_call_is_hurt_in_mid_stream_and_the_engine_forgets_it(s
                     if not lines:
                         sim.fault(kind="wire", do=do)
                     lines.append(line)
-        said = b"".join(lines)
+        output = b"".join(lines)
         if do.startswith("abort"):
-            assert b'"status_code":' + do[-3:].encode() in said
+            assert b'"status_code":' + do[-3:].encode() in output
         if do == "bad_id":
-            assert b"2000000000]" in said
-        assert (b"[DONE]" in said) == (do != "cut")
+            assert b"2000000000]" in output
+        assert (b"[DONE]" in output) == (do != "cut")
         while (await client.get(sim.url + "/v1/loads")).json()["loads"][0]["num_running_reqs"]:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
 
 async def test_a_gateways_next_call_fails_and_a_canary_does_not(sim: Sim):
     sim.fault(kind="wire", do="http_500", count=1)
-    ours = {**BODY, "rid": "r" + "b" * 26 + "-000100010001", "sampling_params": {**GREEDY, "max_new_tokens": 4}}
+    gateway_body = {**BODY, "rid": "r" + "b" * 26 + "-000100010001", "sampling_params": {**GREEDY, "max_new_tokens": 4}}
     async with httpx.AsyncClient(timeout=20) as client:
-        assert (await client.post(sim.url + "/generate", json={**ours, "rid": "canary"})).status_code == 200
-        assert (await client.post(sim.url + "/generate", json=ours)).status_code == 500
-        assert (await client.post(sim.url + "/generate", json=ours)).status_code == 200
+        assert (await client.post(sim.url + "/generate", json={**gateway_body, "rid": "canary"})).status_code == 200
+        assert (await client.post(sim.url + "/generate", json=gateway_body)).status_code == 500
+        assert (await client.post(sim.url + "/generate", json=gateway_body)).status_code == 200
 
 
 async def test_a_fault_waits_for_a_gateways_call_and_its_tokens(sim: Sim):
@@ -309,12 +309,12 @@ async def test_a_fault_waits_for_a_gateways_call_and_its_tokens(sim: Sim):
     sim.fault(kind="wire", do="cut", call=True, tokens=5)
     body = {**BODY, "rid": "r" + "c" * 26 + "-000100010001", "sampling_params": {**GREEDY, "max_new_tokens": 400}}
     assert await watch(sim, 20) == (20, True)
-    said = b""
+    output = b""
     async with asyncio.timeout(20), httpx.AsyncClient(timeout=20) as client:
         with pytest.raises(httpx.HTTPError):
             async with client.stream("POST", sim.url + "/generate", json=body) as response:
                 async for piece in response.aiter_raw():
-                    said += piece
-    last = json.loads(said.rstrip().rpartition(b"data: ")[2])
+                    output += piece
+    last = json.loads(output.rstrip().rpartition(b"data: ")[2])
     assert 5 <= len(last["output_ids"]) < 300
     assert await watch(sim, 20) == (20, True)

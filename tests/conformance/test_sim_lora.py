@@ -30,20 +30,20 @@ class Fleet:
 
     def load(self, name: str, folder: str | None = None) -> dict[str, Any]:
         answer = self.post("/load_lora_adapter", lora_name=name, lora_path=str(self.folder / (folder or name)))
-        said = answer.json()
-        assert list(said) == ["rid", "http_worker_ipc", "success", "error_message", "loaded_adapters"]
-        assert answer.status_code == (200 if said["success"] else 400)
-        return dict(said)
+        reply = answer.json()
+        assert list(reply) == ["rid", "http_worker_ipc", "success", "error_message", "loaded_adapters"]
+        assert answer.status_code == (200 if reply["success"] else 400)
+        return dict(reply)
 
     def listed(self) -> list[str]:
         return [m["id"] for m in httpx.get(self.sim.url + "/v1/models").json()["data"]][1:]
 
-    def say(self, name: str | None, ids: list[int] | None = None, n: int = 12) -> httpx.Response:
+    def generate(self, name: str | None, ids: list[int] | None = None, n: int = 12) -> httpx.Response:
         params = {"temperature": 0, "max_new_tokens": n}
         return self.post("/generate", input_ids=ids or [300, 301, 302], lora_path=name, sampling_params=params)
 
     def ids(self, name: str | None, ids: list[int] | None = None, n: int = 12) -> list[int]:
-        return list(self.say(name, ids, n).json()["output_ids"])
+        return list(self.generate(name, ids, n).json()["output_ids"])
 
 
 @pytest.fixture
@@ -59,33 +59,33 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     sim.end()
 
 
-def test_each_adapter_says_something_else_and_stays_the_same_in_a_replay(fleet: Fleet):
+def test_adapters_differ_and_replay_exactly(fleet: Fleet):
     fleet.load("two")
     base = fleet.ids(None)
-    one = fleet.ids("one")
-    two = fleet.ids("two")
-    assert len({tuple(base), tuple(one), tuple(two)}) == 3
-    assert fleet.ids("one", [300, 301, 302, *one[:5]], 7) == one[5:]
+    first = fleet.ids("one")
+    second = fleet.ids("two")
+    assert len({tuple(base), tuple(first), tuple(second)}) == 3
+    assert fleet.ids("one", [300, 301, 302, *first[:5]], 7) == first[5:]
     assert fleet.ids(None) == base
 
 
 def test_cache_of_one_adapter_is_not_anothers(fleet: Fleet):
     fleet.ids("one")
-    assert fleet.say("one").json()["meta_info"]["cached_tokens"] == 2
-    assert fleet.say(None).json()["meta_info"]["cached_tokens"] == 0
+    assert fleet.generate("one").json()["meta_info"]["cached_tokens"] == 2
+    assert fleet.generate(None).json()["meta_info"]["cached_tokens"] == 0
 
 
 def test_models_list_names_the_adapters_and_one_model_does_not(fleet: Fleet):
     cards = httpx.get(fleet.sim.url + "/v1/models").json()["data"]
-    base, one = cards
-    assert (one["id"], one["root"], one["parent"]) == ("one", str(fleet.folder / "one"), base["id"])
-    assert one["max_model_len"] is None
+    base, adapter = cards
+    assert (adapter["id"], adapter["root"], adapter["parent"]) == ("one", str(fleet.folder / "one"), base["id"])
+    assert adapter["max_model_len"] is None
     assert base["parent"] is None
     assert httpx.get(fleet.sim.url + "/v1/models/one").status_code == 404
 
 
 def test_never_loaded_is_refused_and_unloaded_comes_back(fleet: Fleet):
-    answer = fleet.say("two")
+    answer = fleet.generate("two")
     message = "Got LoRA adapter that has never been loaded: two\nAll loaded adapters: dict_keys(['one'])."
     assert (answer.status_code, answer.json()) == (400, {"error": {"message": message}})
     first = fleet.ids("one")
@@ -97,9 +97,9 @@ def test_never_loaded_is_refused_and_unloaded_comes_back(fleet: Fleet):
 
 
 def test_loading_and_unloading(fleet: Fleet):
-    said = fleet.load("two")
+    reply = fleet.load("two")
     folders = {name: str(fleet.folder / name) for name in ("one", "two")}
-    assert (said["success"], said["error_message"], said["loaded_adapters"]) == (True, "", folders)
+    assert (reply["success"], reply["error_message"], reply["loaded_adapters"]) == (True, "", folders)
     again = fleet.load("two")
     assert again["error_message"] == "Failed to load LoRA adapter two because it is already loaded"
     assert again["loaded_adapters"] == folders
@@ -111,7 +111,7 @@ def test_loading_and_unloading(fleet: Fleet):
     assert (never["error_message"], never["loaded_adapters"]) == (expected, None)
 
 
-async def test_unloading_waits_for_who_uses_it(fleet: Fleet):
+async def test_unload_waits_for_requests(fleet: Fleet):
     async with httpx.AsyncClient(timeout=20) as client:
         params = {"temperature": 0, "max_new_tokens": 300}
         request = {"input_ids": [300], "lora_path": "one", "sampling_params": params}

@@ -68,14 +68,14 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
         for engine in engines:
             wait_ready(engine)
         body = {"input_ids": PROMPT, "sampling_params": {**GREEDY, "max_new_tokens": 20}}
-        said = httpx.post(alone.url + "/generate", json=body, timeout=20).json()["output_ids"]
-        yield Pair(prefill, decode, port, said)
+        expected = httpx.post(alone.url + "/generate", json=body, timeout=20).json()["output_ids"]
+        yield Pair(prefill, decode, port, expected)
     finally:
         for engine in engines:
             engine.end()
 
 
-async def test_a_pair_says_what_one_engine_says_and_needs_a_room(pair: Pair) -> None:
+async def test_pair_equals_unified_engine_and_needs_room(pair: Pair) -> None:
     prefill, decode, port, expected = pair
     first, whole = await asyncio.gather(post(prefill, 7, port), post(decode, 7, port))
     assert whole.json()["output_ids"] == expected and len(expected) == 20
@@ -90,7 +90,7 @@ async def test_a_pair_says_what_one_engine_says_and_needs_a_room(pair: Pair) -> 
         assert right == (half is prefill), "a decode engine without a KV cache cannot know what follows"
 
 
-async def test_a_prefill_engine_keeps_what_nobody_fetches_until_it_is_told_to_end(pair: Pair) -> None:
+async def test_prefill_holds_unfetched_kv_until_abort(pair: Pair) -> None:
     prefill, decode, port, _ = pair
     halves = [asyncio.create_task(post(half, 9, port, stream=True)) for half in (prefill, decode)]
     await until(prefill, (0, 1))
@@ -104,20 +104,20 @@ async def test_a_prefill_engine_keeps_what_nobody_fetches_until_it_is_told_to_en
     await until(decode, (0, 0))
 
 
-async def test_a_decode_engine_says_late_that_its_prefill_is_gone_and_goes_on_with_what_it_has(pair: Pair) -> None:
+async def test_decode_reports_lost_prefill_late(pair: Pair) -> None:
     """The last case: nothing is left of the prefill engine after it."""
     prefill, decode, port, _ = pair
-    speaking = [asyncio.create_task(post(half, 1, port, tokens=300)) for half in (prefill, decode)]
-    await speaking[0]
-    moving = [asyncio.create_task(post(half, 2, port)) for half in (prefill, decode)]
+    decoding = [asyncio.create_task(post(half, 1, port, tokens=300)) for half in (prefill, decode)]
+    await decoding[0]
+    transferring = [asyncio.create_task(post(half, 2, port)) for half in (prefill, decode)]
     early = asyncio.create_task(post(decode, 3, port))
     await until(prefill, (0, 1))
     died = time.monotonic()
     prefill.end()
-    for lost in (moving[1], early):
+    for lost in (transferring[1], early):
         answer = await lost
         assert answer.status_code == 500 and "Lost connection with prefill instance" in answer.text
     assert time.monotonic() - died > LOST
-    assert len((await speaking[1]).json()["output_ids"]) == 300
+    assert len((await decoding[1]).json()["output_ids"]) == 300
     await until(decode, (0, 0))
-    await asyncio.gather(*moving, return_exceptions=True)
+    await asyncio.gather(*transferring, return_exceptions=True)

@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from tests.conformance.sims import Start
-from tests.conformance.streams import body, call, loads, standing, stream, until
+from tests.conformance.streams import body, call, loads, stream, until, wait_for_stall
 
 LONG = list(range(100, 1100))
 
@@ -13,7 +13,7 @@ async def test_the_first_use_of_a_feature_stops_the_scheduler_but_not_http(start
     sim = start_sim("--sim-first-use-seconds", "1000")
     assert (await call(sim, body(stream=False, sampling_seed=1))).status_code == 200
     penalised = asyncio.create_task(call(sim, body(stream=False, repetition_penalty=1.05)))
-    load = await standing(sim, 0.6)
+    load = await wait_for_stall(sim, 0.6)
     assert (load["num_running_reqs"], load["num_waiting_reqs"], load["num_unreceived_reqs"]) == (0, 0, 1)
     assert not penalised.done()
     penalised.cancel()
@@ -40,9 +40,9 @@ async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(star
     await until(decoding, 10, "the stream runs")
     before = await loads(sim)
     long = asyncio.create_task(call(sim, body(ids=LONG, max_new=1, stream=False)))
-    seen = []
+    snapshots = []
     while not long.done():
-        seen.append(await loads(sim))
+        snapshots.append(await loads(sim))
 
     async def published() -> bool:  # the load follows a step's output
         return (await loads(sim))["num_waiting_uncached_tokens"] == 0
@@ -50,14 +50,14 @@ async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(star
     await until(published, 10, "the load shows the last chunk")
     after = await loads(sim)
     running.cancel()
-    during = [load for load in seen if 0 < load["num_waiting_uncached_tokens"] < len(LONG)]
+    during = [load for load in snapshots if 0 < load["num_waiting_uncached_tokens"] < len(LONG)]
     assert len({load["total_prefill_uncached_tokens"] for load in during}) > 1
     assert len({load["decode_moments"][0] for load in during}) == 1
     assert {(load["num_running_reqs"], load["num_waiting_reqs"]) for load in during} == {(1, 0)}
     assert after["total_prefill_steps"] - before["total_prefill_steps"] == 10
 
 
-async def test_an_abort_ends_a_prefill_after_its_chunk_and_leaves_the_chunks_cached(start_sim: Start):
+async def test_aborted_prefill_keeps_cached_chunks(start_sim: Start):
     sim = start_sim("--chunked-prefill-size", "100", "--sim-prefill-rate", "300")
     long = asyncio.create_task(stream(sim, body("long", ids=LONG)))
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from tests.gpu import cuda
 
-Found = dict[str, Any]
+Readings = dict[str, Any]
 UNKNOWN_FIELD = 9999
 
 
@@ -30,15 +30,15 @@ def nvml() -> Any:
     return pynvml
 
 
-def asked(call: Callable[..., Any], *args: Any) -> Any:
+def try_call(call: Callable[..., Any], *args: Any) -> Any:
     """The answer in plain data, or the error in words."""
     try:
-        found = call(*args)
+        answer = call(*args)
     except Exception as error:
         return f"error: {type(error).__name__} {getattr(error, 'value', '')} {error}"[:200]
-    if hasattr(found, "_fields_"):
-        return {name: plain(getattr(found, name)) for name, *_ in found._fields_}
-    return plain(found)
+    if hasattr(answer, "_fields_"):
+        return {name: plain(getattr(answer, name)) for name, *_ in answer._fields_}
+    return plain(answer)
 
 
 def plain(value: Any) -> Any:
@@ -47,11 +47,11 @@ def plain(value: Any) -> Any:
     if isinstance(value, ctypes.Array):
         return bytes(value).hex()
     if isinstance(value, list | tuple):
-        return [plain(each) for each in value]
+        return [plain(element) for element in value]
     return value if isinstance(value, int | float | str | bool | None) else str(value)
 
 
-def events() -> Found:
+def events() -> Readings:
     """Which event types there are, who may register, and whether a wait ends early."""
     as_nobody()
     nv = nvml()
@@ -59,17 +59,17 @@ def events() -> Found:
     mask = nv.nvmlDeviceGetSupportedEventTypes(handle)
     empty = nv.nvmlEventSetCreate()
     began = time.monotonic()
-    without = asked(nv.nvmlEventSetWait_v2, empty, 500)
+    without = try_call(nv.nvmlEventSetWait_v2, empty, 500)
     took = time.monotonic() - began
-    one = nv.nvmlEventSetCreate()
-    registered = asked(nv.nvmlDeviceRegisterEvents, handle, 8 & mask, one)
+    event_set = nv.nvmlEventSetCreate()
+    registered = try_call(nv.nvmlDeviceRegisterEvents, handle, 8 & mask, event_set)
     waits = []
     for _ in range(3):
         began = time.monotonic()
-        waits.append([asked(nv.nvmlEventSetWait_v2, one, 1000), round(time.monotonic() - began, 4)])
-    found = {"mask": hex(mask), "recovery_event": bool(mask & 0x8000), "uid": os.geteuid(), "register": registered,
+        waits.append([try_call(nv.nvmlEventSetWait_v2, event_set, 1000), round(time.monotonic() - began, 4)])
+    readings = {"mask": hex(mask), "recovery_event": bool(mask & 0x8000), "uid": os.geteuid(), "register": registered,
              "wait_without_gpus": [without, round(took, 4)], "waits_1000_ms": waits}  # fmt: skip
-    return found
+    return readings
 
 
 def as_nobody() -> None:
@@ -85,41 +85,46 @@ def as_nobody() -> None:
             os.setgid(65534)
             os.setuid(65534)
             nv = nvml()
-            said = asked(nv.nvmlDeviceRegisterEvents, nv.nvmlDeviceGetHandleByIndex(0), 8, nv.nvmlEventSetCreate())
+            outcome = try_call(
+                nv.nvmlDeviceRegisterEvents, nv.nvmlDeviceGetHandleByIndex(0), 8, nv.nvmlEventSetCreate()
+            )
         except Exception as error:
-            said = f"error: {error}"
-        os.write(1, json.dumps({"as_nobody": said}).encode() + b"\n")
+            outcome = f"error: {error}"
+        os.write(1, json.dumps({"as_nobody": outcome}).encode() + b"\n")
         os._exit(0)
     until = time.monotonic() + 10.0
     while os.waitpid(pid, os.WNOHANG)[0] == 0 and time.monotonic() < until:
         time.sleep(0.02)
 
 
-def fields() -> Found:
+def fields() -> Readings:
     """Field 230 and its older sisters, and one that nobody knows."""
     nv = nvml()
     handle = nv.nvmlDeviceGetHandleByIndex(0)
-    found: Found = {}
+    readings: Readings = {}
     for field in (230, 226, 227, UNKNOWN_FIELD):
         try:
             (value,) = nv.nvmlDeviceGetFieldValues(handle, [field])
-            found[str(field)] = {"return": value.nvmlReturn, "type": value.valueType, "ui": value.value.uiVal}
+            readings[str(field)] = {"return": value.nvmlReturn, "type": value.valueType, "ui": value.value.uiVal}
         except Exception as error:
-            found[str(field)] = f"error: {error}"
-    return found
+            readings[str(field)] = f"error: {error}"
+    return readings
 
 
-def health() -> Found:
+def health() -> Readings:
     """Fabric, rows, ECC and clocks of an idle GPU."""
     nv = nvml()
     handle = nv.nvmlDeviceGetHandleByIndex(0)
-    found: Found = {"driver": asked(nv.nvmlSystemGetDriverVersion), "library": asked(nv.nvmlSystemGetNVMLVersion)}
+    readings: Readings = {
+        "driver": try_call(nv.nvmlSystemGetDriverVersion),
+        "library": try_call(nv.nvmlSystemGetNVMLVersion),
+    }
     for version in ("v2", "v3"):
-        made = getattr(nv, f"c_nvmlGpuFabricInfo_{version}_t", None)
-        if made is not None:
-            info = made()
-            found[f"fabric_{version}_error"] = asked(nv.nvmlDeviceGetGpuFabricInfoV, handle, ctypes.byref(info))
-            found[f"fabric_{version}"] = {name: plain(getattr(info, name)) for name, *_ in info._fields_}
+        info_type = getattr(nv, f"c_nvmlGpuFabricInfo_{version}_t", None)
+        if info_type is not None:
+            info = info_type()
+            readings[f"fabric_{version}_error"] = try_call(nv.nvmlDeviceGetGpuFabricInfoV, handle, ctypes.byref(info))
+            readings[f"fabric_{version}"] = {name: plain(getattr(info, name)) for name, *_ in info._fields_}
     for name, args in (
         ("nvmlDeviceGetRemappedRows", ()),
         ("nvmlDeviceGetEccMode", ()),
@@ -131,8 +136,8 @@ def health() -> Found:
         ("nvmlDeviceGetMemoryInfo", ()),
     ):
         call = getattr(nv, name, None)
-        found[name] = asked(call, handle, *args) if call else "not in the binding"
-    return found
+        readings[name] = try_call(call, handle, *args) if call else "not in the binding"
+    return readings
 
 
 @contextlib.contextmanager
@@ -152,46 +157,53 @@ def misuse(how: str) -> Iterator[subprocess.Popen[bytes]]:
             time.sleep(0.01)
 
 
-def faults() -> Found:
+def faults() -> Readings:
     """What the log and the events say of a process that writes where it must not, and the driver's verdict then."""
     nv = nvml()
     handle = nv.nvmlDeviceGetHandleByIndex(0)
-    found: Found = {}
+    readings: Readings = {}
     try:
         log = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
         os.lseek(log, 0, os.SEEK_END)
-        found["kmsg"] = "readable"
+        readings["kmsg"] = "readable"
     except OSError as error:
         log = -1
-        found["kmsg"] = f"error: {error.strerror}"
+        readings["kmsg"] = f"error: {error.strerror}"
     for how in ("null", "far"):
-        its = nv.nvmlEventSetCreate()
-        nv.nvmlDeviceRegisterEvents(handle, 8, its)
-        seen: list[Any] = []
+        event_set = nv.nvmlEventSetCreate()
+        nv.nvmlDeviceRegisterEvents(handle, 8, event_set)
+        observed: list[Any] = []
         began = time.monotonic()
         with misuse(how) as process:
             while time.monotonic() - began < 8.0 and (process.poll() is None or time.monotonic() - began < 4.0):
                 with contextlib.suppress(nv.NVMLError):
-                    event = nv.nvmlEventSetWait_v2(its, 200)
-                    seen.append([int(event.eventType), int(event.eventData), round(time.monotonic() - began, 3)])
+                    event = nv.nvmlEventSetWait_v2(event_set, 200)
+                    observed.append([int(event.eventType), int(event.eventData), round(time.monotonic() - began, 3)])
                 with contextlib.suppress(OSError):
                     while log >= 0 and b"NVRM" in (record := os.read(log, 8192)):
-                        seen.append(["kmsg", record.decode(errors="replace")[:300], round(time.monotonic() - began, 3)])
+                        observed.append(
+                            ["kmsg", record.decode(errors="replace")[:300], round(time.monotonic() - began, 3)]
+                        )
             rest = process.stdout.read().decode().strip() if process.stdout else ""
         (action,) = nv.nvmlDeviceGetFieldValues(handle, [230])
-        found[how] = {"pid": process.pid, "cuda": rest, "seen": seen, "action": [action.nvmlReturn, action.value.uiVal]}
-        nv.nvmlEventSetFree(its)
-    return found
+        readings[how] = {
+            "pid": process.pid,
+            "cuda": rest,
+            "seen": observed,
+            "action": [action.nvmlReturn, action.value.uiVal],
+        }
+        nv.nvmlEventSetFree(event_set)
+    return readings
 
 
-def processes() -> Found:
+def processes() -> Readings:
     """Pids that NVML shows, and how long memory stays after SIGKILL in a running kernel."""
     nv = nvml()
     handle = nv.nvmlDeviceGetHandleByIndex(0)
     before = nv.nvmlDeviceGetMemoryInfo(handle).used
     with misuse("spin") as process:
         time.sleep(1.5)
-        listed = [each.pid for each in nv.nvmlDeviceGetComputeRunningProcesses(handle)]
+        listed = [owner.pid for owner in nv.nvmlDeviceGetComputeRunningProcesses(handle)]
         busy = {"memory": nv.nvmlDeviceGetMemoryInfo(handle).used - before,
                 "utilisation": nv.nvmlDeviceGetUtilizationRates(handle).gpu}  # fmt: skip
         began = time.monotonic()
@@ -208,7 +220,7 @@ def processes() -> Found:
             "utilisation_later": nv.nvmlDeviceGetUtilizationRates(handle).gpu}  # fmt: skip
 
 
-def costs() -> Found:
+def costs() -> Readings:
     """What an init and a poll cost, beside a GPU that works."""
     began = time.monotonic()
     nv = nvml()
@@ -224,20 +236,20 @@ def costs() -> Found:
                 call(handle, *args)
 
     poll()
-    found: Found = {"init_ms": round(init * 1000, 1)}
+    readings: Readings = {"init_ms": round(init * 1000, 1)}
     with misuse("spin"):
         for name, pause in (("tight", 0.0), ("every_1_s", 1.0)):
-            turns = 50 if not pause else 5
+            rounds = 50 if not pause else 5
             used = resource.getrusage(resource.RUSAGE_SELF)
             began = time.monotonic()
-            for _ in range(turns):
+            for _ in range(rounds):
                 poll()
                 time.sleep(pause)
             after = resource.getrusage(resource.RUSAGE_SELF)
             cpu = after.ru_utime + after.ru_stime - used.ru_utime - used.ru_stime
-            found[name] = {"cpu_ms": round(cpu / turns * 1000, 3),
-                           "wall_ms": round((time.monotonic() - began) / turns * 1000 - pause * 1000, 3)}  # fmt: skip
-    return found
+            readings[name] = {"cpu_ms": round(cpu / rounds * 1000, 3),
+                           "wall_ms": round((time.monotonic() - began) / rounds * 1000 - pause * 1000, 3)}  # fmt: skip
+    return readings
 
 
 def device_there() -> bool:

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from infctl_daemon.gpu import subprocess_runner as throwaway
+from infctl_daemon.gpu import subprocess_runner
 from infctl_daemon.gpu.doctor import DoctorOptions, examine, report
 from tests.gpu.parts import PARTS, device_there
 
@@ -26,29 +26,29 @@ async def part(name: str) -> dict[str, Any]:
     """`ok`, and what it found in `lines`, or `why` not."""
     began = time.monotonic()
     env = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'daemon'}"}
-    ended = await throwaway.run([sys.executable, "-m", "tests.gpu.parts", name], env, SECONDS[name])
+    run = await subprocess_runner.run([sys.executable, "-m", "tests.gpu.parts", name], env, SECONDS[name])
     lines = []
-    for line in ended.out.decode(errors="replace").splitlines():
+    for line in run.out.decode(errors="replace").splitlines():
         try:
             lines.append(json.loads(line))
         except ValueError:
             continue
-    why = "" if ended.code == 0 and lines else ended.err.decode(errors="replace")[-400:] or f"code {ended.code}"
-    if ended.late:
-        why = f"no answer within {SECONDS[name]:.0f} s; {ended.stuck}"
+    why = "" if run.code == 0 and lines else run.err.decode(errors="replace")[-400:] or f"code {run.code}"
+    if run.late:
+        why = f"no answer within {SECONDS[name]:.0f} s; {run.stuck}"
     return {"ok": not why, "why": why, "took_s": round(time.monotonic() - began, 2), "lines": lines}
 
 
 async def make() -> dict[str, Any]:
     began = time.monotonic()
-    found: dict[str, Any] = {"machine": platform.platform(), "parts": {}}
+    document: dict[str, Any] = {"machine": platform.platform(), "parts": {}}
     raw: dict[str, Any] = {}
     checks = await examine(DoctorOptions(deadline=15.0), lambda _: None, raw)
-    found["doctor"] = report(checks, (time.monotonic() - began) * 1000.0, raw)
+    document["doctor"] = report(checks, (time.monotonic() - began) * 1000.0, raw)
     for name in PARTS:
-        found["parts"][name] = await part(name)
-    found["took_s"] = round(time.monotonic() - began, 1)
-    return found
+        document["parts"][name] = await part(name)
+    document["took_s"] = round(time.monotonic() - began, 1)
+    return document
 
 
 if __name__ == "__main__":

@@ -19,8 +19,8 @@ def device() -> None:
 
 
 async def test_every_question_is_answered() -> None:
-    found = await make()
-    print(json.dumps(found, indent=1))
-    assert {name: part["why"] for name, part in found["parts"].items() if not part["ok"]} == {}
-    memory = [check for check in found["doctor"]["checks"] if check["check"] == "memory"]
+    report = await make()
+    print(json.dumps(report, indent=1))
+    assert {name: part["why"] for name, part in report["parts"].items() if not part["ok"]} == {}
+    memory = [check for check in report["doctor"]["checks"] if check["check"] == "memory"]
     assert all(check["answer"] != "bad" for check in memory)

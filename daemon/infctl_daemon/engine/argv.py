@@ -51,49 +51,50 @@ class EngineCommand:
     env: Mapping[str, str]
 
 
-def _timeout(spec: GroupSpec) -> int:
+def _engine_timeout(spec: GroupSpec) -> int:
     """Return the seconds after which the engine's own timers may fire."""
     return math.ceil(spec.health.hang) + _TIMEOUT_MARGIN
 
 
-def _defaults(spec: GroupSpec, version: Version) -> list[str]:
+def _default_flags(spec: GroupSpec, version: Version) -> list[str]:
     """Return the flags that the specification may override."""
-    wanted: list[tuple[str, ...]] = [
+    defaults: list[tuple[str, ...]] = [
         ("--random-seed", str(RANDOM_SEED)),
         ("--stream-interval", "1"),
         ("--load-snapshot-publish-interval", "1"),  # a heartbeat at each decode batch, not at each fifteenth
-        ("--watchdog-timeout", str(_timeout(spec))),
+        ("--watchdog-timeout", str(_engine_timeout(spec))),
     ]
-    if _timeout(spec) > _TORCH_TIMEOUT:
-        wanted.append(("--dist-timeout", str(_timeout(spec))))
+    if _engine_timeout(spec) > _TORCH_TIMEOUT:
+        defaults.append(("--dist-timeout", str(_engine_timeout(spec))))
 
-    def given(flag: str) -> bool:
+    def is_set(flag: str) -> bool:
         return value_of(spec.engine_args, flag) is not None
 
-    if version >= (1, 0, 1) and not given("--allow-local-media-files") and not given("--allowed-local-media-paths"):
-        wanted.append(("--no-allow-local-media-files",))
+    if version >= (1, 0, 1) and not is_set("--allow-local-media-files") and not is_set("--allowed-local-media-paths"):
+        defaults.append(("--no-allow-local-media-files",))
     if spec.engine == "sglang":
         # our own polls would be most of its log
-        wanted.append(("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info"))
+        defaults.append(("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info"))
     if spec.context_length:
-        wanted.append(("--context-length", str(spec.context_length)))
-    return [word for words in wanted if not given(words[0]) for word in words]
+        defaults.append(("--context-length", str(spec.context_length)))
+    return [argument for default in defaults if not is_set(default[0]) for argument in default]
 
 
 def _engine_args(spec: GroupSpec, warn: Callable[[str], None]) -> list[str]:
     """Return the group's own arguments with current parser names, and no timeout that precedes the hang deadline."""
 
-    def raised(flag: str, value: str) -> str:
+    def raise_timeout(flag: str, value: str) -> str:
         with contextlib.suppress(ValueError):  # the engine reports a value that is no number
             if float(value) < spec.health.hang:
-                warn(f"{flag} {value} is raised to {_timeout(spec)}: set spec.health.hangSeconds to end a hang sooner")
-                return str(_timeout(spec))
+                timeout = _engine_timeout(spec)
+                warn(f"{flag} {value} is raised to {timeout}: set spec.health.hangSeconds to end a hang sooner")
+                return str(timeout)
         return value
 
     arguments = [argument for argument in spec.engine_args if not spells(argument, INCREMENTAL_OUTPUT)]
     arguments = rewritten(arguments, "--tool-call-parser", current_name)
     for flag in _FATAL_TIMEOUTS:
-        arguments = rewritten(arguments, flag, partial(raised, flag))
+        arguments = rewritten(arguments, flag, partial(raise_timeout, flag))
     return arguments
 
 
@@ -103,8 +104,8 @@ def _pair_timeouts(spec: GroupSpec) -> dict[str, str]:
         return {}
     return {
         # a prefill worker holds no memory yet, so it may wait for as long as a request may take
-        "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": str(max(600, _timeout(spec))),
-        "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": str(_timeout(spec)),
+        "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": str(max(600, _engine_timeout(spec))),
+        "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": str(_engine_timeout(spec)),
         # after one failed transfer, Mooncake refuses that decode worker until its next probe: 30 s by default
         "SGLANG_FAILED_SESSION_PROBE_INTERVAL_S": "2",
     }
@@ -114,39 +115,39 @@ def _tokenizer_timeout(spec: GroupSpec) -> dict[str, str]:
     """Return when SGLang kills a silent tokenizer worker. Its own 10 s also hit healthy ones on a busy host."""
     if count_of(spec.engine_args, "--tokenizer-worker-num") == 1:
         return {}
-    return {"SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": str(_timeout(spec))}
+    return {"SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": str(_engine_timeout(spec))}
 
 
-def _parallel(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
+def _parallel_flags(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
     """Return the flags for parallel sizes, the rendezvous and this host's node rank."""
-    words = ["--tp-size", str(spec.tp)]
+    flags = ["--tp-size", str(spec.tp)]
     for flag, size in (("--pp-size", spec.pp), ("--dp-size", spec.dp), ("--ep-size", spec.ep)):
         if size > 1:
-            words += [flag, str(size)]
+            flags += [flag, str(size)]
     hosts = len(spec.placement)
     if hosts > 1:
-        words += ["--nnodes", str(hosts), "--node-rank", str(host)]
-        words += ["--dist-init-addr", f"{in_url(leader)}:{rendezvous}"]
+        flags += ["--nnodes", str(hosts), "--node-rank", str(host)]
+        flags += ["--dist-init-addr", f"{in_url(leader)}:{rendezvous}"]
     elif spec.ranks > 1 and spec.dp == 1:
         # not with DP: SGLang would bind the given port once for each replica (0.5.23)
-        words += ["--nccl-port", str(rendezvous)]
-    return words
+        flags += ["--nccl-port", str(rendezvous)]
+    return flags
 
 
-def _caps(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> list[str]:
+def _limit_flags(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> list[str]:
     """Return the request limits. They apply per replica, so each gets its share (SGLang 0.5.23)."""
-    words = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
+    flags = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
         if is_embedding or value_of(spec.engine_args, "--is-embedding") is not None:
-            return words  # each input of a request takes a place in the queue, so a limit would refuse large ones
+            return flags  # each input of a request takes a place in the queue, so a limit would refuse large ones
         # every request passes through the queue, so 0 would reject them all (SGLang 0.5.23)
         for_gateways = max(1, spec.max_queued // spec.dp)
-        return [*words, "--max-queued-requests", str(for_gateways + 1)]  # plus the canary, which no gateway counts
+        return [*flags, "--max-queued-requests", str(for_gateways + 1)]  # plus the canary, which no gateway counts
     # the queue limit is ignored in these modes (SGLang 0.5.23), so it is not passed
-    words += ["--disaggregation-mode", spec.role]
+    flags += ["--disaggregation-mode", spec.role]
     if spec.role == Role.PREFILL:
-        words += ["--disaggregation-bootstrap-port", str(bootstrap_port(rendezvous))]
-    return words
+        flags += ["--disaggregation-bootstrap-port", str(bootstrap_port(rendezvous))]
+    return flags
 
 
 def visible_gpus(spec: GroupSpec, host: int = 0) -> dict[str, str]:
@@ -204,7 +205,7 @@ def build(
     `leader` is the first host's address, `tls` the TLS flags and `version` SGLang's version. Calls `warn` for an
     overridden argument. Raises ConfigError for rejected arguments or an unknown engine.
     """
-    problems = [why for _, why in refused(spec.engine_args)]
+    problems = [problem for _, problem in refused(spec.engine_args)]
     if spec.engine not in _MODULE:
         problems.append(f"engine {spec.engine!r} is not one of {', '.join(sorted(_MODULE))}")
     if ":" in served_model:
@@ -216,11 +217,11 @@ def build(
     argv = [python_of(spec), "-m", _MODULE[spec.engine]]
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
-    argv += _parallel(spec, rendezvous, host, leader)
-    argv += _caps(spec, rendezvous, is_embedding=is_embedding)
+    argv += _parallel_flags(spec, rendezvous, host, leader)
+    argv += _limit_flags(spec, rendezvous, is_embedding=is_embedding)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")
-    argv += _defaults(spec, version)
+    argv += _default_flags(spec, version)
     argv += ["--config", str(config)]
     argv += _engine_args(spec, warn)
     env = {

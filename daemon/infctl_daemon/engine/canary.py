@@ -82,12 +82,14 @@ class Canary:
     dummy_weights: bool = False  # for benchmarks; their logits may be flat
     # one for the launch, so that an engine that caches canaries after all holds them only once
     _salt: str = field(default_factory=lambda: os.urandom(16).hex())
-    _known: tuple[Store, str] | None = None
+    _answer_location: tuple[Store, str] | None = None
 
-    async def _prompt(self) -> list[int]:
+    async def _encode_prompt(self) -> list[int]:
         if self.input_ids is None:
             ids = await asyncio.to_thread(identity.encode, self.model.tokenizer, self.pool.canary_prompt)
-            self.input_ids = [i for i in ids if not self.model.vocab_size or i < self.model.vocab_size] or [1]
+            self.input_ids = [token for token in ids if not self.model.vocab_size or token < self.model.vocab_size] or [
+                1
+            ]
         return self.input_ids
 
     async def _new_run(self, timeout: float) -> CanaryRun:
@@ -96,7 +98,7 @@ class Canary:
         return make_run(
             engine=self.engine,
             revision=self.model.revision,
-            prompt=await self._prompt(),
+            prompt=await self._encode_prompt(),
             tokens=self.tokens,
             ranks=max(self.dp, len(loads.stamps)),  # --attn-dp-size adds some
             salt=self._salt,
@@ -112,20 +114,20 @@ class Canary:
         return 1 if self.role is Role.PREFILL else self.pool.canary_tokens
 
     @property
-    def _question(self) -> CanaryRequest:
+    def _canary_request(self) -> CanaryRequest:
         model = self.model
         ids = tuple(self.input_ids or ())
         if self.arithmetic or self.engine.task:
             revision = f"{model.published}+{self.arithmetic}{self.engine.task}"
-            if operator_ids := self._operators():
+            if operator_ids := self._operator_answer():
                 revision += f"+{_short_hash(operator_ids)}"  # it must not bind the other side of a rollout
             return CanaryRequest(revision, ids, self.tokens)
         return CanaryRequest(model.published, ids, self.tokens, model.legacy, model.legacy_exact)
 
-    def _operators(self) -> tuple[int, ...]:
+    def _operator_answer(self) -> tuple[int, ...]:
         """Return the answer in the pool's specification, if it applies to this revision."""
-        fits = self.model.is_named(self.pool.canary_revision)
-        return tuple(self.pool.canary_answer[: self.tokens]) if fits else ()
+        applies = self.model.is_named(self.pool.canary_revision)
+        return tuple(self.pool.canary_answer[: self.tokens]) if applies else ()
 
     async def check(self, store: Store, keys: Keys, timeout: float) -> WrongAnswer | None:
         """Return None if the answer matches the pool's. Raises StoreError, or NotReady if the engine is silent."""
@@ -146,64 +148,66 @@ class Canary:
         if (rank := await run.find_wrong_rank(ids)) is not None:
             return WrongAnswer(f"data-parallel rank {rank} answered {list(run.answers[rank])}, rank 0 {list(ids)}")
         key = keys.pool_answer(self.pool.name, self.role)
-        voice = Vote(self.group or self.node, ids, now_text())
+        vote = Vote(self.group or self.node, ids, now_text())
         verdict = await known_answer.record_vote(
-            store, key, self._question, voice, self._operators(), f"node/{self.node}", run.matches
+            store, key, self._canary_request, vote, self._operator_answer(), f"node/{self.node}", run.matches
         )
-        self._announce(verdict, voice)
+        self._emit_vote_event(verdict, vote)
         if not verdict.right:
             setting = "answer" if verdict.answers.by_operator else "prompt"
-            why = self._differs(ids, verdict.answers.ids, verdict.answers.source)
-            return WrongAnswer(f"{why}; if new settings explain that, change the pool's spec.canary.{setting}")
-        self._known = (store, key)
+            mismatch = self._describe_mismatch(ids, verdict.answers.ids, verdict.answers.source)
+            return WrongAnswer(f"{mismatch}; if new settings explain that, change the pool's spec.canary.{setting}")
+        self._answer_location = (store, key)
         self._adopt(verdict.answers)
         return None
 
     def resume(self, expected: tuple[int, ...], store: Store, keys: Keys) -> None:
         """Restore the expected answer of an adopted launch. Its confirmation is looked up later."""
         self.expected = expected
-        self._known = (store, keys.pool_answer(self.pool.name, self.role))
+        self._answer_location = (store, keys.pool_answer(self.pool.name, self.role))
 
     def _adopt(self, answers: Quorum) -> None:
         self.expected = answers.ids
         self.confirmed = answers.confirmed
         self.source = answers.source
 
-    def _differs(self, ids: tuple[int, ...], known: tuple[int, ...], source: str) -> str:
-        who = f"group/{self.group} " if self.group else ""
-        return f"{who}answered {list(ids)}, the pool's known answer is {list(known)}, {source}"
+    def _describe_mismatch(self, ids: tuple[int, ...], known: tuple[int, ...], source: str) -> str:
+        subject = f"group/{self.group} " if self.group else ""
+        return f"{subject}answered {list(ids)}, the pool's known answer is {list(known)}, {source}"
 
-    def _announce(self, verdict: VoteResult, voice: Vote) -> None:
+    def _emit_vote_event(self, verdict: VoteResult, vote: Vote) -> None:
         kind = known_answer.event_of(verdict.heard)
         if not kind or self.emit is None:
             return
         known = verdict.answers
         message = f"{list(known.ids)}, {known.source}"
         if not verdict.right:
-            message = f"group/{voice.group} answered {list(voice.ids)}, the known answer is {message}"
+            message = f"group/{vote.group} answered {list(vote.ids)}, the known answer is {message}"
         elif known.refused:
-            message += f"; refused: {', '.join(f'group/{v.group}' for v in known.refused)}"
-        self.emit(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
+            message += f"; refused: {', '.join(f'group/{refused.group}' for refused in known.refused)}"
+        self.emit(kind, f"pool/{self.pool.name}", message=message, group=vote.group, revision=self.model.published)
 
     async def carry_over(self, model: ModelIdentity) -> None:
         """Take the completed identity of a launch that an older daemon started, and file the launch's answer under
         its content revision, where new launches look. If that fails, their own answers start a new record."""
         self.model = model
-        if self._known is None or not self.expected:
+        if self._answer_location is None or not self.expected:
             return
-        store, key = self._known
-        voice = Vote(self.group or self.node, self.expected, now_text())
+        store, key = self._answer_location
+        vote = Vote(self.group or self.node, self.expected, now_text())
         with contextlib.suppress(InfctlError):
-            await self._prompt()
-            await known_answer.record_vote(store, key, self._question, voice, self._operators(), f"node/{self.node}")
+            await self._encode_prompt()
+            await known_answer.record_vote(
+                store, key, self._canary_request, vote, self._operator_answer(), f"node/{self.node}"
+            )
 
     async def _refresh(self) -> None:
         """Switch to the pool's answer if it has been confirmed since."""
-        if self._known is None:
+        if self._answer_location is None:
             return
-        store, key = self._known
+        store, key = self._answer_location
         with contextlib.suppress(StoreError):
-            known = await known_answer.read_answer(store, key, self._question, LOOKUP_TIMEOUT)
+            known = await known_answer.read_answer(store, key, self._canary_request, LOOKUP_TIMEOUT)
             if known is not None and known.confirmed:
                 self._adopt(known)
 
@@ -221,5 +225,5 @@ class Canary:
         rank = await run.find_wrong_rank(self.expected)
         if rank is None:
             return None
-        where = f" (data-parallel rank {rank})" if run.ranks > 1 else ""
-        return WrongAnswer(self._differs(run.answers[rank], self.expected, self.source) + where)
+        rank_note = f" (data-parallel rank {rank})" if run.ranks > 1 else ""
+        return WrongAnswer(self._describe_mismatch(run.answers[rank], self.expected, self.source) + rank_note)

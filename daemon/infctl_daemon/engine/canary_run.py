@@ -107,8 +107,8 @@ class CanaryRun:
             [*self.prompt, *prefix], tokens, rid, self.timeout, sampling=sampling, fields=fields
         )
         if result.weight_version and result.weight_version != self.revision:
-            why = f"weight version {result.weight_version!r}, expected {self.revision!r}"
-            raise Rejected(why, reason=WRONG_REVISION)
+            message = f"weight version {result.weight_version!r}, expected {self.revision!r}"
+            raise Rejected(message, reason=WRONG_REVISION)
         return result
 
 

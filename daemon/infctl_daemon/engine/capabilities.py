@@ -38,13 +38,13 @@ class _Probes:
     def __init__(self, engine: EngineClient, spec: GroupSpec) -> None:
         self._engine = engine
         self._spec = spec
-        self._decode = spec.role == Role.DECODE  # on its own, it makes up the first token
+        self._is_decode = spec.role == Role.DECODE  # on its own, it makes up the first token
         self._numbers = itertools.count()
         self.prefix = f"probe-{os.urandom(8).hex()}"
 
     async def _generate(self, prompt: str | list[int], **sampling: Any) -> GenerateResult:
         rid = f"{self.prefix}-{next(self._numbers)}"
-        return await self._engine.generate(prompt, 2 if self._decode else 1, rid, DEADLINE, sampling=sampling)
+        return await self._engine.generate(prompt, 2 if self._is_decode else 1, rid, DEADLINE, sampling=sampling)
 
     async def _replay(self, prompt: str | list[int], k: int, **sampling: Any) -> GenerateResult:
         result = await self._generate(prompt, custom_params={"infctl_k": k}, **sampling)
@@ -75,7 +75,7 @@ class _Probes:
         return (await self._replay(prompt, _REPEATS, frequency_penalty=-2, logit_bias=bias)).ids[-1] == token
 
     async def grammar(self) -> bool:
-        if not self._decode:
+        if not self._is_decode:
             return "~" not in (await self._replay(_MARKED, 1, regex="~[a-z]{8}", ignore_eos=False)).text
         try:  # no grammar is sure to accept a made-up token, so expect carried ones to be refused
             await self._replay(_MARKED, 1, regex="[a-z]{8}", ignore_eos=False)
@@ -113,7 +113,7 @@ class CapabilityCheck:
         probes = _Probes(engine, spec)
         proved = []
         problems = []
-        wanted: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
+        planned_probes: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
             ("stop_regex", probes.stop_regex, ""),
             (FRAMES, probes.frames, ""),
             (CHAT, probes.chat, ""),
@@ -121,11 +121,15 @@ class CapabilityCheck:
             ("grammar", probes.grammar, "grammar"),
         ]
         if value_of(spec.engine_args, "--speculative-algorithm") is None:
-            wanted.append(("seed", probes.seed, "seeded sampling"))
+            planned_probes.append(("seed", probes.seed, "seeded sampling"))
         try:
             async with asyncio.timeout(min(seconds, DEADLINE)):
-                for name, probe, step in wanted:
-                    if problem := "an earlier launch failed during warm-up" if step in unsafe else await _try(probe):
+                for name, probe, step in planned_probes:
+                    if (
+                        problem := "an earlier launch failed during warm-up"
+                        if step in unsafe
+                        else await _run_probe(probe)
+                    ):
                         problems.append(f"{name}: {problem}")
                     else:
                         proved.append(name)
@@ -140,7 +144,7 @@ class CapabilityCheck:
         return sorted(proved), "; ".join(problems)
 
 
-async def _try(probe: Callable[[], Awaitable[bool]]) -> str:
+async def _run_probe(probe: Callable[[], Awaitable[bool]]) -> str:
     """Run a probe and return what went wrong, or ""."""
     try:
         return "" if await probe() else "not restored"

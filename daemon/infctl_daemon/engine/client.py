@@ -68,14 +68,14 @@ class GenerateResult:
 class EngineClient:
     """One launch's HTTP API.
 
-    GET requests use the pool `kept`, if given. A generation always opens a new connection through `fresh`, so an engine
+    GET requests use `http_pool`, if given. A generation always opens a new connection through `session`, so an engine
     that accepts no new connections does not look healthy. `half`: it is one of a prefill/decode pair.
     """
 
     def __init__(
         self,
-        fresh: aiohttp.ClientSession,
-        kept: HttpPool | None,
+        session: aiohttp.ClientSession,
+        http_pool: HttpPool | None,
         url: str,
         api_key: str,
         tls: ssl.SSLContext | None = None,
@@ -83,17 +83,17 @@ class EngineClient:
         half: bool = False,
     ) -> None:
         """`tls` verifies an https `url`; without it, any certificate is accepted."""
-        self._alone = ALONE if half else {}
-        self._fresh = fresh
-        self._kept = kept
+        self._no_peer_fields = ALONE if half else {}
+        self._session = session
+        self._http_pool = http_pool
         self.url = url
         self.cache_salt = ""  # sent with every generation
         self.task = ""  # of an embedding or rerank engine, which must get no generation
         self._headers = {"authorization": f"Bearer {api_key}"}
-        at = urlsplit(url)
-        self._tls = (tls or unverified_context()) if at.scheme == "https" else None
-        self._at = at.hostname or "", at.port or (443 if self._tls else 80), self._tls
-        self._head = f" HTTP/1.1\r\nhost: {at.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
+        url_parts = urlsplit(url)
+        self._tls = (tls or unverified_context()) if url_parts.scheme == "https" else None
+        self._address = url_parts.hostname or "", url_parts.port or (443 if self._tls else 80), self._tls
+        self._head = f" HTTP/1.1\r\nhost: {url_parts.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
 
     async def _request(
         self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
@@ -109,20 +109,20 @@ class EngineClient:
         self, method: str, path: str, timeout: float, body: Any, *, fresh: bool = False
     ) -> tuple[int, bytes]:
         try:
-            if method == "GET" and self._kept is not None and not fresh:
+            if method == "GET" and self._http_pool is not None and not fresh:
                 head = f"GET {path}".encode() + self._head
-                status, raw = await self._kept.get(self._at, head, timeout)
+                status, raw = await self._http_pool.get(self._address, head, timeout)
             else:
                 limit = aiohttp.ClientTimeout(total=timeout)
-                async with self._fresh.request(
+                async with self._session.request(
                     method, self.url + path, json=body, headers=self._headers, timeout=limit, ssl=self._tls or True
                 ) as response:
                     status, raw = response.status, await response.read()
         except TimeoutError:
             raise NotReady(f"{path}: no response within {timeout:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
-            if self._tls is not None and (why := explain(str(error), "the engine")) is not None:
-                raise NotReady(f"{path}: {why.message}", reason=why.reason, hint=why.hint) from None
+            if self._tls is not None and (tls_error := explain(str(error), "the engine")) is not None:
+                raise NotReady(f"{path}: {tls_error.message}", reason=tls_error.reason, hint=tls_error.hint) from None
             raise NotReady(f"{path}: {type(error).__name__}: {error}") from None
         return status, raw
 
@@ -186,13 +186,13 @@ class EngineClient:
         loads = data.get("loads") if isinstance(data, dict) else None
         if status != 200 or not isinstance(loads, list):
             raise NotReady(f"/v1/loads: status {status}")
-        ranks = [one for one in loads if isinstance(one, dict)]
+        ranks = [rank for rank in loads if isinstance(rank, dict)]
         return SchedulerLoads(
-            tuple(float(one.get("timestamp") or 0.0) for one in ranks),
-            sum(int(one.get("num_running_reqs") or 0) for one in ranks),
-            sum(int(one.get("num_waiting_reqs") or 0) for one in ranks),
-            sum(int(one.get("num_prealloc_ready_tokens") or 0) for one in ranks),
-            sum(map(_work, ranks)),
+            tuple(float(rank.get("timestamp") or 0.0) for rank in ranks),
+            sum(int(rank.get("num_running_reqs") or 0) for rank in ranks),
+            sum(int(rank.get("num_waiting_reqs") or 0) for rank in ranks),
+            sum(int(rank.get("num_prealloc_ready_tokens") or 0) for rank in ranks),
+            sum(map(_count_work, ranks)),
         )
 
     async def version(self, timeout: float = 0.5) -> str:
@@ -210,8 +210,8 @@ class EngineClient:
         loads = data.get("loads") if isinstance(data, dict) else None
         if status != 200 or not isinstance(loads, list):
             raise NotReady(f"/v1/loads: status {status}")
-        ranks = [one for one in loads if isinstance(one, dict)]
-        return sum(map(_requests, ranks)), tuple(float(one.get("timestamp") or 0.0) for one in ranks)
+        ranks = [rank for rank in loads if isinstance(rank, dict)]
+        return sum(map(_count_requests, ranks)), tuple(float(rank.get("timestamp") or 0.0) for rank in ranks)
 
     async def abort(self, rid: str, timeout: float = 1.5) -> None:
         """Abort every request whose id starts with `rid`. Raises NotReady."""
@@ -228,7 +228,7 @@ class EngineClient:
     async def first_frame(self, prompt: list[int], rid: str, timeout: float, parser_state: str = "") -> WireFrame:
         """Generate one token through the plugin's route. Raises NotReady or Rejected."""
         body = {
-            **self._alone,
+            **self._no_peer_fields,
             **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
             "rid": rid,
             "input_ids": prompt,
@@ -258,7 +258,7 @@ class EngineClient:
         """Generate `tokens` tokens after `prompt`, greedily unless `sampling` says otherwise. `fields` go into the
         top level of the request. Raises NotReady (no response) or Rejected (the engine refused)."""
         body = {
-            **self._alone,
+            **self._no_peer_fields,
             **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
             **(fields or {}),
             "rid": rid,
@@ -288,20 +288,20 @@ class EngineClient:
         )
 
 
-def _work(rank: dict[str, Any]) -> float:
+def _count_work(rank: dict[str, Any]) -> float:
     """Add one rank's prefilled tokens and decode steps. `decode_moments` is null before the first decode step."""
     steps = (rank.get("decode_moments") or [0])[0]
     return float(rank.get("total_prefill_uncached_tokens") or 0) + float(steps)
 
 
-def _requests(rank: dict[str, Any]) -> int:
+def _count_requests(rank: dict[str, Any]) -> int:
     """Count one rank's requests, including finished prefills that await transfer.
 
     `queues.waiting` duplicates `num_waiting_reqs`.
     """
     queues = rank.get("queues")
     pair = rank.get("disaggregation")
-    others = [n for name, n in queues.items() if name != "waiting"] if isinstance(queues, dict) else []
+    other_queues = [count for name, count in queues.items() if name != "waiting"] if isinstance(queues, dict) else []
     unfetched = pair.get("prefill_inflight_queue_reqs") if isinstance(pair, dict) else 0
-    counts = [rank.get("num_running_reqs"), rank.get("num_waiting_reqs"), unfetched, *others]
-    return sum(int(n) for n in counts if isinstance(n, int | float))
+    counts = [rank.get("num_running_reqs"), rank.get("num_waiting_reqs"), unfetched, *other_queues]
+    return sum(int(count) for count in counts if isinstance(count, int | float))

@@ -19,10 +19,10 @@ import msgspec
 from infctl.domain.engine.hub import weight_files
 
 WHOLE_UP_TO = 2**30  # bytes of weights that are hashed whole
-WINDOW = 4096  # bytes of one sample
+SAMPLE_BYTES = 4096  # bytes of one sample
 TENSOR_STRIDE = 16 * 2**20  # between samples inside one tensor
 BLIND_STRIDE = 4 * 2**20  # between samples in a file whose tensors we cannot locate
-ENDS = 2**20  # read at each end of such a file: a PyTorch archive lists a CRC of every tensor at its end
+END_BYTES = 2**20  # read at each end of such a file: a PyTorch archive lists a CRC of every tensor at its end
 MAX_HEADER = 100 * 2**20  # the limit of the safetensors format
 READ_AHEAD = 512  # samples that the kernel fetches at once
 
@@ -41,8 +41,8 @@ class _Entry(msgspec.Struct):
 
 def file_digest(path: Path, *, sampled: bool = False) -> str:
     """Return the SHA-256 of a file, or of samples of it. Cached until the file changes. Raises OSError."""
-    seen = path.stat()
-    return _digest(path, sampled, (seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns))
+    stat = path.stat()
+    return _digest(path, sampled, (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns))
 
 
 @functools.lru_cache(maxsize=8192)
@@ -72,8 +72,8 @@ def _advise(fd: int, spans: Iterable[Span], advice: int) -> None:
 def _read(fd: int, offset: int, length: int) -> bytes:
     """Read `length` bytes, or up to the end of the file. Some file systems return less than they are asked for."""
     data = b""
-    while len(data) < length and (more := os.pread(fd, length - len(data), offset + len(data))):
-        data += more
+    while len(data) < length and (chunk := os.pread(fd, length - len(data), offset + len(data))):
+        data += chunk
     return data
 
 
@@ -86,24 +86,24 @@ def _tensor_spans(fd: int, size: int) -> list[Span]:
         entries = msgspec.json.decode(_read(fd, 8, length), type=dict[str, _Entry | None])
     except (msgspec.MsgspecError, RecursionError):
         return []
-    base = 8 + length
+    data_start = 8 + length
     points = {size}
     for entry in filter(None, entries.values()):
-        start, end = (min(base + max(offset, 0), size) for offset in entry.data_offsets)
+        start, end = (min(data_start + max(offset, 0), size) for offset in entry.data_offsets)
         # Embeddings often begin and end with unused rows, so a tensor of some size is also sampled inside.
-        inner = max((end - start) // TENSOR_STRIDE, end - start >= BLIND_STRIDE)
-        points.update(start + (end - start) * i // (inner + 1) for i in range(inner + 1))
+        inner_samples = max((end - start) // TENSOR_STRIDE, end - start >= BLIND_STRIDE)
+        points.update(start + (end - start) * i // (inner_samples + 1) for i in range(inner_samples + 1))
     # A sample around a boundary covers the end of one tensor and the start of the next.
-    return [(0, base), *((max(0, point - WINDOW // 2), WINDOW) for point in sorted(points))]
+    return [(0, data_start), *((max(0, point - SAMPLE_BYTES // 2), SAMPLE_BYTES) for point in sorted(points))]
 
 
 def _blind_spans(size: int) -> Iterator[Span]:
-    yield 0, ENDS
-    yield from ((offset, WINDOW) for offset in range(BLIND_STRIDE, size, BLIND_STRIDE))
-    yield max(0, size - ENDS), ENDS
+    yield 0, END_BYTES
+    yield from ((offset, SAMPLE_BYTES) for offset in range(BLIND_STRIDE, size, BLIND_STRIDE))
+    yield max(0, size - END_BYTES), END_BYTES
 
 
-def _combined(parts: Iterable[tuple[str, str]]) -> str:
+def _combine_digests(parts: Iterable[tuple[str, str]]) -> str:
     return hashlib.sha256("".join(f"{name}\0{value}\n" for name, value in parts).encode()).hexdigest()
 
 
@@ -120,7 +120,7 @@ def content_revision(folder: Path, load_format: str = "") -> str:
     sampled = sum(path.stat().st_size for path in weights) > WHOLE_UP_TO
     parts = [(path.name, file_digest(path)) for path in settings]
     parts += [(path.name, file_digest(path, sampled=sampled)) for path in weights]
-    return _combined([("content", "1"), *parts])
+    return _combine_digests([("content", "1"), *parts])
 
 
 def content_at(path: Path, since: float, load_format: str = "") -> str:
@@ -150,7 +150,7 @@ def legacy_revision(folder: Path) -> str:
     if index := _legacy_index(folder):
         parts.append((index.name, file_digest(index)))
     parts += [(p.name, str(p.stat().st_size) if index else file_digest(p)) for p in _legacy_weights(folder)]
-    return _combined(parts)
+    return _combine_digests(parts)
 
 
 def _legacy_index(folder: Path) -> Path | None:

@@ -20,7 +20,7 @@ from infctl.store.records import PromptAffixes
 from infctl_daemon.engine import digests
 
 # what SGLang takes from generation_config.json for chats, where a client says nothing
-_DEFAULTS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+_SAMPLING_DEFAULTS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 _TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "thinker_config")
 _HEX = re.compile(r"[0-9a-f]{8,64}")
 
@@ -68,25 +68,27 @@ class ModelIdentity:
 
     def is_named(self, stated: str) -> bool:
         """Check a revision as an operator wrote it: empty, the label, or the beginning of either digest."""
-        ours = (self.published, self.legacy)
-        return stated in ("", *ours) or (not _is_label(stated) and any(one.startswith(stated) for one in ours))
+        revisions = (self.published, self.legacy)
+        return stated in ("", *revisions) or (
+            not _is_label(stated) and any(revision.startswith(stated) for revision in revisions)
+        )
 
 
 def _is_label(stated: str) -> bool:
     return bool(stated) and _HEX.fullmatch(stated) is None
 
 
-def _json(path: Path) -> dict[str, Any]:
+def _read_json(path: Path) -> dict[str, Any]:
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        document = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
         raise StartFailed(f"{path} cannot be read: {error}") from None
-    return found if isinstance(found, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
-def _ints(value: Any) -> set[int]:
+def _as_token_ids(value: Any) -> set[int]:
     if isinstance(value, bool) or value is None:
         return set()
     if isinstance(value, int):
@@ -94,9 +96,13 @@ def _ints(value: Any) -> set[int]:
     return {v for v in value if isinstance(v, int)} if isinstance(value, list) else set()
 
 
-def _numbers(generation: dict[str, Any]) -> dict[str, float]:
-    found = {name: generation.get(name) for name in _DEFAULTS}
-    return {n: v for n, v in found.items() if isinstance(v, int | float) and not isinstance(v, bool)}
+def _sampling_defaults(generation: dict[str, Any]) -> dict[str, float]:
+    defaults = {name: generation.get(name) for name in _SAMPLING_DEFAULTS}
+    return {
+        name: value
+        for name, value in defaults.items()
+        if isinstance(value, int | float) and not isinstance(value, bool)
+    }
 
 
 def tokenizer_path(model: Path, stated: str) -> Path:
@@ -112,8 +118,8 @@ def _text_configs(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield from _text_configs(config[name])
 
 
-def _setting(config: dict[str, Any], name: str) -> Any:
-    return next((one[name] for one in _text_configs(config) if one.get(name) is not None), None)
+def _find_setting(config: dict[str, Any], name: str) -> Any:
+    return next((section[name] for section in _text_configs(config) if section.get(name) is not None), None)
 
 
 def legacy_is_cheap(model: Path) -> bool:
@@ -139,38 +145,40 @@ def identify(
     """
     model = Path(model_path)
     if not (model / "config.json").is_file():
-        what = "has no config.json" if model.is_dir() else "does not exist"
-        raise StartFailed(f"model path {model} {what}", reason="ModelMissing")
-    tokens = tokenizer_path(model, tokenizer)
+        problem = "has no config.json" if model.is_dir() else "does not exist"
+        raise StartFailed(f"model path {model} {problem}", reason="ModelMissing")
+    tokenizer_file = tokenizer_path(model, tokenizer)
     label = stated if _is_label(stated) else ""
     try:
-        digest = digests.file_digest(tokens)
+        digest = digests.file_digest(tokenizer_file)
         content = digests.content_revision(model, load_format)
-        reads = digests.legacy_reads(model)
+        legacy_files = digests.legacy_reads(model)
         need_legacy |= any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
         need_legacy |= legacy_is_cheap(model)
         legacy = label or (digests.legacy_revision(model) if need_legacy else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
-    config = _json(model / "config.json")
-    generation = _json(model / "generation_config.json")
-    found = ModelIdentity(
+    config = _read_json(model / "config.json")
+    generation = _read_json(model / "generation_config.json")
+    identity = ModelIdentity(
         revision=label or content,
-        tokenizer=str(tokens),
+        tokenizer=str(tokenizer_file),
         tokenizer_digest=digest,
-        vocab_size=int(_setting(config, "vocab_size") or _tokenize(str(tokens), "")[1]),
-        context_length=context_length or int(_setting(config, "max_position_embeddings") or 0),
-        eos_ids=tuple(sorted(_ints(_setting(config, "eos_token_id")) | _ints(generation.get("eos_token_id")))),
-        sampling_defaults=_numbers(generation),
+        vocab_size=int(_find_setting(config, "vocab_size") or _tokenize(str(tokenizer_file), "")[1]),
+        context_length=context_length or int(_find_setting(config, "max_position_embeddings") or 0),
+        eos_ids=tuple(
+            sorted(_as_token_ids(_find_setting(config, "eos_token_id")) | _as_token_ids(generation.get("eos_token_id")))
+        ),
+        sampling_defaults=_sampling_defaults(generation),
         content=content,
         legacy=legacy,
         labelled=bool(label),
-        legacy_exact=bool(reads),
+        legacy_exact=bool(legacy_files),
         is_embedding=has_embedding_architecture(config),
     )
-    if not found.is_named(stated):
+    if not identity.is_named(stated):
         raise StartFailed(f"{model} is revision {content[:16]}, not {stated[:16]}", reason="WrongRevision")
-    return found
+    return identity
 
 
 def with_content(model: ModelIdentity, folder: Path, stated: str, started: float, load_format: str) -> ModelIdentity:
@@ -192,13 +200,13 @@ def _tokenize(tokenizer: str, text: str) -> tuple[list[int], int]:
     """Return the ids of `text` and the vocabulary size. Runs in a child, so the library stays out of the daemon."""
     argv = [sys.executable, "-P", "-c", _TOKENIZE, tokenizer]
     try:
-        done = subprocess.run(argv, input=text.encode(), capture_output=True, timeout=TOKENIZER_DEADLINE, check=True)
-        ids, size = json.loads(done.stdout)
+        process = subprocess.run(argv, input=text.encode(), capture_output=True, timeout=TOKENIZER_DEADLINE, check=True)
+        ids, size = json.loads(process.stdout)
     except subprocess.TimeoutExpired:
         raise StartFailed(f"tokenizer {tokenizer} did not load within {TOKENIZER_DEADLINE:g} s") from None
     except subprocess.CalledProcessError as error:
-        last = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise StartFailed(f"tokenizer {tokenizer} cannot be used: {last[:500]}") from None
+        last_line = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise StartFailed(f"tokenizer {tokenizer} cannot be used: {last_line[:500]}") from None
     except (OSError, ValueError) as error:
         raise StartFailed(f"tokenizer {tokenizer} cannot be used: {error}") from None
     return [int(i) for i in ids], int(size)

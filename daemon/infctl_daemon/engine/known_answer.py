@@ -19,7 +19,7 @@ from infctl.store.records import KnownAnswer
 from infctl.store.records import Voice as VoiceRecord
 from infctl.store.stamp import now_text
 
-_TRIES = 8
+_MAX_TRIES = 8
 MAX_ANSWERS = 16
 
 # checks whether the voting engine gives this answer, apart from near ties
@@ -42,22 +42,22 @@ def from_record(record: KnownAnswer) -> Quorum:
         tuple(record.output_ids),
         record.confirmed,
         record.by_operator,
-        tuple(Vote(v.group, tuple(v.output_ids), v.at) for v in record.voices),
-        tuple(Vote(v.group, tuple(v.output_ids), v.at) for v in record.refused),
+        tuple(Vote(vote.group, tuple(vote.output_ids), vote.at) for vote in record.voices),
+        tuple(Vote(vote.group, tuple(vote.output_ids), vote.at) for vote in record.refused),
     )
 
 
-def to_record(answers: Quorum, question: CanaryRequest, by: str, at: str) -> KnownAnswer:
+def to_record(answers: Quorum, request: CanaryRequest, writer: str, recorded_at: str) -> KnownAnswer:
     return KnownAnswer(
-        revision=question.revision,
-        input_ids=list(question.input_ids),
+        revision=request.revision,
+        input_ids=list(request.input_ids),
         output_ids=list(answers.ids),
         confirmed=answers.confirmed,
         by_operator=answers.by_operator,
-        voices=[VoiceRecord(group=v.group, output_ids=list(v.ids), at=v.at) for v in answers.voices],
-        refused=[VoiceRecord(group=v.group, output_ids=list(v.ids), at=v.at) for v in answers.refused],
-        recorded_by="operator" if answers.by_operator else by,
-        recorded_at=at,
+        voices=[VoiceRecord(group=vote.group, output_ids=list(vote.ids), at=vote.at) for vote in answers.voices],
+        refused=[VoiceRecord(group=vote.group, output_ids=list(vote.ids), at=vote.at) for vote in answers.refused],
+        recorded_by="operator" if answers.by_operator else writer,
+        recorded_at=recorded_at,
     )
 
 
@@ -69,22 +69,22 @@ def _put_first(first: KnownAnswer, entries: list[KnownAnswer]) -> list[KnownAnsw
     return [first, *(entry for entry in entries if _entry_key(entry) != _entry_key(first))]
 
 
-def _entries(record: KnownAnswer | None) -> list[KnownAnswer]:
+def _list_answers(record: KnownAnswer | None) -> list[KnownAnswer]:
     """List a record's answers, the newest first. An older daemon rewrites only the first."""
     if record is None:
         return []
     return _put_first(replace(record, revisions=[]), record.revisions)
 
 
-def _find(entries: list[KnownAnswer], revision: str, question: CanaryRequest) -> KnownAnswer | None:
-    wanted = (revision, question.input_ids, question.tokens)
-    return next((entry for entry in entries if _entry_key(entry) == wanted), None)
+def _find_answer(entries: list[KnownAnswer], revision: str, request: CanaryRequest) -> KnownAnswer | None:
+    wanted_key = (revision, request.input_ids, request.tokens)
+    return next((entry for entry in entries if _entry_key(entry) == wanted_key), None)
 
 
-def _inherited(entries: list[KnownAnswer], question: CanaryRequest, voice: Vote) -> KnownAnswer | None:
+def _find_legacy_answer(entries: list[KnownAnswer], request: CanaryRequest, vote: Vote) -> KnownAnswer | None:
     """Find the answer stored under the model's legacy revision, unless it may be that of another fine-tune."""
-    legacy = _find(entries, question.legacy, question) if question.legacy else None
-    return legacy if legacy and (question.legacy_exact or tuple(legacy.output_ids) == voice.ids) else None
+    legacy = _find_answer(entries, request.legacy, request) if request.legacy else None
+    return legacy if legacy and (request.legacy_exact or tuple(legacy.output_ids) == vote.ids) else None
 
 
 async def _align(vote: Vote, candidates: list[tuple[int, ...]], matches: Matches | None) -> Vote:
@@ -98,29 +98,29 @@ async def _align(vote: Vote, candidates: list[tuple[int, ...]], matches: Matches
 async def record_vote(
     store: Store,
     key: str,
-    question: CanaryRequest,
-    voice: Vote,
+    request: CanaryRequest,
+    vote: Vote,
     operator: tuple[int, ...],
-    by: str,
+    writer: str,
     matches: Matches | None = None,
 ) -> VoteResult:
     """Count a group's answer and store what that changed. Raises StoreError, and whatever `matches` raises."""
     kv = await store.get(key)
-    for _ in range(_TRIES):
-        stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
-        entries = _entries(stored.record if stored else None)
-        own = _find(entries, question.revision, question)
-        before = own or _inherited(entries, question, voice)
-        known = from_record(before) if before else None
-        vote = await _align(voice, candidate_answers(known, voice.group, operator), matches)
-        verdict = count_vote(known, vote, operator)
-        if own and verdict.answers == known:
+    for _ in range(_MAX_TRIES):
+        stored = _decode_record(kv.value, kv.mod_revision) if kv is not None else None
+        entries = _list_answers(stored.record if stored else None)
+        own_entry = _find_answer(entries, request.revision, request)
+        previous = own_entry or _find_legacy_answer(entries, request, vote)
+        known = from_record(previous) if previous else None
+        aligned_vote = await _align(vote, candidate_answers(known, vote.group, operator), matches)
+        verdict = count_vote(known, aligned_vote, operator)
+        if own_entry and verdict.answers == known:
             return verdict
-        by_then = by
-        at = now_text()
-        if before and tuple(before.output_ids) == verdict.answers.ids:
-            by_then, at = before.recorded_by, before.recorded_at  # the answer is unchanged
-        entry = to_record(verdict.answers, question, by_then, at)
+        recorded_by = writer
+        recorded_at = now_text()
+        if previous and tuple(previous.output_ids) == verdict.answers.ids:
+            recorded_by, recorded_at = previous.recorded_by, previous.recorded_at  # the answer is unchanged
+        entry = to_record(verdict.answers, request, recorded_by, recorded_at)
         record = replace(entry, revisions=_put_first(entry, entries)[:MAX_ANSWERS])
         value = stored.encode(record) if stored is not None else encode(record)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
@@ -131,21 +131,21 @@ async def record_vote(
     raise EngineError("too many concurrent changes to the pool's known answer")
 
 
-async def read_answer(store: Store, key: str, question: CanaryRequest, timeout: float) -> Quorum | None:
+async def read_answer(store: Store, key: str, request: CanaryRequest, timeout: float) -> Quorum | None:
     """Return the stored answer to this request. Raises StoreError."""
     kv = await store.get(key, timeout=timeout)
-    stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
-    found = _find(_entries(stored.record if stored else None), question.revision, question)
-    return from_record(found) if found else None
+    stored = _decode_record(kv.value, kv.mod_revision) if kv is not None else None
+    entry = _find_answer(_list_answers(stored.record if stored else None), request.revision, request)
+    return from_record(entry) if entry else None
 
 
-def _stored(value: bytes, revision: int) -> Stored[KnownAnswer] | None:
+def _decode_record(value: bytes, revision: int) -> Stored[KnownAnswer] | None:
     try:
         return decode_stored(KnownAnswer, value, revision)
     except BadRecord:
         return None
 
 
-def event_of(heard: VoteEffect) -> str:
+def event_of(effect: VoteEffect) -> str:
     """Return the event kind for this outcome, or ""."""
-    return "" if heard is VoteEffect.NOTHING else f"answer.{heard}"
+    return "" if effect is VoteEffect.NOTHING else f"answer.{effect}"

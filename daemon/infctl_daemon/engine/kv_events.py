@@ -18,7 +18,7 @@ FLAG = "--kv-events-config"
 _LONGEST_PATH = 107  # of a Unix socket, in bytes
 _BACKLOG = 2000  # messages that the engine keeps while the daemon is away
 # With these the group publishes its own events, or has no prefix cache.
-_OWN_ARRANGEMENT = (FLAG, "--disable-radix-cache")
+_CONFLICTING_FLAGS = (FLAG, "--disable-radix-cache")
 _IN_TRACEBACK = re.compile(rb'File "[^"]*/(kv_events\w*|mem_cache/events|native_hash)\.py"')
 
 
@@ -41,14 +41,14 @@ def remove_sockets(run_dir: Path, launch: str) -> None:
 
 def wanted(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
     """Check whether the launch should publish events, and can."""
-    given = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
+    group_flags = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
     has_remote_caches = len(spec.placement) > 1 and count_caches(spec) > 1  # the sockets are on the first host
     return (
         pool.routing != LEAST_LOADED
         and spec.role != Role.DECODE
         and not has_remote_caches
         and (spec.engine == "sim" or version >= TESTED[0])
-        and not any(flag.startswith(name) for flag in _OWN_ARRANGEMENT for name in given)
+        and not any(flag.startswith(name) for flag in _CONFLICTING_FLAGS for name in group_flags)
         and len(bytes(paths[-1])) <= _LONGEST_PATH
         and find_spec("zmq") is not None  # a checkout may have been updated without its dependencies
     )

@@ -44,21 +44,21 @@ def why_not(spec: GroupSpec, version: Version) -> str:
     if spec.role == Role.PREFILL and not value_of(spec.engine_args, "--page-size"):
         # SGLang pairs only equal page sizes, and the decode groups may have been started without the store
         return f"add --page-size {PAGE_TOKENS} to the engineArgs of both the prefill and the decode groups"
-    given = {flag_name(word) for word in spec.engine_args}
-    return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in given), "")
+    group_flags = {flag_name(argument) for argument in spec.engine_args}
+    return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in group_flags), "")
 
 
 def identity(spec: GroupSpec, version: Version, contents: Sequence[str]) -> str:
     """Digest what a launch's KV depends on. `contents` are the digests of its weights, tokenizer and adapters."""
     flags: list[list[str]] = [[""]]
-    for word in spec.engine_args:
-        if name := flag_name(word):
-            flags.append([name, *word.split("=", 1)[1:]])
+    for argument in spec.engine_args:
+        if name := flag_name(argument):
+            flags.append([name, *argument.split("=", 1)[1:]])
         else:
-            flags[-1].append(word)
-    shaping = sorted((flag for flag in flags if not _HARMLESS.fullmatch(flag[0])), key=lambda flag: flag[0])
+            flags[-1].append(argument)
+    kv_flags = sorted((flag for flag in flags if not _HARMLESS.fullmatch(flag[0])), key=lambda flag: flag[0])
     layout = spec.tp, spec.pp, spec.ep, spec.context_length, spec.deterministic
-    return hashlib.sha256(json.dumps([spec.engine, version, contents, layout, shaping]).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps([spec.engine, version, contents, layout, kv_flags]).encode()).hexdigest()[:32]
 
 
 def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
@@ -73,8 +73,8 @@ def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
         "prefetch_timeout_per_ki_token": settings.timeout,
         "infctl": asdict(settings),
     }
-    words = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
-    return words if value_of(spec.engine_args, "--page-size") else (*words, "--page-size", str(PAGE_TOKENS))
+    flags = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
+    return flags if value_of(spec.engine_args, "--page-size") else (*flags, "--page-size", str(PAGE_TOKENS))
 
 
 def blamed(log: bytes) -> bool:

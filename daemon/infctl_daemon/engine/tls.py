@@ -37,26 +37,26 @@ class EngineTls:
         self._files = files
         self._address = address
         self._log = log
-        self._given = TlsFiles(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
-        self._writes = threading.Lock()  # `run` and a starting launch may both write
+        self._copies = TlsFiles(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
+        self._write_lock = threading.Lock()  # `run` and a starting launch may both write
         self._client = ClientTls(TlsFiles(ca=files.ca), log, "engines")
         self.context = self._client.context
-        if self._given.ca is not None and self._given.ca.exists():
-            self.context.load_verify_locations(self._given.ca)  # adopted engines may still use the old CA
+        if self._copies.ca is not None and self._copies.ca.exists():
+            self.context.load_verify_locations(self._copies.ca)  # adopted engines may still use the old CA
         self.context.verify_flags = ssl.VerifyFlags(self.context.verify_flags | _NO_CHECK_TIME)
 
     @property
     def flags(self) -> tuple[str, ...]:
         """SGLang's TLS flags."""
-        ca, cert, key = map(str, self._given.paths)
+        ca, cert, key = map(str, self._copies.paths)
         return ("--ssl-certfile", cert, "--ssl-keyfile", key, "--ssl-ca-certs", ca, "--enable-ssl-refresh")
 
     def give(self) -> None:
         """Copy the configured files for the engines. Raises ConfigError if gateways would reject them."""
-        with self._writes:
+        with self._write_lock:
             try_engine_files(self._files, self._address)
-            for ours, theirs in zip(self._files.paths, self._given.paths, strict=True):
-                _write_in_place(theirs, ours.read_bytes())
+            for source, copy in zip(self._files.paths, self._copies.paths, strict=True):
+                _write_in_place(copy, source.read_bytes())
 
     def make_ready(self) -> None:
         """Ensure that a new engine has a valid certificate, if only the previous one. Raises ConfigError."""
@@ -64,19 +64,19 @@ class EngineTls:
             self.give()
         except (ConfigError, OSError) as error:
             try:
-                with self._writes:
-                    try_engine_files(self._given, self._address)
+                with self._write_lock:
+                    try_engine_files(self._copies, self._address)
             except ConfigError:
                 # not InvalidConfig, which is never retried: a renewed certificate may be on its way
                 raise ConfigError(str(error), reason="InvalidCertificate") from None
 
     async def run(self) -> None:
         """Copy changed files until cancelled."""
-        marks = None
+        copied_stamps = None
         while True:
-            now = [file_stamp(path) for path in self._files.paths]
-            if now != marks:
-                marks = now
+            stamps = [file_stamp(path) for path in self._files.paths]
+            if stamps != copied_stamps:
+                copied_stamps = stamps
                 self._client.refresh()
                 try:
                     await asyncio.to_thread(self.give)

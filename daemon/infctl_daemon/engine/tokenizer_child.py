@@ -45,29 +45,31 @@ def convert(engine: Any, model: Path) -> Any:
     sys.exit(f"{type(engine).__name__} is neither a tiktoken nor a tekken tokenizer")
 
 
-def like_engine(engine: Any, ours: Any) -> dict[str, Any]:
+def match_engine(engine: Any, converted: Any) -> dict[str, Any]:
     """Add the engine's first tokens to each text, and skip only the special tokens that it skips."""
-    plain = ours.encode("a").ids
-    if first := engine.encode("a")[: -len(plain)]:
-        added = [(f"first{number}", token) for number, token in enumerate(first)]
+    plain = converted.encode("a").ids
+    if prefix_ids := engine.encode("a")[: -len(plain)]:
+        added = [(f"first{number}", token) for number, token in enumerate(prefix_ids)]
         template = [*(name for name, _ in added), "$A"]
-        ours.post_processor = import_module("tokenizers").processors.TemplateProcessing(template, special_tokens=added)
-    data: dict[str, Any] = json.loads(ours.to_str())
+        converted.post_processor = import_module("tokenizers").processors.TemplateProcessing(
+            template, special_tokens=added
+        )
+    data: dict[str, Any] = json.loads(converted.to_str())
     for token in data["added_tokens"]:
         token["special"] = not engine.decode([token["id"]], skip_special_tokens=True)
     return data
 
 
-def check(engine: Any, ours: Any) -> None:
-    added = ours.get_added_tokens_decoder()
-    ordinary = [token for token in range(ours.get_vocab_size()) if token not in added]
+def check(engine: Any, converted: Any) -> None:
+    added = converted.get_added_tokens_decoder()
+    ordinary = [token for token in range(converted.get_vocab_size()) if token not in added]
     mixed = [random.Random(seed).choices(ordinary, k=50) for seed in range(200)]
-    for text in (*SAMPLES, *map(ours.decode, mixed)):
+    for text in (*SAMPLES, *map(converted.decode, mixed)):
         ids = list(engine.encode(text))
-        if ours.encode(text).ids != ids or ours.decode(ids) != engine.decode(ids, skip_special_tokens=True):
+        if converted.encode(text).ids != ids or converted.decode(ids) != engine.decode(ids, skip_special_tokens=True):
             sys.exit(f"the converted tokenizer differs from the engine's on {text[:80]!r}")
     for token in added:
-        if ours.id_to_token(token) != engine.convert_ids_to_tokens(token):
+        if converted.id_to_token(token) != engine.convert_ids_to_tokens(token):
             sys.exit(f"the converted tokenizer differs from the engine's on special token {token}")
 
 
@@ -92,9 +94,9 @@ def main(model: str, mode: str, *flags: str) -> None:
         if "--special-tokens" in flags:
             json.dump(special_tokens(engine), out)
             return
-        ours = convert(engine, Path(model))
-        text = json.dumps(like_engine(engine, ours), sort_keys=True)
-        check(engine, ours.from_str(text))
+        converted = convert(engine, Path(model))
+        text = json.dumps(match_engine(engine, converted), sort_keys=True)
+        check(engine, converted.from_str(text))
         out.write(text)
 
 

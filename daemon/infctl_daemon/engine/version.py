@@ -45,7 +45,7 @@ async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], N
     if spec.engine != "sglang":
         return ()
     python = spec.python or sys.executable
-    return _judge(spec, python, await asyncio.to_thread(_installed, python, env, popen), warn)
+    return _check_supported(spec, python, await asyncio.to_thread(_query_version, python, env, popen), warn)
 
 
 async def check_image(
@@ -63,10 +63,10 @@ async def check_image(
             raise StartFailed(f"SGLang is not installed in {spec.image.name}; check spec.image and spec.python")
         if code == 0 and out.strip():
             _image_cache[key] = os.fsdecode(out.strip().splitlines()[-1]).partition(" ")[0]
-    return _judge(spec, spec.image.name, _image_cache.get(key, ""), warn)
+    return _check_supported(spec, spec.image.name, _image_cache.get(key, ""), warn)
 
 
-def _judge(spec: GroupSpec, python: str, text: str, warn: Callable[[str], None]) -> Version:
+def _check_supported(spec: GroupSpec, python: str, text: str, warn: Callable[[str], None]) -> Version:
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
     # also if the version is unknown, because the engine might be open to anyone
@@ -86,19 +86,19 @@ def _judge(spec: GroupSpec, python: str, text: str, warn: Callable[[str], None])
     return version
 
 
-def _installed(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) -> str:
+def _query_version(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) -> str:
     """Return the version in the package's metadata, or "" if the interpreter does not give one."""
     key = python, env.get("PYTHONPATH", "")
     if key in _cache and _cache[key][1].exists():
         return _cache[key][0]
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        done = subprocess.run(
+        process = subprocess.run(
             [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE, **popen
         )
-        if done.returncode == NOT_INSTALLED:
+        if process.returncode == NOT_INSTALLED:
             raise StartFailed(f"SGLang is not installed in {python}; set spec.python to an interpreter that has it")
-        if done.returncode == 0 and done.stdout.strip():
-            text, _, folder = os.fsdecode(done.stdout.strip().splitlines()[-1]).partition(" ")
+        if process.returncode == 0 and process.stdout.strip():
+            text, _, folder = os.fsdecode(process.stdout.strip().splitlines()[-1]).partition(" ")
             if folder:
                 _cache[key] = text, Path(folder)
                 return text

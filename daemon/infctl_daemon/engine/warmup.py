@@ -53,19 +53,19 @@ class Warmup:
 
     def __init__(self) -> None:
         self._spec: GroupSpec | None = None
-        self._safe = len(STEPS)  # how many steps to run
-        self._fallback: int | None = None  # the next value of `_safe`, unless this launch answers its canary
+        self._safe_steps = len(STEPS)  # how many steps to run
+        self._fallback: int | None = None  # the next value of `_safe_steps`, unless this launch answers its canary
         self._timeout: asyncio.Timeout | None = None  # of the warm-up that is running
 
     def plan(self, spec: GroupSpec) -> tuple[WarmupStep, ...]:
         """Begin a launch and return the steps that it skips because an earlier launch failed."""
         if spec != self._spec:
             self._spec = spec
-            self._safe = len(STEPS)
+            self._safe_steps = len(STEPS)
         elif self._fallback is not None:
-            self._safe = self._fallback
+            self._safe_steps = self._fallback
         self._fallback = None
-        return STEPS[self._safe :]
+        return STEPS[self._safe_steps :]
 
     def mark_safe(self) -> None:
         """Record that warm-up did this launch no harm: it answered its canary, or it is stopped on purpose."""
@@ -86,7 +86,7 @@ class Warmup:
     ) -> str:
         """Run the planned steps of `features` on every replica within `seconds`. Return why it stopped early, or ""."""
         prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
-        steps = [step for step in STEPS[: self._safe] if step.feature in features]
+        steps = [step for step in STEPS[: self._safe_steps] if step.feature in features]
         failed = False
         self._fallback = 0
         longest = spec.restart.longest_load
@@ -122,7 +122,7 @@ async def _run_step(
     """Send one step alone, then as a batch. Return whether the engine answered every request. Raises NotReady."""
     # A prefill worker returns one token however many are asked for, and does not decode.
     prefill = spec.role == Role.PREFILL
-    room = max(1, spec.max_running // spec.dp)
+    max_batch = max(1, spec.max_running // spec.dp)
     answered = True
     for size, tokens in ROUNDS:
         requests = [
@@ -135,7 +135,7 @@ async def _run_step(
                 fields=step.fields | ({"routed_dp_rank": replica} if replicas > 1 else {}),
             )
             for replica in range(replicas)
-            for copy in range(min(size, room))
+            for copy in range(min(size, max_batch))
         ]
         for result in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(result, Rejected):

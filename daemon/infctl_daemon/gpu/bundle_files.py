@@ -64,20 +64,20 @@ def files_of(incident: Incident) -> list[tuple[str, bytes]]:
     """Return the bundle's names and contents, `incident.json` first. An unreadable log is replaced by a note."""
     redactor = Redactor(incident.secrets)
     parts = [
-        ("kernel.log", redactor.text(_last(incident.kernel_lines, KERNEL_BYTES)).encode()),
-        ("nvml.json", _json({"before": _sample(incident.before), "after": _sample(incident.after)})),
-        ("nvlink.json", _json({"before": _links(incident.before), "after": _links(incident.after)})),
-        ("processes.txt", redactor.text(_processes(incident.processes)).encode()[:PART_BYTES]),
+        ("kernel.log", redactor.text(_last_lines(incident.kernel_lines, KERNEL_BYTES)).encode()),
+        ("nvml.json", _encode_json({"before": _sample_dict(incident.before), "after": _sample_dict(incident.after)})),
+        ("nvlink.json", _encode_json({"before": _links(incident.before), "after": _links(incident.after)})),
+        ("processes.txt", redactor.text(_process_table(incident.processes)).encode()[:PART_BYTES]),
     ]
     logs = [(group, path) for group, path in sorted(incident.logs.items()) if NAME.fullmatch(group)][:MAX_GROUPS]
     share = min(LOG_BYTES, LOGS_BYTES // max(1, len(logs)))
     for group, path in logs:
-        text = redactor.engine_log(_tail(path, share), prompts=incident.prompts)
+        text = redactor.engine_log(_read_tail(path, share), prompts=incident.prompts)
         parts.append((f"group-{group}.log", text.encode("utf-8", "replace")[-share:]))
-    return [(FIRST, _json(_facts(incident, redactor, parts))), *parts]
+    return [(FIRST, _encode_json(_metadata(incident, redactor, parts))), *parts]
 
 
-def _facts(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, bytes]]) -> dict[str, Any]:
+def _metadata(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, bytes]]) -> dict[str, Any]:
     finding: dict[str, Any] = msgspec.to_builtins(incident.finding)
     finding["class"] = finding.pop("fault_class")
     finding["pids"] = finding["pids"][:MAX_OWNERS]
@@ -85,8 +85,8 @@ def _facts(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, by
         "id": incident.finding.id,
         "node": incident.node,
         "saved_at": incident.saved_at,
-        "finding": _redacted(finding, redactor),
-        "gpu": _redacted(msgspec.to_builtins(incident.gpu), redactor) if incident.gpu else {},
+        "finding": _redact(finding, redactor),
+        "gpu": _redact(msgspec.to_builtins(incident.gpu), redactor) if incident.gpu else {},
         "driver": incident.driver,
         "boot_id": incident.finding.boot_id,
         "groups": [g for g in sorted(incident.logs) if NAME.fullmatch(g)][:MAX_GROUPS],
@@ -95,21 +95,21 @@ def _facts(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, by
     }
 
 
-def _redacted(value: Any, redactor: Redactor) -> Any:
+def _redact(value: Any, redactor: Redactor) -> Any:
     """Redact every string in plain data; log text and operator input appear in several fields."""
     if isinstance(value, str):
         return redactor.text(value[:1024])
     if isinstance(value, dict):
-        return {name: _redacted(one, redactor) for name, one in value.items()}
-    return [_redacted(one, redactor) for one in value] if isinstance(value, list) else value
+        return {name: _redact(child, redactor) for name, child in value.items()}
+    return [_redact(child, redactor) for child in value] if isinstance(value, list) else value
 
 
-def _json(value: Any) -> bytes:
+def _encode_json(value: Any) -> bytes:
     text = msgspec.json.format(msgspec.json.encode(value), indent=1)
     return text if len(text) <= PART_BYTES else b'{"left_out": "it is too long"}'
 
 
-def _sample(sample: NodeSample | None) -> dict[str, Any] | None:
+def _sample_dict(sample: NodeSample | None) -> dict[str, Any] | None:
     if sample is None:
         return None
     plain = asdict(sample)
@@ -126,32 +126,32 @@ def _links_of(gpu: GpuSample) -> dict[str, Any]:
     return {"index": gpu.index, "pci": gpu.pci, **{name: getattr(gpu, name) for name in _LINKS}}
 
 
-def _processes(processes: Sequence[ProcessSnapshot]) -> str:
+def _process_table(processes: Sequence[ProcessSnapshot]) -> str:
     rows = [f"{p.pid:>8} {p.state:<2} {p.where or '-':<24} {p.title[:512]}" for p in processes[:MAX_PROCESSES]]
     return "\n".join([f"{'PID':>8} {'S':<2} {'WAITS IN':<24} TITLE", *rows, ""])
 
 
-def _last(lines: Sequence[str], most: int) -> str:
-    """Return the last lines that fit into `most` bytes."""
-    kept: list[str] = []
+def _last_lines(lines: Sequence[str], max_bytes: int) -> str:
+    """Return the last lines that fit into `max_bytes` bytes."""
+    newest_first: list[str] = []
     for line in reversed(lines):
         text = line.rstrip("\n")[:2048]
-        most -= len(text.encode("utf-8", "replace")) + 1
-        if most < 0:
+        max_bytes -= len(text.encode("utf-8", "replace")) + 1
+        if max_bytes < 0:
             break
-        kept.append(text)
-    return "".join(f"{line}\n" for line in reversed(kept))
+        newest_first.append(text)
+    return "".join(f"{line}\n" for line in reversed(newest_first))
 
 
-def _tail(path: Path, most: int) -> str:
-    """Return the last whole lines of a file, up to `most` bytes."""
+def _read_tail(path: Path, max_bytes: int) -> str:
+    """Return the last whole lines of a file, up to `max_bytes` bytes."""
     try:
         with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)
-            file.seek(max(0, size - most))
-            data = file.read(most)
+            file.seek(max(0, size - max_bytes))
+            data = file.read(max_bytes)
     except OSError as error:
         return f"[not readable: {error.strerror or error}]\n"
-    if size > most:
+    if size > max_bytes:
         data = data.partition(b"\n")[2]
     return data.decode("utf-8", "replace")

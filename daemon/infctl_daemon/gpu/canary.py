@@ -27,8 +27,8 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.spawn import exit_text, scrubbed_env
 
 CHECKS = Path(__file__).parent / "checks"
-AT_ONCE = 8  # level 2 uses one process per GPU, so that a hang identifies its GPU
-_SPARE = 15  # seconds past our deadline at which a check exits by itself, in case the daemon is gone
+MAX_PARALLEL_CHECKS = 8  # level 2 uses one process per GPU, so that a hang identifies its GPU
+_SELF_EXIT_MARGIN = 15  # seconds past our deadline at which a check exits by itself, in case the daemon is gone
 IMPORT_S = 300.0  # for importing torch, which is slow on a cold network file system
 # CUDA's messages for errors that the known-good kernels of a check meet only on faulty hardware
 _DEVICE_ERROR = re.compile(
@@ -36,7 +36,7 @@ _DEVICE_ERROR = re.compile(
     r"|misaligned address|hardware (?:stack )?error|CUBLAS_STATUS_EXECUTION_FAILED",
     re.IGNORECASE,
 )
-_WEIGHT = {CheckResult.OK: 0, CheckResult.UNKNOWN: 1, CheckResult.BAD: 2}
+_SEVERITY = {CheckResult.OK: 0, CheckResult.UNKNOWN: 1, CheckResult.BAD: 2}
 # takes the arguments, variables, deadline, `setup` and `begun` of `subprocess_runner.run`
 ImageRunner = Callable[[list[str], dict[str, str], float, float, Callable[[bytes], bool]], Awaitable[RunResult]]
 
@@ -80,30 +80,30 @@ async def run_level2(
     Importing torch may take `setup` seconds more.
     """
     if busy:
-        return _refused(2, gpus, busy)
+        return _skipped_result(2, gpus, busy)
     began = time.monotonic()
-    turn = asyncio.Semaphore(AT_ONCE)
+    slots = asyncio.Semaphore(MAX_PARALLEL_CHECKS)
 
-    async def one(part: tuple[str, ...]) -> CanaryResult:
-        async with turn:
+    async def check_gpus(visible_gpus: tuple[str, ...]) -> CanaryResult:
+        async with slots:
             argv = [python, str(script), "--device", device]
-            return await _check(2, argv, part, deadline, setup, env, user, run_in_image)
+            return await _run_check(2, argv, visible_gpus, deadline, setup, env, user, run_in_image)
 
-    found = await asyncio.gather(*(one((gpu,)) for gpu in gpus)) if gpus else [await one(())]
-    worst = max(found, key=lambda result: _WEIGHT[result.answer])
-    told = [result for result in found if result.answer is not CheckResult.OK]
+    results = await asyncio.gather(*(check_gpus((gpu,)) for gpu in gpus)) if gpus else [await check_gpus(())]
+    worst = max(results, key=lambda result: _SEVERITY[result.answer])
+    failures = [result for result in results if result.answer is not CheckResult.OK]
     return CanaryResult(
         2,
         worst.answer,
-        "; ".join(f"{result.gpus[0]}: {result.why}" if len(gpus) > 1 else result.why for result in told),
+        "; ".join(f"{result.gpus[0]}: {result.why}" if len(gpus) > 1 else result.why for result in failures),
         round((time.monotonic() - began) * 1000.0, 1),
         gpus,
-        tuple(gpu for result in found for gpu in result.bad),
-        tuple(name for result in found for name in result.devices),
-        "; ".join(result.stuck for result in found if result.stuck),
-        tuple(ident for result in found for ident in result.left),
-        any(result.needs_torch for result in found),
-        worst.ambiguous and all(result.ambiguous for result in found if result.bad),
+        tuple(gpu for result in results for gpu in result.bad),
+        tuple(name for result in results for name in result.devices),
+        "; ".join(result.stuck for result in results if result.stuck),
+        tuple(ident for result in results for ident in result.left),
+        any(result.needs_torch for result in results),
+        worst.ambiguous and all(result.ambiguous for result in results if result.bad),
     )
 
 
@@ -126,53 +126,53 @@ async def run_level3(
     `ranks` gives the number of ranks when `device` is "cpu".
     """
     if busy:
-        return _refused(3, gpus, busy)
+        return _skipped_result(3, gpus, busy)
     argv = [python, str(script), "--device", device, "--ranks", str(ranks or len(gpus))]
-    return await _check(3, argv, gpus, deadline, setup, env, user, run_in_image)
+    return await _run_check(3, argv, gpus, deadline, setup, env, user, run_in_image)
 
 
-def _refused(level: int, gpus: tuple[str, ...], busy: str) -> CanaryResult:
+def _skipped_result(level: int, gpus: tuple[str, ...], busy: str) -> CanaryResult:
     return CanaryResult(level, CheckResult.UNKNOWN, f"skipped: {busy}", gpus=gpus)
 
 
-async def _check(
+async def _run_check(
     level: int,
     argv: list[str],
     gpus: tuple[str, ...],
     deadline: float,
     setup: float,
-    extra: Mapping[str, str] | None,
+    extra_env: Mapping[str, str] | None,
     user: EngineUser | None,
     run_in_image: ImageRunner | None,
 ) -> CanaryResult:
     began = time.monotonic()
-    own = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {}
-    env = {**(extra or {}), **own, "PYTHONUNBUFFERED": "1"}
-    argv = [*argv, "--deadline", str(math.ceil(setup + deadline) + _SPARE)]
+    gpu_env = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {}
+    env = {**(extra_env or {}), **gpu_env, "PYTHONUNBUFFERED": "1"}
+    argv = [*argv, "--deadline", str(math.ceil(setup + deadline) + _SELF_EXIT_MARGIN)]
     try:
         if run_in_image is not None:
-            ended = await run_in_image(argv, env, deadline, setup, _imported)
+            run = await run_in_image(argv, env, deadline, setup, _has_imported_torch)
         else:
             env = scrubbed_env(os.environ, {**(user.env() if user else {}), **env})
-            ended = await subprocess_runner.run(argv, env, deadline, setup=setup, begun=_imported, user=user)
+            run = await subprocess_runner.run(argv, env, deadline, setup=setup, begun=_has_imported_torch, user=user)
     except OSError as error:
         why = f"{argv[0]} cannot be run: {error.strerror or error}"
         return CanaryResult(level, CheckResult.UNKNOWN, why, gpus=gpus)
-    took = round((time.monotonic() - began) * 1000.0, 1)
-    verdict, phase = _parse(ended.out)
-    answer, why, devices = _judge(ended, verdict, phase, deadline if _imported(ended.out) else setup)
-    if ended.left and answer is not CheckResult.BAD:
+    took_ms = round((time.monotonic() - began) * 1000.0, 1)
+    verdict, phase = _parse(run.out)
+    answer, why, devices = _judge(run, verdict, phase, deadline if _has_imported_torch(run.out) else setup)
+    if run.left and answer is not CheckResult.BAD:
         answer = CheckResult.BAD
-        why = f"its processes survived SIGKILL: {ended.stuck or 'no evidence'}"
+        why = f"its processes survived SIGKILL: {run.stuck or 'no evidence'}"
     bad = gpus if answer is CheckResult.BAD else ()
     # NCCL also hangs where the host forbids peer-to-peer access, and mismatched libraries crash as CUDA starts
-    silent = verdict.get("crashed", not verdict) and (level == 3 or phase == "context")
-    ambiguous = answer is CheckResult.BAD and bool(silent) and not ended.left
+    may_be_setup = verdict.get("crashed", not verdict) and (level == 3 or phase == "context")
+    ambiguous = answer is CheckResult.BAD and bool(may_be_setup) and not run.left
     needs_torch = phase == "torch"
-    return CanaryResult(level, answer, why, took, gpus, bad, devices, ended.stuck, ended.left, needs_torch, ambiguous)
+    return CanaryResult(level, answer, why, took_ms, gpus, bad, devices, run.stuck, run.left, needs_torch, ambiguous)
 
 
-def _imported(out: bytes) -> bool:
+def _has_imported_torch(out: bytes) -> bool:
     return _parse(out)[1] not in ("", "torch")
 
 
@@ -182,38 +182,46 @@ def _parse(out: bytes) -> tuple[dict[str, Any], str]:
     phase = ""
     for line in out.decode(errors="replace").splitlines():
         try:
-            words = json.loads(line)
+            message = json.loads(line)
         except (ValueError, RecursionError):
             continue
-        if not isinstance(words, dict):
+        if not isinstance(message, dict):
             continue
-        phase = str(words.get("phase", phase))[:40]
-        if "ok" in words:
-            verdict = words
+        phase = str(message.get("phase", phase))[:40]
+        if "ok" in message:
+            verdict = message
     return verdict, phase
 
 
 def _judge(
-    ended: RunResult, verdict: dict[str, Any], phase: str, deadline: float
+    run: RunResult, verdict: dict[str, Any], phase: str, deadline: float
 ) -> tuple[CheckResult, str, tuple[str, ...]]:
     """Return a check's result, the reason for it and the names of its devices."""
-    begun = phase not in ("", "torch")
-    named = verdict.get("devices")
-    devices = tuple(str(name)[:80] for name in named[:64]) if isinstance(named, list) else ()
-    whole = " ".join(str(verdict.get("why") or "").split())
-    why = whole if len(whole) <= 400 else f"{whole[:200]} … {whole[-197:]}"
-    if ended.late:
+    touched_device = phase not in ("", "torch")
+    device_names = verdict.get("devices")
+    devices = tuple(str(name)[:80] for name in device_names[:64]) if isinstance(device_names, list) else ()
+    full_reason = " ".join(str(verdict.get("why") or "").split())
+    why = full_reason if len(full_reason) <= 400 else f"{full_reason[:200]} … {full_reason[-197:]}"
+    if run.late:
         # a timeout before it touched a device points to a slow disk, not the GPU
-        where = f" (last seen: {phase})" if phase else ""
-        return (CheckResult.BAD if begun else CheckResult.UNKNOWN), f"no result within {deadline:.1f} s{where}", devices
-    if verdict.get("ok") is True and ended.code == 0:
+        phase_note = f" (last seen: {phase})" if phase else ""
+        return (
+            (CheckResult.BAD if touched_device else CheckResult.UNKNOWN),
+            f"no result within {deadline:.1f} s{phase_note}",
+            devices,
+        )
+    if verdict.get("ok") is True and run.code == 0:
         return CheckResult.OK, "", devices
     if verdict.get("ok") is False:
         return CheckResult.BAD, why or "the check failed", devices
     if "ok" in verdict and verdict["ok"] is None:
-        faulty = begun and _DEVICE_ERROR.search(whole)
+        faulty = touched_device and _DEVICE_ERROR.search(full_reason)
         return CheckResult.BAD if faulty else CheckResult.UNKNOWN, why or "the check could not run", devices
-    how = exit_text(ended.code) if ended.code is not None else "still running"
-    last = ended.err.decode(errors="replace").strip().splitlines()[-1:]
-    said = f": {' '.join(last[0].split())[:200]}" if last else ""
-    return (CheckResult.BAD if begun else CheckResult.UNKNOWN), f"exited without a verdict, {how}{said}", devices
+    exit_status = exit_text(run.code) if run.code is not None else "still running"
+    last_lines = run.err.decode(errors="replace").strip().splitlines()[-1:]
+    stderr_note = f": {' '.join(last_lines[0].split())[:200]}" if last_lines else ""
+    return (
+        (CheckResult.BAD if touched_device else CheckResult.UNKNOWN),
+        f"exited without a verdict, {exit_status}{stderr_note}",
+        devices,
+    )

@@ -64,35 +64,35 @@ class DoctorOptions:
 async def examine(options: DoctorOptions, on_progress: OnProgress, raw: dict[str, Any]) -> list[DoctorCheck]:
     """Run every check, those of the host first. `on_progress` reports each slow step; `raw` receives the readings."""
     facts = await asyncio.to_thread(doctor_host.collect, options.roots)
-    rest = doctor_host.limit_checks(options.state_dir)
+    general_checks = doctor_host.limit_checks(options.state_dir)
     others = pci.other_accelerators(options.roots.sys / "bus/pci/devices")
-    raw.update(host=_host(facts, others), nvml=None, kernel_log=[], canaries=[])
+    raw.update(host=_host_report(facts, others), nvml=None, kernel_log=[], canaries=[])
     if others:
-        why = f"NVML does not see {', '.join(others[:8])}; groups there serve without GPU health"
-        rest.insert(0, DoctorCheck("other-accelerators", UNKNOWN, why))
+        message = f"NVML does not see {', '.join(others[:8])}; groups there serve without GPU health"
+        general_checks.insert(0, DoctorCheck("other-accelerators", UNKNOWN, message))
     if not (facts.bus.gpus or facts.bus.switches or facts.driver or facts.nodes or options.library):
         passed = f"; {len(facts.bus.passed)} passed through to virtual machines" if facts.bus.passed else ""
-        return [DoctorCheck("driver", UNKNOWN, f"no NVIDIA GPU on this host{passed}"), *rest]
+        return [DoctorCheck("driver", UNKNOWN, f"no NVIDIA GPU on this host{passed}"), *general_checks]
     on_progress(f"querying the driver (up to {options.deadline:.0f} s)")
     answer = await take_sample(options.deadline, options.library, options.child)
     sample = answer if isinstance(answer, NodeSample) else None
     raw["nvml"] = asdict(sample) if sample else None
-    found = [doctor_host.driver_check(facts)]
-    found += library_checks(answer, facts.driver) if isinstance(answer, NodeSample) else [_silent(answer)]
+    checks = [doctor_host.driver_check(facts)]
+    checks += library_checks(answer, facts.driver) if isinstance(answer, NodeSample) else [_no_sample_check(answer)]
     if sample is not None and sample.error == 0:
-        found.append(doctor_host.count_check(facts, sample))
-    found += [*doctor_host.manager_check(facts, sample), *doctor_host.holder_checks(facts)]
+        checks.append(doctor_host.count_check(facts, sample))
+    checks += [*doctor_host.manager_check(facts, sample), *doctor_host.holder_checks(facts)]
     on_progress("reading the kernel log")
-    found += await asyncio.to_thread(_log, options, sample, raw["kernel_log"])
-    found += rest
+    checks += await asyncio.to_thread(_check_kernel_log, options, sample, raw["kernel_log"])
+    checks += general_checks
     for gpu in sample.gpus if sample else ():
-        found += gpu_checks(gpu, facts.pids)
+        checks += gpu_checks(gpu, facts.pids)
     if options.canary:
-        found += await _canaries(options, sample, facts, on_progress, raw["canaries"])
-    return found
+        checks += await _run_canaries(options, sample, facts, on_progress, raw["canaries"])
+    return checks
 
 
-def _host(facts: HostFacts, others: list[str]) -> dict[str, Any]:
+def _host_report(facts: HostFacts, others: list[str]) -> dict[str, Any]:
     try:
         binding = importlib.metadata.version("nvidia-ml-py")
     except importlib.metadata.PackageNotFoundError:
@@ -105,35 +105,35 @@ def _host(facts: HostFacts, others: list[str]) -> dict[str, Any]:
         "device_files": facts.nodes,
         "fabric_manager": facts.manager,
         "cuda_visible_devices": os.environ.get("CUDA_VISIBLE_DEVICES"),
-        **{f"pci_{kind}": found for kind, found in (asdict(facts.bus) | {"others": others}).items()},
+        **{f"pci_{kind}": addresses for kind, addresses in (asdict(facts.bus) | {"others": others}).items()},
     }
 
 
-def _silent(silent: NoSample) -> DoctorCheck:
-    stuck = f" ({silent.stuck})" if silent.stuck else ""
-    hint = "the driver is hung; check the kernel log, and expect to reboot the node" if silent.hung else ""
-    return DoctorCheck("nvml", BAD if silent.hung else UNKNOWN, f"{silent.why}{stuck}", hint)
+def _no_sample_check(failure: NoSample) -> DoctorCheck:
+    stuck = f" ({failure.stuck})" if failure.stuck else ""
+    hint = "the driver is hung; check the kernel log, and expect to reboot the node" if failure.hung else ""
+    return DoctorCheck("nvml", BAD if failure.hung else UNKNOWN, f"{failure.why}{stuck}", hint)
 
 
-def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> list[DoctorCheck]:
-    last: deque[str] = deque(maxlen=REPORTED_LINES)
+def _check_kernel_log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> list[DoctorCheck]:
+    recent_lines: deque[str] = deque(maxlen=REPORTED_LINES)
 
     def remember_gpu_lines(lines: Iterable[str]) -> Iterator[str]:
         for line in lines:
             if concerns_gpu(line.encode()):
-                last.append(line[:1024])
+                recent_lines.append(line[:1024])
                 yield line
 
     path = options.kernel_log
-    doubt = ""
+    warning = ""
     try:
         if path.is_file():
             with path.open("rb") as file:
                 saved = SavedKernelLog(file, str(path))
-                tallies = doctor_log.count_lines(remember_gpu_lines(saved), parse)
-                doubt = saved.warning
+                line_counts = doctor_log.count_lines(remember_gpu_lines(saved), parse)
+                warning = saved.warning
         else:
-            tallies = doctor_log.count_lines(
+            line_counts = doctor_log.count_lines(
                 remember_gpu_lines(doctor_log.kernel_lines(path, time.monotonic() + options.deadline)), parse
             )
     except OSError as error:
@@ -141,12 +141,12 @@ def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> l
     except UsageError as error:
         return [DoctorCheck("kernel-log", UNKNOWN, error.message, error.hint or "")]
     finally:
-        raw.extend(last)
-    found = doctor_log.log_checks(tallies, sample, load().of_line) if tallies or not doubt else []
-    return [*found, DoctorCheck("kernel-log", UNKNOWN, f"{path}: {doubt}")] if doubt else found
+        raw.extend(recent_lines)
+    checks = doctor_log.log_checks(line_counts, sample, load().of_line) if line_counts or not warning else []
+    return [*checks, DoctorCheck("kernel-log", UNKNOWN, f"{path}: {warning}")] if warning else checks
 
 
-async def _canaries(
+async def _run_canaries(
     options: DoctorOptions,
     sample: NodeSample | None,
     facts: HostFacts,
@@ -157,14 +157,14 @@ async def _canaries(
     name = f"canary-{options.canary}"
     if sample is None or sample.error or not sample.gpus:
         return [DoctorCheck(name, UNKNOWN, "skipped: NVML cannot tell whether the GPUs are free")]
-    busy = _busy(sample)
+    busy = _busy_reason(sample)
     addresses = {devices.of_gpu(gpu).name: gpu.pci for gpu in sample.gpus if gpu.uuid and not gpu.error}
     gpus = tuple(addresses)
     if facts.holders:
         busy = busy or "a process is stuck in the driver"
     if len(gpus) != len(sample.gpus):
         busy = busy or "some GPUs do not respond"
-    found = []
+    checks = []
     for level in range(2, options.canary + 1):
         if level == 3 and any(gpu.mig for gpu in sample.gpus):
             busy = "NCCL cannot connect MIG instances"
@@ -173,13 +173,13 @@ async def _canaries(
         seconds = options.canary_deadline
         result = await run(options.python, gpus, seconds, busy=busy, env=options.env, setup=seconds)
         raw.append(asdict(result))
-        found += _canary_checks(result, addresses)
+        checks += _canary_checks(result, addresses)
         if result.left:
             busy = "an earlier canary is stuck"
-    return found
+    return checks
 
 
-def _busy(sample: NodeSample) -> str:
+def _busy_reason(sample: NodeSample) -> str:
     for device in devices.every(sample.gpus):
         owners = (device.mig or device.gpu).owners
         if owners is None:
@@ -192,18 +192,20 @@ def _busy(sample: NodeSample) -> str:
 def _canary_checks(result: CanaryResult, pci: dict[str, str]) -> list[DoctorCheck]:
     name = f"canary-{result.level}"
     if result.answer is CheckResult.OK:
-        what = "products" if result.level == 2 else "sums"
+        operation = "products" if result.level == 2 else "sums"
         return [
-            DoctorCheck(name, OK, f"all {what} correct on {len(result.gpus)} GPUs in {result.took_ms / 1000:.1f} s")
+            DoctorCheck(
+                name, OK, f"all {operation} correct on {len(result.gpus)} GPUs in {result.took_ms / 1000:.1f} s"
+            )
         ]
-    why = result.why + (f"; {result.stuck}" if result.stuck else "")
+    message = result.why + (f"; {result.stuck}" if result.stuck else "")
     hint = "reset the GPU, then try again" if result.answer is CheckResult.BAD else ""
     if result.ambiguous:
         hint = "rule out the set-up first, for example with --env NCCL_P2P_DISABLE=1; then reset the GPU"
     if result.needs_torch and result.answer is CheckResult.UNKNOWN:
         hint = "set --python to an interpreter with torch, such as the engine's"
     gpus = [pci.get(gpu, "") for gpu in result.bad] if result.level == 2 else []
-    return [DoctorCheck(name, result.answer, why, hint, gpu) for gpu in gpus or [""]]
+    return [DoctorCheck(name, result.answer, message, hint, gpu) for gpu in gpus or [""]]
 
 
 def report(checks: list[DoctorCheck], took_ms: float, raw: dict[str, Any]) -> dict[str, Any]:
@@ -225,7 +227,7 @@ async def _run(options: DoctorOptions, on_progress: OnProgress, raw: dict[str, A
     return await examine(options, on_progress, raw)
 
 
-def _options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
+def _parse_options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
     parser = argparse.ArgumentParser(prog="infctl_daemon.gpu.doctor", description="Check this host's GPUs.")
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
     parser.add_argument("--deadline", type=float, default=DEADLINE, help="seconds to wait for the driver")
@@ -239,32 +241,32 @@ def _options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
     # for tests: a directory with fake proc, sys and dev, and a replacement for the NVML child
     parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
     parser.add_argument("--child", type=shlex.split, default=CHILD, help=argparse.SUPPRESS)
-    given = parser.parse_args(argv)
-    roots = HostRoots(given.root / "proc", given.root / "sys", given.root / "dev")
+    args = parser.parse_args(argv)
+    roots = HostRoots(args.root / "proc", args.root / "sys", args.root / "dev")
     return (
         DoctorOptions(
-            max(0.1, given.deadline),
-            given.kernel_log,
-            given.nvml_library,
-            given.canary,
-            given.python,
-            max(0.1, given.canary_deadline),
-            given.state_dir,
+            max(0.1, args.deadline),
+            args.kernel_log,
+            args.nvml_library,
+            args.canary,
+            args.python,
+            max(0.1, args.canary_deadline),
+            args.state_dir,
             roots,
-            given.child,
-            dict(pair.partition("=")[::2] for pair in given.env),
+            args.child,
+            dict(pair.partition("=")[::2] for pair in args.env),
         ),
-        given.json,
+        args.json,
     )
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    options, as_json = _options(argv)
+    options, as_json = _parse_options(argv)
 
-    def show_progress(words: str) -> None:
+    def show_progress(message: str) -> None:
         # the parent may have closed the pipe
         with contextlib.suppress(BrokenPipeError):
-            sys.stderr.write(f"{words}\n")
+            sys.stderr.write(f"{message}\n")
             sys.stderr.flush()
 
     began = time.monotonic()
@@ -273,14 +275,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         checks = asyncio.run(_run(options, show_progress, raw))
     except asyncio.CancelledError:
         return 143
-    made = report(checks, (time.monotonic() - began) * 1000.0, raw)
+    document = report(checks, (time.monotonic() - began) * 1000.0, raw)
     if as_json:
-        sys.stdout.write(json.dumps(made) + "\n")
+        sys.stdout.write(json.dumps(document) + "\n")
     else:
-        for check in made["checks"]:
-            words = (check["answer"], check["gpu"], check["check"], check["message"], check["hint"])
-            sys.stdout.write("  ".join(word for word in words if word) + "\n")
-    return 1 if made["answer"] == BAD else 0
+        for check in document["checks"]:
+            columns = (check["answer"], check["gpu"], check["check"], check["message"], check["hint"])
+            sys.stdout.write("  ".join(column for column in columns if column) + "\n")
+    return 1 if document["answer"] == BAD else 0
 
 
 if __name__ == "__main__":

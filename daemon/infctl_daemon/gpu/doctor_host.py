@@ -19,8 +19,8 @@ from infctl_daemon.gpu.doctor_checks import BAD, FABRIC_COMPLETE, OK, UNKNOWN, D
 from infctl_daemon.proc import procfs, stuck
 
 NVIDIA = "0x10de"
-FEW_FILES = 4096
-LITTLE_DISK = 2**30
+MIN_OPEN_FILES = 4096
+MIN_FREE_BYTES = 2**30
 _VERSION = re.compile(r"\b([0-9]{3,4}\.[0-9]{1,3}(?:\.[0-9]{1,3})?)\b")
 _MANAGER = "nv-fabricmanager"[:15]  # the kernel truncates names
 
@@ -65,14 +65,14 @@ class HostFacts:
 
 def collect(roots: HostRoots, look_again: float = 0.3) -> HostFacts:
     """Inspect the host. Processes in state D are rechecked after `look_again` seconds."""
-    seen = procfs.snapshot()
+    processes = procfs.snapshot()
     return HostFacts(
         bus=on_bus(roots),
         driver=module_version(roots),
-        nodes=sum(1 for name in _names(roots.dev) if re.fullmatch(r"nvidia[0-9]+", name)),
-        manager=any(s.name.startswith(_MANAGER) for s in seen),
-        holders=holders(seen, look_again),
-        pids=frozenset(s.ident.pid for s in seen),
+        nodes=sum(1 for name in _list_names(roots.dev) if re.fullmatch(r"nvidia[0-9]+", name)),
+        manager=any(process.name.startswith(_MANAGER) for process in processes),
+        holders=holders(processes, look_again),
+        pids=frozenset(process.ident.pid for process in processes),
     )
 
 
@@ -81,10 +81,10 @@ def on_bus(roots: HostRoots) -> PciDevices:
     passed: list[str] = []
     switches: list[str] = []
     folder = roots.sys / "bus/pci/devices"
-    for name in sorted(_names(folder)):
-        if _text(folder / name / "vendor") != NVIDIA:
+    for name in sorted(_list_names(folder)):
+        if _read_text(folder / name / "vendor") != NVIDIA:
             continue
-        kind = _text(folder / name / "class")
+        kind = _read_text(folder / name / "class")
         address = normal_pci(name)
         if kind.startswith("0x03"):
             try:
@@ -98,32 +98,36 @@ def on_bus(roots: HostRoots) -> PciDevices:
 
 
 def module_version(roots: HostRoots) -> str:
-    found = _VERSION.search(_text(roots.proc / "driver/nvidia/version").partition("\n")[0])
-    return found[1] if found else ""
+    version = _VERSION.search(_read_text(roots.proc / "driver/nvidia/version").partition("\n")[0])
+    return version[1] if version else ""
 
 
-def holders(seen: list[procfs.Stat], look_again: float) -> tuple[StuckHolder, ...]:
+def holders(processes: list[procfs.Stat], look_again: float) -> tuple[StuckHolder, ...]:
     """Find processes with an NVIDIA device open that stay in state D, or are zombies with live threads."""
-    odd = [s for s in seen if s.state in ("D", "Z") and _holds(s.ident.pid, s.state)]
-    if odd and look_again > 0:
+    suspects = [
+        process
+        for process in processes
+        if process.state in ("D", "Z") and _has_device_open(process.ident.pid, process.state)
+    ]
+    if suspects and look_again > 0:
         time.sleep(look_again)
-    found = []
-    for s in odd:
-        again = procfs.stat(s.ident.pid)
-        if again is None or again.ident != s.ident or again.state not in ("D", "Z"):
+    stuck_holders = []
+    for process in suspects:
+        current = procfs.stat(process.ident.pid)
+        if current is None or current.ident != process.ident or current.state not in ("D", "Z"):
             continue
-        where = stuck.examine(s.ident, s.name)
-        found.append(StuckHolder(s.ident.pid, s.name, again.state, where.channel if where else ""))
-    return tuple(found)
+        wait = stuck.examine(process.ident, process.name)
+        stuck_holders.append(StuckHolder(process.ident.pid, process.name, current.state, wait.channel if wait else ""))
+    return tuple(stuck_holders)
 
 
-def _holds(pid: int, state: str) -> bool:
+def _has_device_open(pid: int, state: str) -> bool:
     """Check for an open NVIDIA device file. For a zombie, check its threads."""
     folders = [f"/proc/{pid}/fd"]
     if state == "Z":
-        folders = [f"/proc/{pid}/task/{tid}/fd" for tid in _names(Path(f"/proc/{pid}/task")) if tid != str(pid)]
+        folders = [f"/proc/{pid}/task/{tid}/fd" for tid in _list_names(Path(f"/proc/{pid}/task")) if tid != str(pid)]
     for folder in folders[:64]:
-        for fd in _names(Path(folder))[:4096]:
+        for fd in _list_names(Path(folder))[:4096]:
             try:
                 if os.readlink(f"{folder}/{fd}").startswith("/dev/nvidia"):
                     return True
@@ -132,14 +136,14 @@ def _holds(pid: int, state: str) -> bool:
     return False
 
 
-def _names(folder: Path) -> list[str]:
+def _list_names(folder: Path) -> list[str]:
     try:
         return os.listdir(folder)
     except OSError:
         return []
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         with open(path, "rb") as file:
             return file.read(4096).decode(errors="replace").strip()
@@ -158,17 +162,17 @@ def driver_check(facts: HostFacts) -> DoctorCheck:
 
 def count_check(facts: HostFacts, sample: NodeSample) -> DoctorCheck:
     """Compare the GPUs on the bus with those in a successful NVML sample."""
-    told = {gpu.pci for gpu in sample.gpus}
-    missing = [pci for pci in facts.bus.gpus if pci not in told]
+    in_nvml = {gpu.pci for gpu in sample.gpus}
+    missing = [pci for pci in facts.bus.gpus if pci not in in_nvml]
     passed = f"; {len(facts.bus.passed)} passed through to virtual machines" if facts.bus.passed else ""
     if not missing:
-        return DoctorCheck("gpu-count", OK, f"{len(told)} on the bus and in NVML{passed}")
-    why = f"on the bus but not in NVML: {', '.join(missing[:16])}{passed}"
-    if facts.nodes and facts.nodes == len(told):
+        return DoctorCheck("gpu-count", OK, f"{len(in_nvml)} on the bus and in NVML{passed}")
+    message = f"on the bus but not in NVML: {', '.join(missing[:16])}{passed}"
+    if facts.nodes and facts.nodes == len(in_nvml):
         return DoctorCheck(
-            "gpu-count", UNKNOWN, why, "this container has only some of the GPUs, or the others are lost"
+            "gpu-count", UNKNOWN, message, "this container has only some of the GPUs, or the others are lost"
         )
-    return DoctorCheck("gpu-count", BAD, why, "check the kernel log; a GPU that fell off the bus needs a reboot")
+    return DoctorCheck("gpu-count", BAD, message, "check the kernel log; a GPU that fell off the bus needs a reboot")
 
 
 def manager_check(facts: HostFacts, sample: NodeSample | None) -> list[DoctorCheck]:
@@ -190,30 +194,32 @@ def manager_check(facts: HostFacts, sample: NodeSample | None) -> list[DoctorChe
 
 def holder_checks(facts: HostFacts) -> list[DoctorCheck]:
     hint = "it holds its GPUs and cannot be killed: reboot the node"
-    found = []
-    for h in facts.holders[:32]:
-        where = f" in {h.where}" if h.where else ""
-        found.append(DoctorCheck("stuck-process", BAD, f"{h.name} (pid {h.pid}) in state {h.state}{where}", hint))
-    return found or [DoctorCheck("stuck-process", OK, "no process is stuck in the driver")]
+    checks = []
+    for holder in facts.holders[:32]:
+        where = f" in {holder.where}" if holder.where else ""
+        checks.append(
+            DoctorCheck("stuck-process", BAD, f"{holder.name} (pid {holder.pid}) in state {holder.state}{where}", hint)
+        )
+    return checks or [DoctorCheck("stuck-process", OK, "no process is stuck in the driver")]
 
 
 def limit_checks(state_dir: Path) -> list[DoctorCheck]:
     """Check the open-file limit and the disk space for logs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    few = hard != resource.RLIM_INFINITY and hard < FEW_FILES
-    hint = "raise LimitNOFILE= in the unit" if few else ""
-    found = [DoctorCheck("open-files", BAD if few else OK, f"soft limit {soft}, hard limit {hard}", hint)]
+    is_low = hard != resource.RLIM_INFINITY and hard < MIN_OPEN_FILES
+    hint = "raise LimitNOFILE= in the unit" if is_low else ""
+    checks = [DoctorCheck("open-files", BAD if is_low else OK, f"soft limit {soft}, hard limit {hard}", hint)]
     folder = state_dir
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent
     try:
-        room = os.statvfs(folder)
+        disk = os.statvfs(folder)
     except OSError as error:
-        return [*found, DoctorCheck("log-disk", UNKNOWN, f"{folder}: {error.strerror}")]
-    free = room.f_bavail * room.f_frsize
-    full = free < LITTLE_DISK or (room.f_files > 0 and room.f_favail == 0)
+        return [*checks, DoctorCheck("log-disk", UNKNOWN, f"{folder}: {error.strerror}")]
+    free = disk.f_bavail * disk.f_frsize
+    full = free < MIN_FREE_BYTES or (disk.f_files > 0 and disk.f_favail == 0)
     answer = CheckResult.BAD if full else CheckResult.OK
     return [
-        *found,
+        *checks,
         DoctorCheck("log-disk", answer, f"{free / 2**30:.1f} GiB free at {folder}", "free space" if full else ""),
     ]

@@ -19,14 +19,14 @@ from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl_daemon.gpu.doctor_checks import BAD, OK, UNKNOWN, DoctorCheck
 
 KMSG = Path("/dev/kmsg")
-_RECORD = 8192
+_RECORD_BYTES = 8192
 _MAX_LINES = 2_000_000
 _MAX_KEYS = 512
 
 Parse = Callable[[str], KernelLine | None]
 Explain = Callable[[KernelLine], XidMeaning]
 
-_WORDS = {
+_DESCRIPTIONS = {
     LineKind.GPU_LOST: "fell off the bus",
     LineKind.LOST_PART1: "fell off the bus",
     LineKind.INIT_FAIL: "could not be initialised",
@@ -36,7 +36,7 @@ _WORDS = {
     LineKind.SUPPRESSED: "the kernel dropped lines",
     LineKind.USER_INJECTED: "user space wrote a line that imitates the driver",
 }
-_GRAVE = frozenset({LineKind.GPU_LOST, LineKind.LOST_PART1, LineKind.RESET_HINT, LineKind.INIT_FAIL})
+_SEVERE_KINDS = frozenset({LineKind.GPU_LOST, LineKind.LOST_PART1, LineKind.RESET_HINT, LineKind.INIT_FAIL})
 
 
 def kernel_lines(path: Path, until: float) -> Iterator[str]:
@@ -47,7 +47,7 @@ def kernel_lines(path: Path, until: float) -> Iterator[str]:
             if time.monotonic() > until:
                 return
             try:
-                raw = os.read(fd, _RECORD)
+                raw = os.read(fd, _RECORD_BYTES)
             except BlockingIOError:
                 return
             except BrokenPipeError:
@@ -69,54 +69,54 @@ class LineCount:
 
 def count_lines(lines: Iterable[str], parse: Parse) -> list[LineCount]:
     """Count equal lines in bounded memory, in order of first appearance."""
-    found: dict[tuple[LineKind, str, int | None], LineCount] = {}
+    counts: dict[tuple[LineKind, str, int | None], LineCount] = {}
     for text in lines:
         line = parse(text)
         if line is None:
             continue
         key = (line.kind, line.pci, line.xid)
-        if key not in found and len(found) >= _MAX_KEYS:
+        if key not in counts and len(counts) >= _MAX_KEYS:
             key = (line.kind, "", line.xid)
-            if key not in found and len(found) >= 2 * _MAX_KEYS:
+            if key not in counts and len(counts) >= 2 * _MAX_KEYS:
                 continue
-        entry = found.setdefault(key, LineCount(line))
-        entry.line, entry.count = line, entry.count + 1
-    return list(found.values())
+        line_count = counts.setdefault(key, LineCount(line))
+        line_count.line, line_count.count = line, line_count.count + 1
+    return list(counts.values())
 
 
-def log_checks(tallies: list[LineCount], sample: NodeSample | None, explain: Explain) -> list[DoctorCheck]:
+def log_checks(line_counts: list[LineCount], sample: NodeSample | None, explain: Explain) -> list[DoctorCheck]:
     """Judge the logged lines against the driver's current state."""
-    found = [_check(entry, _settled(entry.line.pci, sample), explain) for entry in tallies]
-    return found or [DoctorCheck("kernel-log", OK, "no GPU messages since boot")]
+    checks = [_check(line_count, _has_recovered(line_count.line.pci, sample), explain) for line_count in line_counts]
+    return checks or [DoctorCheck("kernel-log", OK, "no GPU messages since boot")]
 
 
-def _settled(pci: str, sample: NodeSample | None) -> bool:
+def _has_recovered(pci: str, sample: NodeSample | None) -> bool:
     """Check that the GPU responds and the driver requests no recovery action."""
     gpus = [gpu for gpu in sample.gpus if not pci or gpu.pci == pci] if sample and not sample.error else []
     return bool(gpus) and all(not gpu.error and gpu.recovery_action == RecoveryAction.NONE for gpu in gpus)
 
 
-def _check(entry: LineCount, settled: bool, explain: Explain) -> DoctorCheck:
-    line = entry.line
-    times = "once" if entry.count == 1 else f"{entry.count} times"
+def _check(line_count: LineCount, has_recovered: bool, explain: Explain) -> DoctorCheck:
+    line = line_count.line
+    times = "once" if line_count.count == 1 else f"{line_count.count} times"
     if line.kind in (LineKind.XID, LineKind.SXID):
         meaning = explain(line)
         name = f"{'SXid' if line.kind is LineKind.SXID else 'Xid'} {line.xid}"
         message = f"{name} {times}: {meaning.name or 'not known'}" if meaning.name else f"{name} {times}"
-        grave = meaning.fault_class.holds
+        is_severe = meaning.fault_class.holds
         known = meaning.origin != "unknown"
         hint = meaning.advice
     else:
-        message = f"{_WORDS.get(line.kind, str(line.kind))}, {times}"
+        message = f"{_DESCRIPTIONS.get(line.kind, str(line.kind))}, {times}"
         hint = ""
-        grave = line.kind in _GRAVE
+        is_severe = line.kind in _SEVERE_KINDS
         known = line.kind not in (LineKind.NVLINK_HINT, LineKind.SUPPRESSED)
         if line.kind is LineKind.API_MISMATCH:
             known = False  # the NVML check decides
-    answer = OK if known and not grave else UNKNOWN
-    if grave:
-        answer = UNKNOWN if settled else BAD
-        message += "; the driver requests no action now" if settled else ""
+    answer = OK if known and not is_severe else UNKNOWN
+    if is_severe:
+        answer = UNKNOWN if has_recovered else BAD
+        message += "; the driver requests no action now" if has_recovered else ""
     if line.text and line.kind is not LineKind.USER_INJECTED:
         message += f" ({' '.join(line.text.split())[:120]})"
     return DoctorCheck("kernel-log", answer, message, hint, line.pci)

@@ -34,20 +34,20 @@ async def take_sample(deadline: float, library: str = "", child: Sequence[str] =
         argv += ["--library", library]
     try:
         # the child runs our interpreter, so it gets our whole environment
-        ended = await subprocess_runner.run(
+        run = await subprocess_runner.run(
             argv, os.environ, deadline, enough=lambda out: read(out) is not None, hold_stdin=True
         )
     except OSError as error:
         return NoSample(f"the NVML child cannot be started: {error.strerror or error}")
-    sample = read(ended.out)
+    sample = read(run.out)
     if sample is not None:
         return sample
-    if ended.late:
-        return NoSample(f"the driver did not respond within {deadline:.0f} s", True, ended.stuck)
-    how = exit_text(ended.code) if ended.code is not None else "still running"
-    last = ended.err.decode(errors="replace").strip().splitlines()[-1:]
-    said = f": {' '.join(last[0].split())[:200]}" if last else ""
-    return NoSample(f"the NVML child exited without a sample, {how}{said}")
+    if run.late:
+        return NoSample(f"the driver did not respond within {deadline:.0f} s", True, run.stuck)
+    exit_status = exit_text(run.code) if run.code is not None else "still running"
+    last_lines = run.err.decode(errors="replace").strip().splitlines()[-1:]
+    stderr_note = f": {' '.join(last_lines[0].split())[:200]}" if last_lines else ""
+    return NoSample(f"the NVML child exited without a sample, {exit_status}{stderr_note}")
 
 
 def read(out: bytes) -> NodeSample | None:

@@ -23,10 +23,10 @@ from infctl_daemon.gpu.bundle_files import FIRST, Incident, files_of
 MAX_BYTES = 10 << 20
 MAX_BUNDLES = 50
 MAX_TOTAL = 256 << 20
-_MAX_FACTS = 1 << 20
+_MAX_METADATA_BYTES = 1 << 20
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,126}")
-_END = ".tar.gz"
-_ASIDE = ".new"
+_SUFFIX = ".tar.gz"
+_TEMP_SUFFIX = ".new"
 
 
 class BundleTooBig(InfctlError):
@@ -42,21 +42,21 @@ def folder(state_dir: Path) -> Path:
 def save(state_dir: Path, incident: Incident) -> Path:
     """Write or replace a finding's bundle. Raises OSError, NotFound or BundleTooBig."""
     path = _path(state_dir, incident.finding.id)
-    data = _packed(files_of(incident), incident.finding.last_at)
+    data = _pack(files_of(incident), incident.finding.last_at)
     if len(data) > MAX_BYTES:
         raise BundleTooBig(f"the bundle of {incident.finding.id} has {len(data)} bytes; the limit is {MAX_BYTES}")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    aside = path.with_name(f"{path.name}.{os.getpid()}{_ASIDE}")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}{_TEMP_SUFFIX}")
     try:
-        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with open(fd, "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(fd)
-        os.replace(aside, path)
+        os.replace(temporary, path)
     except OSError:
         with contextlib.suppress(OSError):
-            aside.unlink()
+            temporary.unlink()
         raise
     _fsync(path.parent)
     _prune(path.parent, keep=path)
@@ -65,101 +65,101 @@ def save(state_dir: Path, incident: Incident) -> Path:
 
 def load_index(state_dir: Path) -> list[dict[str, Any]]:
     """Return each bundle's metadata, newest first, with its size as `bytes`."""
-    found = []
-    for path, stat in _bundles(folder(state_dir)):
-        facts = _facts(path)
-        if facts is not None and facts.get("id") == path.name.removesuffix(_END):
-            found.append({**facts, "bytes": stat.st_size})
-    return found
+    bundles = []
+    for path, stat in _list_bundles(folder(state_dir)):
+        metadata = _read_metadata(path)
+        if metadata is not None and metadata.get("id") == path.name.removesuffix(_SUFFIX):
+            bundles.append({**metadata, "bytes": stat.st_size})
+    return bundles
 
 
 def load_one(state_dir: Path, incident: str) -> dict[str, Any]:
     """Return one bundle's metadata. Raises NotFound."""
     path = _path(state_dir, incident)
-    facts = _facts(path)
-    if facts is None or facts.get("id") != incident:
-        raise _unknown(incident)
+    metadata = _read_metadata(path)
+    if metadata is None or metadata.get("id") != incident:
+        raise _not_found(incident)
     with contextlib.suppress(OSError):
-        facts["bytes"] = path.stat().st_size
-    return facts
+        metadata["bytes"] = path.stat().st_size
+    return metadata
 
 
 def open_bundle(state_dir: Path, incident: str) -> BinaryIO:
     """Open the tar.gz; it stays readable if it is replaced. Raises NotFound."""
     try:
-        return _opened(_path(state_dir, incident))
+        return _open_no_follow(_path(state_dir, incident))
     except OSError:
-        raise _unknown(incident) from None
+        raise _not_found(incident) from None
 
 
-def _opened(path: Path) -> BinaryIO:
+def _open_no_follow(path: Path) -> BinaryIO:
     return open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW))
 
 
 def _path(state_dir: Path, incident: str) -> Path:
     """Return the bundle's path. Raises NotFound for an invalid id."""
     if not _ID.fullmatch(incident):
-        raise _unknown(incident)
-    return folder(state_dir) / f"{incident}{_END}"
+        raise _not_found(incident)
+    return folder(state_dir) / f"{incident}{_SUFFIX}"
 
 
-def _unknown(incident: str) -> NotFound:
+def _not_found(incident: str) -> NotFound:
     return NotFound(f"incident {incident[:80]!r} not found on this node", hint="infctl incident ls")
 
 
-def _packed(files: list[tuple[str, bytes]], at: float) -> bytes:
+def _pack(files: list[tuple[str, bytes]], mtime: float) -> bytes:
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=6, format=tarfile.USTAR_FORMAT) as tar:
         for name, content in files:
             member = tarfile.TarInfo(name)
             member.size = len(content)
             member.mode = 0o600
-            member.mtime = max(0, int(at))
+            member.mtime = max(0, int(mtime))
             tar.addfile(member, io.BytesIO(content))
     return packed.getvalue()
 
 
-def _facts(path: Path) -> dict[str, Any] | None:
+def _read_metadata(path: Path) -> dict[str, Any] | None:
     try:
-        with _opened(path) as file, tarfile.open(fileobj=file, mode="r|gz") as tar:
+        with _open_no_follow(path) as file, tarfile.open(fileobj=file, mode="r|gz") as tar:
             member = tar.next()
             content = tar.extractfile(member) if member and member.name == FIRST else None
-            if content is None or member is None or member.size > _MAX_FACTS:
+            if content is None or member is None or member.size > _MAX_METADATA_BYTES:
                 return None
-            return msgspec.json.decode(content.read(_MAX_FACTS), type=dict[str, Any])
+            return msgspec.json.decode(content.read(_MAX_METADATA_BYTES), type=dict[str, Any])
     except (OSError, EOFError, ValueError, tarfile.TarError, zlib.error, msgspec.MsgspecError):
         return None
 
 
-def _bundles(where: Path) -> list[tuple[Path, os.stat_result]]:
+def _list_bundles(directory: Path) -> list[tuple[Path, os.stat_result]]:
     """List the bundles, newest first."""
-    found = []
-    with contextlib.suppress(OSError), os.scandir(where) as entries:
+    bundles = []
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
-            name = entry.name.removesuffix(_END)
+            name = entry.name.removesuffix(_SUFFIX)
             if entry.name != name and _ID.fullmatch(name) and entry.is_file(follow_symlinks=False):
                 with contextlib.suppress(OSError):
-                    found.append((Path(entry.path), entry.stat(follow_symlinks=False)))
-    return sorted(found, key=lambda one: (one[1].st_mtime_ns, one[0].name), reverse=True)
+                    bundles.append((Path(entry.path), entry.stat(follow_symlinks=False)))
+    return sorted(bundles, key=lambda bundle: (bundle[1].st_mtime_ns, bundle[0].name), reverse=True)
 
 
-def _prune(where: Path, keep: Path) -> None:
+def _prune(directory: Path, keep: Path) -> None:
     """Delete the oldest bundles, and temporary files left by a previous run."""
     total = 0
-    bundles = sorted(_bundles(where), key=lambda one: one[0] != keep)
-    for n, (path, stat) in enumerate(bundles):
+    bundles = sorted(_list_bundles(directory), key=lambda bundle: bundle[0] != keep)
+    for index, (path, stat) in enumerate(bundles):
         total += stat.st_size
-        if path != keep and (n >= MAX_BUNDLES or total > MAX_TOTAL):
+        if path != keep and (index >= MAX_BUNDLES or total > MAX_TOTAL):
             with contextlib.suppress(OSError):
                 path.unlink()
-    for left in where.glob(f"*{_ASIDE}"):
-        if not left.name.endswith(f".{os.getpid()}{_ASIDE}"):
+    for leftover in directory.glob(f"*{_TEMP_SUFFIX}"):
+        if not leftover.name.endswith(f".{os.getpid()}{_TEMP_SUFFIX}"):
             with contextlib.suppress(OSError):
-                left.unlink()
+                leftover.unlink()
 
 
-def _fsync(where: Path) -> None:
-    fd = os.open(where, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def _fsync(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
     finally:

@@ -63,14 +63,14 @@ class CommandQueue:
     asks: int = 0
     named: set[str] = field(default_factory=set)
     quiet: dict[str, float] = field(default_factory=dict)
-    _seen: int = 0
+    _handled_asks: int = 0
     _changed: threading.Condition = field(default_factory=threading.Condition)
 
     def read(self, fd: int) -> NoReturn:
         """Read commands until EOF, then exit the process."""
         rest = b""
-        while part := os.read(fd, MAX_COMMAND):
-            *lines, rest = (rest + part).split(b"\n")
+        while chunk := os.read(fd, MAX_COMMAND):
+            *lines, rest = (rest + chunk).split(b"\n")
             rest = rest[-MAX_COMMAND:]
             for line in lines:
                 self.take(line)
@@ -89,8 +89,8 @@ class CommandQueue:
     def wait(self, seconds: float) -> tuple[int, set[str], dict[str, float]]:
         """Wait up to `seconds` for a sample request. Return the request count, the named GPUs and the quiet periods."""
         with self._changed:
-            self._changed.wait_for(lambda: self.asks > self._seen, max(seconds, 0.0))
-            self._seen = self.asks
+            self._changed.wait_for(lambda: self.asks > self._handled_asks, max(seconds, 0.0))
+            self._handled_asks = self.asks
             named = self.named
             quiet = self.quiet
             self.named = set()
@@ -103,67 +103,67 @@ def start_nvml(library: str) -> Any:
     try:
         nv = importlib.import_module("pynvml")
     except ImportError as error:
-        raise _failed(_NO_LIBRARY, f"the Python package nvidia-ml-py is not installed: {error}") from None
+        raise _init_error(_NO_LIBRARY, f"the Python package nvidia-ml-py is not installed: {error}") from None
     if library:
         try:
             ctypes.CDLL(library)  # pynvml then finds it by its soname
         except OSError as error:
-            raise _failed(_NO_LIBRARY, str(error)) from None
+            raise _init_error(_NO_LIBRARY, str(error)) from None
     try:
         call(nv, nv.nvmlInit)
     except NvmlCallError as refused:
-        raise _failed(refused.code, str(refused)) from None
+        raise _init_error(refused.code, str(refused)) from None
     return nv
 
 
-def _failed(code: int, text: str) -> NvmlCallError:
-    refused = NvmlCallError(code or 999)
-    refused.args = (text[:500],)
-    return refused
+def _init_error(code: int, text: str) -> NvmlCallError:
+    error = NvmlCallError(code or 999)
+    error.args = (text[:500],)
+    return error
 
 
-def watch(host: HostSampler, inbox: CommandQueue, out: LineWriter, interval: float) -> int:
+def watch(host: HostSampler, commands: CommandQueue, writer: LineWriter, interval: float) -> int:
     """Sample repeatedly. Return when a new process is needed."""
     due = time.monotonic()
     events = None
     stalled = False
     while True:
-        asks, named, quiet = inbox.wait(due - time.monotonic())
+        asks, named, quiet = commands.wait(due - time.monotonic())
         for pci, seconds in quiet.items():
             host.keep_quiet(pci, seconds)
         due = time.monotonic() + interval
         sample = host.sample(named)
-        out.send(SampleLine(sample, asks))
+        writer.send(SampleLine(sample, asks))
         if host.needs_new_process(sample):
             return EXIT_NEW_PROCESS
         if events is None:
-            events = EventThread(host.nv, lambda: host.handles, out.send)
+            events = EventThread(host.nv, lambda: host.handles, writer.send)
             events.start()
         if events.stalled(time.monotonic()) != stalled:
             stalled = not stalled
-            out.send(EventsLine(not stalled, "the NVML event wait is hung" if stalled else ""))
+            writer.send(EventsLine(not stalled, "the NVML event wait is hung" if stalled else ""))
 
 
-def _options(argv: list[str]) -> tuple[str, float]:
-    words = dict(zip(argv[::2], argv[1::2], strict=False))
-    return words.get("--library", ""), max(float(words.get("--interval", INTERVAL)), 0.05)
+def _parse_options(argv: list[str]) -> tuple[str, float]:
+    flags = dict(zip(argv[::2], argv[1::2], strict=False))
+    return flags.get("--library", ""), max(float(flags.get("--interval", INTERVAL)), 0.05)
 
 
 def main() -> int:
-    library, interval = _options(sys.argv[1:])
-    out = LineWriter(os.dup(1))
+    library, interval = _parse_options(sys.argv[1:])
+    writer = LineWriter(os.dup(1))
     os.dup2(2, 1)  # keep library output out of the protocol
-    inbox = CommandQueue()
-    threading.Thread(target=inbox.read, args=(0,), name="commands", daemon=True).start()
+    commands = CommandQueue()
+    threading.Thread(target=commands.read, args=(0,), name="commands", daemon=True).start()
     try:
         nv = start_nvml(library)
-    except NvmlCallError as refused:
-        out.send(InitLine(refused.code, str(refused)))
+    except NvmlCallError as error:
+        writer.send(InitLine(error.code, str(error)))
         return EXIT_INIT
     host = HostSampler(nv)
     host.begin()
-    out.send(InitLine(0, "", host.driver, host.library))
-    return watch(host, inbox, out, interval)
+    writer.send(InitLine(0, "", host.driver, host.library))
+    return watch(host, commands, writer, interval)
 
 
 if __name__ == "__main__":

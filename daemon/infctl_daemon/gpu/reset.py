@@ -38,26 +38,26 @@ async def reset(gpu: str, *, persistent: bool = False) -> str:
     """
     if not persistent:
         return await _run(DEADLINE, "--gpu-reset", "-i", gpu)
-    if why := await _run(MODE_DEADLINE, "-pm", "0", "-i", gpu):
-        return f"cannot disable persistence mode: {why}"
+    if problem := await _run(MODE_DEADLINE, "-pm", "0", "-i", gpu):
+        return f"cannot disable persistence mode: {problem}"
     try:
         return await _run(DEADLINE, "--gpu-reset", "-i", gpu)
     finally:
         await _run(MODE_DEADLINE, "-pm", "1", "-i", gpu)  # a failure here only slows the first use
 
 
-async def _run(deadline: float, *words: str) -> str:
+async def _run(deadline: float, *arguments: str) -> str:
     """Run nvidia-smi and return an error message, or ""."""
     program = tool()
     if not program:
         return f"{TOOL} is not installed"
     try:
-        ended = await subprocess_runner.run([program, *words], scrubbed_env(os.environ, {}), deadline)
+        run = await subprocess_runner.run([program, *arguments], scrubbed_env(os.environ, {}), deadline)
     except OSError as error:
         return f"{TOOL} cannot be run: {error.strerror or error}"
-    if ended.left:
-        return f"{TOOL} survived SIGKILL: {ended.stuck}"
-    if ended.code != 0:
-        said = (ended.out + ended.err).decode(errors="replace").strip().splitlines()
-        return f"{TOOL} exited with {ended.code}: {said[-1][:200] if said else 'no output'}"
+    if run.left:
+        return f"{TOOL} survived SIGKILL: {run.stuck}"
+    if run.code != 0:
+        lines = (run.out + run.err).decode(errors="replace").strip().splitlines()
+        return f"{TOOL} exited with {run.code}: {lines[-1][:200] if lines else 'no output'}"
     return ""

@@ -22,8 +22,8 @@ from infctl_daemon.proc.procfs import ProcessId
 
 TERM_WAIT = 2.0
 KILL_WAIT = 5.0  # a CUDA context takes seconds to be torn down
-OUTPUT = 256 * 1024
-_POLL = 0.05
+MAX_OUTPUT_BYTES = 256 * 1024
+_POLL_SECONDS = 0.05
 _uncollected: list[subprocess.Popen[bytes]] = []  # killed but not yet reaped
 
 
@@ -51,20 +51,20 @@ class _Tail:
         self._on_data = on_data
         self.data = b""
         self.closed = asyncio.Event()
-        asyncio.get_running_loop().add_reader(fd, self._ready)
+        asyncio.get_running_loop().add_reader(fd, self._read)
 
-    def _ready(self) -> None:
+    def _read(self) -> None:
         try:
-            part = os.read(self._fd, 1 << 16)
+            chunk = os.read(self._fd, 1 << 16)
         except BlockingIOError:
             return
         except OSError:
-            part = b""
-        if not part:
+            chunk = b""
+        if not chunk:
             self.close()
             return
-        if len(self.data) < OUTPUT:
-            self.data += part[: OUTPUT - len(self.data)]
+        if len(self.data) < MAX_OUTPUT_BYTES:
+            self.data += chunk[: MAX_OUTPUT_BYTES - len(self.data)]
             if self._on_data is not None:
                 self._on_data(self.data)
 
@@ -104,7 +104,7 @@ async def run(
     stop = asyncio.Event()
     ready = asyncio.Event()
 
-    def printed(data: bytes) -> None:
+    def on_output(data: bytes) -> None:
         for event, reached in ((stop, enough), (ready, begun)):
             if reached(data):
                 event.set()
@@ -114,27 +114,27 @@ async def run(
         while setup and not ready.is_set() and not child.exited:
             if asyncio.get_running_loop().time() >= until:
                 return False
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_POLL_SECONDS)
         return await child.wait(deadline)
 
-    tails = (_Tail(out, printed), _Tail(err))
-    seen = procfs.stat(process.pid)
-    child = _Child(process, seen.ident if seen else ProcessId(process.pid, 0))
+    tails = (_Tail(out, on_output), _Tail(err))
+    stat = procfs.stat(process.pid)
+    child = _Child(process, stat.ident if stat else ProcessId(process.pid, 0))
     try:
         stopper = asyncio.ensure_future(stop.wait())
-        over = asyncio.ensure_future(exits_in_time())
-        await asyncio.wait((stopper, over), return_when=asyncio.FIRST_COMPLETED)
-        late = over.done() and not over.result()
-        for each in (stopper, over):
-            each.cancel()
-        left = await child.end()
+        waiter = asyncio.ensure_future(exits_in_time())
+        await asyncio.wait((stopper, waiter), return_when=asyncio.FIRST_COMPLETED)
+        late = waiter.done() and not waiter.result()
+        for task in (stopper, waiter):
+            task.cancel()
+        survivors = await child.end()
         with contextlib.suppress(TimeoutError):
             # its last output may still be in the pipe
-            async with asyncio.timeout(0.0 if left else 1.0):
+            async with asyncio.timeout(0.0 if survivors else 1.0):
                 for tail in tails:
                     await tail.closed.wait()
-        where = stuck.text(s for s in map(stuck.examine, left) if s is not None)
-        return RunResult(process.poll(), tails[0].data, tails[1].data, late, where, left)
+        kernel_waits = stuck.text(s for s in map(stuck.examine, survivors) if s is not None)
+        return RunResult(process.poll(), tails[0].data, tails[1].data, late, kernel_waits, survivors)
     finally:
         if stdin_end >= 0:
             os.close(stdin_end)
@@ -189,13 +189,13 @@ class _Child:
         self._killed = False
         self._ended = asyncio.Event()
         self._fd = pidfd_open(process.pid)
-        asyncio.get_running_loop().add_reader(self._fd, self._over)
+        asyncio.get_running_loop().add_reader(self._fd, self._on_exit)
 
     @property
     def exited(self) -> bool:
         return self._ended.is_set()
 
-    def _over(self) -> None:
+    def _on_exit(self) -> None:
         asyncio.get_running_loop().remove_reader(self._fd)  # it stays readable
         self._ended.set()
 
@@ -216,11 +216,11 @@ class _Child:
         self.kill()
         loop = asyncio.get_running_loop()
         until = loop.time() + KILL_WAIT
-        while left := await asyncio.to_thread(self._living):
+        while survivors := await asyncio.to_thread(self._list_survivors):
             if loop.time() >= until:
                 break
-            await asyncio.sleep(_POLL)
-        return left
+            await asyncio.sleep(_POLL_SECONDS)
+        return survivors
 
     def kill(self) -> None:
         """Send SIGKILL to the group, at most once."""
@@ -237,6 +237,6 @@ class _Child:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, number)
 
-    def _living(self) -> tuple[ProcessId, ...]:
-        found = procfs.members(procfs.snapshot(), self._ident)
-        return tuple(s.ident for s in found if s.state not in ("Z", "X"))
+    def _list_survivors(self) -> tuple[ProcessId, ...]:
+        members = procfs.members(procfs.snapshot(), self._ident)
+        return tuple(s.ident for s in members if s.state not in ("Z", "X"))

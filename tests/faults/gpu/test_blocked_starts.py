@@ -28,13 +28,11 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Any:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory, gpus: FakeGpus) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as made:
-        yield made
+    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as started:
+        yield started
 
 
-async def test_a_process_left_on_a_gpu_keeps_a_group_from_starting_until_it_is_gone(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_foreign_process_blocks_start(cluster: Cluster, gpus: FakeGpus) -> None:
     gpus.nvml.gpu(4, owner=f"4242 {3 << 30}")
     await looked(cluster)
     async with extra(cluster, "c", 4):
@@ -45,7 +43,7 @@ async def test_a_process_left_on_a_gpu_keeps_a_group_from_starting_until_it_is_g
         assert (await cluster.rank("c", 0)).is_running()
 
 
-async def test_a_gpu_that_is_not_there_is_named_and_the_right_one_starts(cluster: Cluster) -> None:
+async def test_unknown_gpu_blocks_start(cluster: Cluster) -> None:
     wrong = "GPU-deadbeef-0000-0000-0000-000000000000"
     async with extra(cluster, "c", wrong):
         await says(cluster, "c", wrong, "is not on this host", "GPU-00000000-0000-0000-0000-000000000005")
@@ -54,9 +52,7 @@ async def test_a_gpu_that_is_not_there_is_named_and_the_right_one_starts(cluster
         await cluster.ready("c")
 
 
-async def test_a_recovery_action_from_before_the_start_keeps_a_group_from_starting(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_pending_recovery_action_blocks_start(cluster: Cluster, gpus: FakeGpus) -> None:
     gpus.nvml.gpu(6, action=1)
     await gpu_is(cluster, 6, "reset")
     async with extra(cluster, "c", 6):
@@ -74,7 +70,7 @@ async def test_without_any_gpu_a_group_does_not_start_and_says_so(cluster: Clust
         await says(cluster, "c", "reports no GPU on this host")
         gpus.nvml.say(count=8)
         await cluster.ready("c")
-    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
 
 
 async def test_weight_cache_daemon_blocks_only_other_groups(cluster: Cluster, gpus: FakeGpus) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.gpu.sample import CheckResult
-from infctl_daemon.gpu import subprocess_runner as throwaway
+from infctl_daemon.gpu import subprocess_runner
 from infctl_daemon.gpu.canary import CanaryResult, run_level2, run_level3
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.engine_user import EngineUser
@@ -42,14 +42,14 @@ async def level3(how: str = "", deadline: float = 60.0) -> CanaryResult:
 def mark(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """The deadline of a check ends a second after this file is there, and not while Python is still starting."""
     file = tmp_path / "mark"
-    real = throwaway._Child.wait
+    real = subprocess_runner._Child.wait
     monkeypatch.setenv("FAKE_TORCH_MARK", str(file))
 
-    async def wait(child: throwaway._Child, seconds: float) -> bool:
+    async def wait(child: subprocess_runner._Child, seconds: float) -> bool:
         await wait_until(lambda: file.exists() or child._ended.is_set(), 45, "the check has come to its hang")
         return await real(child, min(seconds, 1.0))
 
-    monkeypatch.setattr(throwaway._Child, "wait", wait)
+    monkeypatch.setattr(subprocess_runner._Child, "wait", wait)
     return file
 
 
@@ -60,7 +60,7 @@ async def test_right_products_are_ok() -> None:
 
 
 @pytest.mark.parametrize("how", ["wrong", "zero", "nan"])
-async def test_a_wrong_product_fails_also_where_only_the_second_round_is_wrong(how: str) -> None:
+async def test_wrong_product_is_bad(how: str) -> None:
     result = await level2(how, GPU)
     assert (result.answer, result.bad) == (CheckResult.BAD, GPU)
     assert "wrong" in result.why
@@ -88,7 +88,7 @@ async def test_secrets_of_the_daemon_do_not_reach_it(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("how", ["broken", "full"])
-async def test_what_cannot_be_tried_is_unknown_and_not_bad(how: str) -> None:
+async def test_unusable_torch_is_unknown(how: str) -> None:
     result = await level2(how, GPU)
     assert (result.answer, result.bad) == (CheckResult.UNKNOWN, ())
     assert "libtorch" in result.why or "out of memory" in result.why
@@ -115,7 +115,7 @@ async def test_no_torch_and_no_interpreter_are_unknown() -> None:
 async def test_only_device_errors_are_bad_and_set_up_errors_are_unknown(
     how: str, answer: CheckResult, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    small = (throwaway.__file__ and Path(throwaway.__file__).parent / "checks" / "gemm.py").read_text()
+    small = (subprocess_runner.__file__ and Path(subprocess_runner.__file__).parent / "checks" / "gemm.py").read_text()
     script = tmp_path / "gemm.py"
     script.write_text(small.replace("(1024, 1024)", "(16, 16)").replace("(1024, 256)", "(16, 16)"))
     result = await run_level2(PYTHON, GPU, 60.0, env=fake(how), script=script)
@@ -123,7 +123,7 @@ async def test_only_device_errors_are_bad_and_set_up_errors_are_unknown(
     assert result.devices == (("Fake GPU-a",) if how in ("", "error") else ())
 
 
-async def test_a_check_that_hangs_on_the_device_is_bad_in_time_and_its_process_is_gone(mark: Path) -> None:
+async def test_hung_check_is_bad_and_killed(mark: Path) -> None:
     result = await level2("hang", GPU, deadline=5.0)
     assert (result.answer, result.bad, result.stuck) == (CheckResult.BAD, GPU, "")
     assert "no result within 5.0 s (last seen: product)" in result.why and mark.exists()
@@ -137,20 +137,20 @@ async def test_torch_that_does_not_load_in_time_is_unknown() -> None:
 async def test_the_deadline_starts_after_the_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "check.py"
     imported = tmp_path / "imported"
-    real = throwaway._Child.wait
-    seen = []
+    real = subprocess_runner._Child.wait
+    was_imported = []
     script.write_text(
         f"import time\ntime.sleep(0.3)\nopen({str(imported)!r}, 'w')\n"
         'print(\'{"phase": "context"}\')\nprint(\'{"ok": true}\')\n'
     )
 
-    async def wait(child: throwaway._Child, seconds: float) -> bool:
-        seen.append(imported.exists())
+    async def wait(child: subprocess_runner._Child, seconds: float) -> bool:
+        was_imported.append(imported.exists())
         return await real(child, seconds)
 
-    monkeypatch.setattr(throwaway._Child, "wait", wait)
+    monkeypatch.setattr(subprocess_runner._Child, "wait", wait)
     assert (await run_level2(PYTHON, GPU, 60.0, script=script)).answer is CheckResult.OK
-    assert seen == [True]
+    assert was_imported == [True]
 
 
 @pytest.mark.parametrize(
@@ -180,10 +180,10 @@ async def test_a_check_runs_as_the_engines_user() -> None:
     assert result.devices == (f"{user.uid} {user.home}",)
 
 
-@pytest.mark.parametrize(("how", "said"), [("crash", "signal 6"), ("leave", "exit code 0")])
-async def test_an_end_without_a_verdict_after_the_device_was_touched_is_bad(how: str, said: str) -> None:
+@pytest.mark.parametrize(("how", "reason"), [("crash", "signal 6"), ("leave", "exit code 0")])
+async def test_exit_without_verdict_is_bad(how: str, reason: str) -> None:
     result = await level2(how, GPU)
-    assert (result.answer, said in result.why) == (CheckResult.BAD, True)
+    assert (result.answer, reason in result.why) == (CheckResult.BAD, True)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ async def test_junk_is_never_ok(body: str, answer: CheckResult, tmp_path: Path) 
     assert (await run_level2(PYTHON, GPU, 60.0, script=script)).answer is answer
 
 
-async def test_what_ignores_sigterm_is_killed_with_its_children(tmp_path: Path, mark: Path) -> None:
+async def test_sigkill_follows_ignored_sigterm(tmp_path: Path, mark: Path) -> None:
     script = tmp_path / "deaf.py"
     note = tmp_path / "pids"
     script.write_text(
@@ -219,19 +219,19 @@ async def test_what_ignores_sigterm_is_killed_with_its_children(tmp_path: Path, 
     assert (result.answer, result.left) == (CheckResult.BAD, ())
     pids = [int(pid) for pid in note.read_text().split()]
     assert len(pids) == 2
-    assert all(seen is None or seen.state in "ZX" for seen in map(procfs.stat, pids))
+    assert all(stat is None or stat.state in "ZX" for stat in map(procfs.stat, pids))
 
 
-async def test_what_does_not_die_is_told_and_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mark: Path) -> None:
+async def test_unkillable_check_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mark: Path) -> None:
     """State D cannot be made at will, so the signals of this one do not arrive."""
     sent: list[int] = []
     real = os.killpg
-    monkeypatch.setattr(throwaway.os, "killpg", lambda pid, number: sent.append(number))
-    monkeypatch.setattr(throwaway, "TERM_WAIT", 0.2)
-    monkeypatch.setattr(throwaway, "KILL_WAIT", 0.3)
+    monkeypatch.setattr(subprocess_runner.os, "killpg", lambda pid, number: sent.append(number))
+    monkeypatch.setattr(subprocess_runner, "TERM_WAIT", 0.2)
+    monkeypatch.setattr(subprocess_runner, "KILL_WAIT", 0.3)
     script = tmp_path / "stuck.py"
-    said = 'print(\'{"phase": "context"}\', flush=True)'
-    script.write_text(f"import time\n{said}\nopen({str(mark)!r}, 'w')\ntime.sleep(60)\n")
+    print_phase = 'print(\'{"phase": "context"}\', flush=True)'
+    script.write_text(f"import time\n{print_phase}\nopen({str(mark)!r}, 'w')\ntime.sleep(60)\n")
     result = await run_level2(PYTHON, GPU, 5.0, script=script)
     try:
         assert (result.answer, len(result.left)) == (CheckResult.BAD, 1)
@@ -242,7 +242,7 @@ async def test_what_does_not_die_is_told_and_left(tmp_path: Path, monkeypatch: p
     await _all_collected()
 
 
-async def test_beside_a_worker_nothing_is_started(tmp_path: Path) -> None:
+async def test_busy_gpu_is_skipped(tmp_path: Path) -> None:
     trace = tmp_path / "ran"
     script = tmp_path / "check.py"
     script.write_text(f"open({str(trace)!r}, 'w')")
@@ -252,7 +252,7 @@ async def test_beside_a_worker_nothing_is_started(tmp_path: Path) -> None:
     assert not trace.exists()
 
 
-async def test_one_who_gives_up_waiting_leaves_no_process(tmp_path: Path) -> None:
+async def test_cancelled_check_leaves_no_process(tmp_path: Path) -> None:
     script = tmp_path / "slow.py"
     note = tmp_path / "pid"
     script.write_text(f"import os, time\nopen({str(note)!r}, 'w').write(str(os.getpid()))\ntime.sleep(600)\n")
@@ -265,7 +265,7 @@ async def test_one_who_gives_up_waiting_leaves_no_process(tmp_path: Path) -> Non
     with pytest.raises(asyncio.CancelledError):
         await task
     until = time.monotonic() + 45.0
-    while (seen := procfs.stat(int(note.read_text()))) and seen.state not in "ZX":
+    while (stat := procfs.stat(int(note.read_text()))) and stat.state not in "ZX":
         assert time.monotonic() < until
         await asyncio.sleep(0.02)
     await _all_collected()
@@ -273,7 +273,7 @@ async def test_one_who_gives_up_waiting_leaves_no_process(tmp_path: Path) -> Non
 
 async def _all_collected() -> None:
     until = time.monotonic() + 45.0
-    while throwaway.collect():
+    while subprocess_runner.collect():
         assert time.monotonic() < until
         await asyncio.sleep(0.02)
 
@@ -294,11 +294,11 @@ async def test_a_rank_that_is_left_out_or_dies_fails_the_sum(how: str, why: str)
 async def test_a_rank_that_hangs_fails_the_sum_and_none_is_left(mark: Path) -> None:
     result = await level3("rank-hangs", deadline=8.0)
     assert (result.answer, result.left, mark.exists()) == (CheckResult.BAD, (), True)
-    mine = [pid for pid in os.listdir("/proc") if pid.isdigit() and "allreduce.py" in procfs.title(int(pid))]
-    assert [pid for pid in mine if _ours(int(pid))] == []
+    check_pids = [pid for pid in os.listdir("/proc") if pid.isdigit() and "allreduce.py" in procfs.title(int(pid))]
+    assert [pid for pid in check_pids if _is_hanging_rank(int(pid))] == []
 
 
-def _ours(pid: int) -> bool:
+def _is_hanging_rank(pid: int) -> bool:
     try:
         return b"FAKE_TORCH=rank-hangs" in Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:

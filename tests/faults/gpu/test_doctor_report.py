@@ -62,10 +62,19 @@ async def test_links_and_fabric_are_read_on_every_driver_and_with_an_old_binding
 async def test_the_report_shows_raw_results_and_replays(tmp_path, monkeypatch):
     line = "NVRM: Xid (PCI:0000:15:00): 79, GPU has fallen off the bus."
     (tmp_path / "log").write_text(f"usb 1-1: a private device\n{line}\n", "utf-16")
-    words = ["--nvml-library", str(library()), "--kernel-log", str(tmp_path / "log"), "--report", str(tmp_path / "r")]
-    done = doctor(*words, **unusual(tmp_path).env)
-    rows = [row.split() for row in done.stdout.splitlines()]
-    assert done.returncode == 1 and ["power", "2", "NO_PERMISSION"] in rows and ["fabric_health", "1", "0xa9"] in rows
+    arguments = [
+        "--nvml-library",
+        str(library()),
+        "--kernel-log",
+        str(tmp_path / "log"),
+        "--report",
+        str(tmp_path / "r"),
+    ]
+    process = doctor(*arguments, **unusual(tmp_path).env)
+    rows = [row.split() for row in process.stdout.splitlines()]
+    assert (
+        process.returncode == 1 and ["power", "2", "NO_PERMISSION"] in rows and ["fabric_health", "1", "0xa9"] in rows
+    )
     report = json.loads((tmp_path / "r").read_text())
     assert report["raw"]["kernel_log"] == [line]
     assert {check["answer"] for check in report["checks"] if check["gpu"] == "00000000:10:00"} == {"ok"}

@@ -61,20 +61,20 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Any:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory, gpus: FakeGpus) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as made:
-        yield made
+    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as started:
+        yield started
 
 
 async def serves(cluster: Cluster, group: str) -> Seen:
-    seen = await watch(cluster.url, body(tokens=5), group=group)
-    assert seen.error is None and len(seen.ids) == 5
-    return seen
+    response = await watch(cluster.url, body(tokens=5), group=group)
+    assert response.error is None and len(response.ids) == 5
+    return response
 
 
 # input that nobody wrote in good faith
-async def test_junk_in_the_kernel_log_ends_nothing_and_is_said_once(cluster: Cluster, gpus: FakeGpus) -> None:
+async def test_kernel_log_junk_is_logged_once(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
-    said = cluster.log("noded")
+    old_log = cluster.log("noded")
     forged = f"NVRM: Xid (PCI:0000:{0x10 + 2:02x}:00): 79, GPU has fallen off the bus."
     for round_ in range(3):
         gpus.kernel.raw(os.urandom(512))
@@ -90,59 +90,57 @@ async def test_junk_in_the_kernel_log_ends_nothing_and_is_said_once(cluster: Clu
     gpus.kernel.xid(7, 63, "Row Remapper: New row marked for remapping")
 
     async def news() -> bool:
-        found = await gpu_at(cluster, 7)
-        return found is not None and any(one.key == "xid-63" for one in found.findings)
+        record = await gpu_at(cluster, 7)
+        return record is not None and any(finding.key == "xid-63" for finding in record.findings)
 
     await until(news, 10, "a good line behind the junk is heard")
-    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
-    found = await gpu_at(cluster, 2)
-    assert found is not None and found.state == "ok" and not found.held, found
-    fresh = cluster.log("noded")[len(said) :]
+    assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
+    record = await gpu_at(cluster, 2)
+    assert record is not None and record.state == "ok" and not record.held, record
+    fresh = cluster.log("noded")[len(old_log) :]
     assert fresh.count("ignoring lines from user space") == 1
     assert fresh.count("not a kernel log record") + fresh.count("malformed kernel log record") == 1
     assert "Traceback" not in fresh
     await serves(cluster, "b")
 
 
-async def test_gpus_that_come_and_go_in_the_count_end_nothing_that_runs(cluster: Cluster, gpus: FakeGpus) -> None:
+async def test_changing_gpu_count_ends_no_launch(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
-    seen, task = await start(cluster, 400, at=10, group="b")
+    response, task = await start(cluster, 400, at=10, group="b")
     for count in (3, 8, 0, 8):
         gpus.nvml.say(count=count)
         await looked(cluster)
     await task
-    assert seen.error is None and len(seen.ids) == 400
-    record = await cluster.stream(seen.stream)
+    assert response.error is None and len(response.ids) == 400
+    record = await cluster.stream(response.stream)
     assert record is not None and record.migrations == 0
-    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
     for index in range(4):
         await gpu_is(cluster, index, "ok")
 
 
-async def test_a_fault_of_a_gpu_that_nobody_knows_is_not_lost(cluster: Cluster, gpus: FakeGpus) -> None:
+async def test_fault_of_unknown_gpu_is_recorded(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
     pci = normal_pci(STRANGE)
     gpus.kernel.say(f"NVRM: Xid (PCI:{STRANGE}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus.")
 
     async def look() -> GpuRecord | None:
-        return next((one for one in await gpus_of(cluster) if one.pci == pci and one.findings), None)
+        return next((gpu for gpu in await gpus_of(cluster) if gpu.pci == pci and gpu.findings), None)
 
-    found: GpuRecord = await until(look, 10, "a finding for an address that no GPU has")
-    assert found.state == "lost" and found.held and found.index == -1
-    assert pci in await shown(cluster, "gpu", "ls", "-o", "wide") or found.name in await shown(cluster, "gpu", "ls")
-    (finding,) = found.findings
-    assert [one.kind for one in await told(cluster, finding.id) if one.kind == "gpu.finding"] == ["gpu.finding"]
-    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    record: GpuRecord = await until(look, 10, "a finding for an address that no GPU has")
+    assert record.state == "lost" and record.held and record.index == -1
+    assert pci in await shown(cluster, "gpu", "ls", "-o", "wide") or record.name in await shown(cluster, "gpu", "ls")
+    (finding,) = record.findings
+    assert [event.kind for event in await told(cluster, finding.id) if event.kind == "gpu.finding"] == ["gpu.finding"]
+    assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
     await shown(cluster, "gpu", "clear", pci, "--reason", "the slot is empty")
 
 
 # a daemon that cannot hear
-async def test_a_daemon_that_cannot_read_the_kernel_log_is_not_ready_and_says_which(
-    cluster: Cluster, tmp_path: Path, gpus: FakeGpus
-) -> None:
-    there = tmp_path / "kmsg"
+async def test_unreadable_kernel_log_fails_readiness(cluster: Cluster, tmp_path: Path, gpus: FakeGpus) -> None:
+    kmsg_path = tmp_path / "kmsg"
     kernel = KernelLog()
-    config = gpus.write(tmp_path / "node.yaml", kernelLog=str(there))
+    config = gpus.write(tmp_path / "node.yaml", kernelLog=str(kmsg_path))
     (tmp_path / "bin").mkdir()
     command = ["env", f"PATH={tmp_path / 'bin'}", str(BIN / "infctl-noded"), "--node", "n2", "--config", str(config)]
     folders = ["--state-dir", str(tmp_path / "state"), "--run-dir", str(tmp_path / "run")]
@@ -151,13 +149,13 @@ async def test_a_daemon_that_cannot_read_the_kernel_log_is_not_ready_and_says_wh
         url = await address(cluster.store, cluster.keys, "n2", 30)
 
         async def refused() -> list[str]:
-            status, said = await ask(f"{url}/ready")
-            return said["missing"] if status == 503 and "store" not in str(said) else []
+            status, reply = await ask(f"{url}/ready")
+            return reply["missing"] if status == 503 and "store" not in str(reply) else []
 
         (missing,) = await until(refused, 15, "not ready, and not for the store")
-        assert str(there) in missing and "journalctl" in missing
+        assert str(kmsg_path) in missing and "journalctl" in missing
         assert (await ask(f"{url}/health"))[0] == 200
-        os.symlink(kernel.path, there)
+        os.symlink(kernel.path, kmsg_path)
 
         async def ready() -> bool:
             return (await ask(f"{url}/ready"))[0] == 200
@@ -172,18 +170,18 @@ async def test_a_daemon_that_cannot_read_the_kernel_log_is_not_ready_and_says_wh
     assert (await ask(f"{await heard(cluster)}/ready"))[0] == 200
 
 
-async def test_other_versions_of_driver_and_library_stop_new_groups_and_nothing_that_runs(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_driver_mismatch_blocks_only_new_groups(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
-    seen, task = await start(cluster, 400, at=10, group="b")
+    response, task = await start(cluster, 400, at=10, group="b")
     gpus.nvml.say(init=18)
     await next_daemon(cluster, await kill_daemon(cluster))
     async with extra(cluster, "c", 4):
         await says(cluster, "c", "NVML cannot be used (18)")
         await task
-        assert seen.error is None and len(seen.ids) == 400
-        assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+        assert response.error is None and len(response.ids) == 400
+        assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [
+            endpoint.launch for endpoint in before
+        ]
         # the kernel is heard all the same, and which GPU is whose is known from before
         gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
         assert await ended(cluster, before[1].launch) == "device"
@@ -196,7 +194,7 @@ async def test_other_versions_of_driver_and_library_stop_new_groups_and_nothing_
 
 # one fault, to its end
 @dataclass(frozen=True)
-class Fall:
+class LostGpu:
     """GPU 0 fell off the bus: the finding, the stream that was there, the launch that ended."""
 
     finding: str
@@ -207,7 +205,7 @@ class Fall:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def fall(cluster: Cluster, gpus: FakeGpus) -> Fall:
+async def fall(cluster: Cluster, gpus: FakeGpus) -> LostGpu:
     (before,) = await cluster.ready("a")
     await cluster.ready("b")
     kv = await cluster.store.get(cluster.keys.secret("a"))
@@ -215,17 +213,17 @@ async def fall(cluster: Cluster, gpus: FakeGpus) -> Fall:
     key = decode(Secret, kv.value).api_key
     with open(log_path(cluster.folder / "node", before.launch), "a") as log:
         log.write(f"an engine that prints its arguments: --api-key {key}\nand {key} again\nand this is the last line\n")
-    seen, task = await start(cluster, 400, at=40, group="a")
+    response, task = await start(cluster, 400, at=40, group="a")
     gpus.nvml.gpu(LOST, ret=15)
     gpus.kernel.xid(LOST, 79, "GPU has fallen off the bus.")
     await task
-    assert seen.error is None and len(seen.ids) == 400
+    assert response.error is None and len(response.ids) == 400
     assert await ended(cluster, before.launch) == "device"
     lost = await gpu_is(cluster, LOST, "lost")
-    (finding,) = [one for one in lost.findings if one.key == "xid-79"]
+    (finding,) = [finding for finding in lost.findings if finding.key == "xid-79"]
     await says(cluster, "a", "GPU 0", "waiting for node/n1")
-    await until(lambda: _moved(cluster, seen.stream), 10, "the record of the end")
-    return Fall(finding.id, lost.name, seen.stream, before.launch, key)
+    await until(lambda: _moved(cluster, response.stream), 10, "the record of the end")
+    return LostGpu(finding.id, lost.name, response.stream, before.launch, key)
 
 
 async def _moved(cluster: Cluster, stream: str) -> bool:
@@ -233,7 +231,7 @@ async def _moved(cluster: Cluster, stream: str) -> bool:
     return record is not None and record.migrations == 1 and record.group == "b"
 
 
-async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(cluster: Cluster, fall: Fall) -> None:
+async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(cluster: Cluster, fall: LostGpu) -> None:
     rows = [line for line in (await shown(cluster, "gpu", "ls")).splitlines() if " lost " in f" {line.lower()} "]
     assert len(rows) == 1 and "xid-79" in rows[0], rows
     page = await shown(cluster, "gpu", "show", "n1/0")
@@ -242,15 +240,15 @@ async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(clus
     group = await shown(cluster, "describe", "group/a")
     assert "GPU 0" in group and "waiting for node/n1" in group
     items = json.loads(await shown(cluster, "get", "gpus", "-o", "json"))["items"]
-    here = {one["index"]: one for one in (item["status"] for item in items) if one["node"] == "n1"}
-    assert here[LOST]["state"] == "lost" and here[LOST]["held"]
-    assert {here[index]["state"] for index in (1, 2, 3)} == {"ok"}
-    for words in (("gpu", "show", "n1/77"), ("describe", "gpu/nothing"), ("incident", "show", "n1-f999")):
-        code, out, err = await cluster.cli(*words)
-        assert code == 5 and out == "" and err, (words, code)
+    statuses = {status["index"]: status for status in (item["status"] for item in items) if status["node"] == "n1"}
+    assert statuses[LOST]["state"] == "lost" and statuses[LOST]["held"]
+    assert {statuses[index]["state"] for index in (1, 2, 3)} == {"ok"}
+    for arguments in (("gpu", "show", "n1/77"), ("describe", "gpu/nothing"), ("incident", "show", "n1-f999")):
+        code, out, err = await cluster.cli(*arguments)
+        assert code == 5 and out == "" and err, (arguments, code)
 
 
-async def test_one_timeline_goes_from_the_gpu_over_its_group_to_the_stream(cluster: Cluster, fall: Fall) -> None:
+async def test_timeline_links_gpu_group_and_stream(cluster: Cluster, fall: LostGpu) -> None:
     lines = (await shown(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "--no-headers")).splitlines()
     gpu = next(n for n, line in enumerate(lines) if "gpu.finding" in line and f"gpu/{fall.name}" in line)
     group = next(n for n, line in enumerate(lines) if "fault.written" in line and "group/a" in line)
@@ -266,7 +264,7 @@ async def test_one_timeline_goes_from_the_gpu_over_its_group_to_the_stream(clust
     assert named == {fall.finding}
 
 
-async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fall: Fall, tmp_path: Path) -> None:
+async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fall: LostGpu, tmp_path: Path) -> None:
     listed = await shown(cluster, "incident", "ls")
     assert any(fall.finding in line and "xid-79" in line for line in listed.splitlines()), listed
     assert "fallen off the bus" in await shown(cluster, "incident", "show", fall.finding)
@@ -275,7 +273,7 @@ async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fal
     async def both_looks() -> dict[str, bytes]:
         await shown(cluster, "incident", "export", fall.finding, "-f", str(file))
         with tarfile.open(file) as tar:
-            held = {one.name: tar.extractfile(one).read() for one in tar.getmembers()}  # type: ignore[union-attr]
+            held = {member.name: tar.extractfile(member).read() for member in tar.getmembers()}  # type: ignore[union-attr]
         file.unlink()
         return held if json.loads(held["nvml.json"])["after"] else {}
 
@@ -287,9 +285,7 @@ async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fal
     assert all(fall.key.encode() not in content for content in held.values())
 
 
-async def test_a_daemon_that_died_comes_back_with_the_finding_and_the_hold_and_without_a_second_alarm(
-    cluster: Cluster, gpus: FakeGpus, fall: Fall
-) -> None:
+async def test_finding_survives_daemon_restart(cluster: Cluster, gpus: FakeGpus, fall: LostGpu) -> None:
     notices = len(await cluster.faults())
     (b,) = await cluster.ready("b")
     before = await kill_daemon(cluster)
@@ -297,7 +293,7 @@ async def test_a_daemon_that_died_comes_back_with_the_finding_and_the_hold_and_w
     gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
     fresh = await next_daemon(cluster, before)
     assert await ended(cluster, b.launch) == "device"
-    (notice,) = [one for one in await cluster.faults() if one.launch == b.launch]
+    (notice,) = [fault for fault in await cluster.faults() if fault.launch == b.launch]
     assert "xid-95" in notice.evidence and "Uncontained" in notice.evidence, notice
     held = await gpu_is(cluster, 3, "reset")
     assert held.held and held.groups == ["b"]
@@ -305,7 +301,7 @@ async def test_a_daemon_that_died_comes_back_with_the_finding_and_the_hold_and_w
 
     lost = await gpu_is(cluster, LOST, "lost")
     assert lost.name == fall.name and lost.groups == ["a"], "it is called as before, although it does not answer"
-    assert lost.held and [one.id for one in lost.findings if one.key == "xid-79"] == [fall.finding]
+    assert lost.held and [finding.id for finding in lost.findings if finding.key == "xid-79"] == [fall.finding]
     await says(cluster, "a", "GPU 0", "waiting for node/n1")
     assert await cluster.endpoint("a") is None
     assert len(await cluster.faults()) == notices + 1, "the one of b"

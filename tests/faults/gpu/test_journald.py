@@ -82,25 +82,25 @@ def journald(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Journald:
     return Journald(tmp_path / "bin", monkeypatch)
 
 
-def reader(folder: Path, heard: Heard) -> KernelLog:
+def reader(folder: Path, received: Heard) -> KernelLog:
     return KernelLog(
-        str(folder / "no-such-device"), folder / "state", heard.tell, logs.get("test"),
+        str(folder / "no-such-device"), folder / "state", received.tell, logs.get("test"),
         split=split, parse=parse, concerns=concerns, boot_id="one", pauses=(0.02, 0.1),
     )  # fmt: skip
 
 
 async def test_entries_of_the_kernel_become_the_same_events(journald: Journald, tmp_path: Path) -> None:
-    heard = Heard()
+    received = Heard()
     journald.xid(31, "a")
-    log = reader(tmp_path, heard)
+    log = reader(tmp_path, received)
     log.start()
     try:
-        await until(lambda: heard.xids == [31] and heard.changes)
-        assert (log.source, heard.changes) == ("journal", [True])
+        await until(lambda: received.xids == [31] and received.changes)
+        assert (log.source, received.changes) == ("journal", [True])
         journald.xid(79, "b")
-        await until(lambda: heard.xids == [31, 79])
-        assert [e.replayed for e in heard.lines] == [True, False]
-        assert abs(heard.lines[1].at - time.time()) < 30
+        await until(lambda: received.xids == [31, 79])
+        assert [e.replayed for e in received.lines] == [True, False]
+        assert abs(received.lines[1].at - time.time()) < 30
     finally:
         await log.close()
     (run,) = journald.runs
@@ -109,7 +109,7 @@ async def test_entries_of_the_kernel_become_the_same_events(journald: Journald, 
 
 
 async def test_only_what_the_kernel_wrote_counts(journald: Journald, tmp_path: Path) -> None:
-    heard = Heard()
+    received = Heard()
     journald.xid(1, "a", SYSLOG_FACILITY="1")
     journald.xid(2, "b", _TRANSPORT="syslog")
     journald.xid(3, "c", SYSLOG_FACILITY=["0", "1"])
@@ -119,32 +119,32 @@ async def test_only_what_the_kernel_wrote_counts(journald: Journald, tmp_path: P
     journald.say(list(b"NVRM: Xid (00000000:05:00): 48, pid=7, \xff"), "e")
     journald.say(None, "f")
     journald.xid(79, "g")
-    log = reader(tmp_path, heard)
+    log = reader(tmp_path, received)
     log.start()
     try:
-        await until(lambda: 79 in heard.xids)
+        await until(lambda: 79 in received.xids)
     finally:
         await log.close()
-    assert heard.xids == [48, 79]
-    assert heard.lost == 2
+    assert received.xids == [48, 79]
+    assert received.lost == 2
 
 
-async def test_a_later_life_goes_on_behind_the_last_entry_told(journald: Journald, tmp_path: Path) -> None:
-    heard = Heard()
+async def test_restart_resumes_after_cursor(journald: Journald, tmp_path: Path) -> None:
+    received = Heard()
     journald.xid(31, "a")
     first = reader(tmp_path, Heard())
     first.start()
     await until(lambda: first.records == 1)
     await first.close()
     journald.xid(79, "b")
-    log = reader(tmp_path, heard)
+    log = reader(tmp_path, received)
     log.start()
     try:
-        await until(lambda: heard.lines)
+        await until(lambda: received.lines)
     finally:
         await log.close()
     assert "--cursor=a" in journald.runs[-1][0]
-    assert [(e.line.xid, e.replayed) for e in heard.lines] == [(79, False)]
+    assert [(e.line.xid, e.replayed) for e in received.lines] == [(79, False)]
 
 
 async def test_a_cursor_that_the_journal_does_not_know_is_forgotten(journald: Journald, tmp_path: Path) -> None:
@@ -152,43 +152,39 @@ async def test_a_cursor_that_the_journal_does_not_know_is_forgotten(journald: Jo
     state.mkdir()
     (state / "kernel-log.json").write_text('{"boot_id":"one","cursor":"gone"}')
     (journald.folder / "fails").touch()
-    heard = Heard()
-    log = reader(tmp_path, heard)
+    received = Heard()
+    log = reader(tmp_path, received)
     log.start()
     try:
         await until(lambda: "Failed to seek" in log.trouble)
         (journald.folder / "fails").unlink()
         journald.xid(79, "a", __MONOTONIC_TIMESTAMP="1")
-        await until(lambda: heard.lines)
+        await until(lambda: received.lines)
     finally:
         await log.close()
     assert "--cursor=gone" in journald.runs[0][0] and "--boot" in journald.runs[-1][0]
-    assert [e.replayed for e in heard.lines] == [True]
+    assert [e.replayed for e in received.lines] == [True]
 
 
-async def test_a_journal_without_one_entry_is_not_called_readable(
-    journald: Journald, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(journal, "FIRST", 0.2)
-    heard = Heard()
-    log = reader(tmp_path, heard)
+async def test_empty_journal_is_unhealthy(journald: Journald, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "FIRST_ENTRY_SECONDS", 0.2)
+    received = Heard()
+    log = reader(tmp_path, received)
     log.start()
     try:
-        await until(lambda: heard.changes == [False])
+        await until(lambda: received.changes == [False])
         assert "no kernel message" in log.trouble and not log.healthy
         journald.xid(79, "a")
         await until(lambda: log.healthy)
     finally:
         await log.close()
-    assert heard.changes == [False, True]
+    assert received.changes == [False, True]
 
 
-async def test_a_journalctl_that_ends_is_told_with_what_it_said_and_run_again(
-    journald: Journald, tmp_path: Path
-) -> None:
-    heard = Heard()
+async def test_journalctl_exit_is_logged_and_restarted(journald: Journald, tmp_path: Path) -> None:
+    received = Heard()
     journald.xid(31, "a")
-    log = reader(tmp_path, heard)
+    log = reader(tmp_path, received)
     log.start()
     try:
         await until(lambda: log.healthy)
@@ -196,22 +192,22 @@ async def test_a_journalctl_that_ends_is_told_with_what_it_said_and_run_again(
         await until(lambda: "exited with 3: a hint of journald" in log.trouble or len(journald.runs) > 2)
         (journald.folder / "ends").unlink()
         journald.xid(79, "b")
-        await until(lambda: 79 in heard.xids)
+        await until(lambda: 79 in received.xids)
     finally:
         await log.close()
-    assert heard.xids == [31, 79]
-    assert False in heard.changes
+    assert received.xids == [31, 79]
+    assert False in received.changes
 
 
-async def test_an_entry_without_end_is_dropped_and_counted(journald: Journald, tmp_path: Path) -> None:
-    heard = Heard()
+async def test_oversized_entry_is_counted_as_lost(journald: Journald, tmp_path: Path) -> None:
+    received = Heard()
     journald.write(b"x" * (3 << 20))
     journald.xid(79, "b")
-    log = reader(tmp_path, heard)
+    log = reader(tmp_path, received)
     log.start()
     try:
-        await until(lambda: heard.xids == [79])
-        assert len(log._pipeline._known) == 0
+        await until(lambda: received.xids == [79])
+        assert len(log._pipeline._parse_cache) == 0
     finally:
         await log.close()
-    assert heard.lost == 1
+    assert received.lost == 1

@@ -76,11 +76,11 @@ class TwoHosts:
 
     async def endpoint_is(self, state: str, seconds: float = 10.0) -> EndpointRecord:
         async def look() -> EndpointRecord | None:
-            found = await self.cluster.endpoint("g")
-            return found if found is not None and found.state == state else None
+            endpoint = await self.cluster.endpoint("g")
+            return endpoint if endpoint is not None and endpoint.state == state else None
 
-        found: EndpointRecord = await until(look, seconds, f"the endpoint of g is {state}")
-        return found
+        endpoint: EndpointRecord = await until(look, seconds, f"the endpoint of g is {state}")
+        return endpoint
 
     async def part(self, launch: str) -> RankPart:
         part = await self.cluster.one(f"{self.cluster.keys.group('g')}ranks/{launch}/n2", RankPart)
@@ -91,11 +91,11 @@ class TwoHosts:
         """The one that says why: ranks end each other, and the owner may have told first of one that only followed."""
 
         async def look() -> FaultNotice | None:
-            of_launch = (one for one in await self.cluster.faults() if one.launch == launch)
-            return next((one for one in of_launch if one.reason != "process-exited"), None)
+            of_launch = (fault for fault in await self.cluster.faults() if fault.launch == launch)
+            return next((fault for fault in of_launch if fault.reason != "process-exited"), None)
 
-        found: FaultNotice = await until(look, seconds, f"{launch} is ended")
-        return found
+        notice: FaultNotice = await until(look, seconds, f"{launch} is ended")
+        return notice
 
     async def waits_for(self, *words: str, seconds: float = 15.0) -> None:
         async def look() -> bool:
@@ -110,16 +110,16 @@ class TwoHosts:
         async def look() -> str:
             kv = await self.cluster.store.get(self.cluster.keys.node_status("n2"))
             gpus = decode(NodeStatus, kv.value).gpus if kv else []
-            return next((one.id for gpu in gpus for one in gpu.findings if one.key == key), "")
+            return next((finding.id for gpu in gpus for finding in gpu.findings if finding.key == key), "")
 
-        found: str = await until(look, 10, f"{key} on n2")
-        return found
+        finding_id: str = await until(look, 10, f"{key} on n2")
+        return finding_id
 
     async def stream(self, tokens: int, at: int) -> tuple[Seen, asyncio.Task[Seen]]:
-        seen = Seen()
-        task = asyncio.create_task(watch(self.cluster.url, body(tokens=tokens), seen, group="g", timeout=200))
-        await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
-        return seen, task
+        response = Seen()
+        task = asyncio.create_task(watch(self.cluster.url, body(tokens=tokens), response, group="g", timeout=200))
+        await until(lambda: len(response.ids) >= at or task.done(), 20, f"{at} tokens")
+        return response, task
 
     def close(self) -> None:
         folder = self.cluster.folder
@@ -140,14 +140,14 @@ async def hosts(tmp_path: Path) -> AsyncIterator[TwoHosts]:
     members = FakeGpus(_folder(tmp_path / "n2"))
     try:
         async with running(tmp_path / "cluster", [], stops_groups=False, **watching(tmp_path, owners)) as cluster:
-            made = TwoHosts(cluster, owners, members)
-            made.start_member()
+            two_hosts = TwoHosts(cluster, owners, members)
+            two_hosts.start_member()
             try:
-                await made.apply()
+                await two_hosts.apply()
                 await cluster.ready("g", "b", timeout=40)
-                yield made
+                yield two_hosts
             finally:
-                made.close()
+                two_hosts.close()
     finally:
         owners.close()
         members.close()
@@ -158,17 +158,17 @@ def _folder(path: Path) -> Path:
     return path
 
 
-async def test_a_lost_gpu_of_the_member_ends_the_launch_at_once_and_its_streams_move(hosts: TwoHosts) -> None:
+async def test_lost_member_gpu_ends_launch_and_migrates(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     expected = await watch(cluster.url, body(tokens=200), group="b")
     (before,) = await cluster.ready("g")
-    seen, task = await hosts.stream(200, at=50)
+    response, task = await hosts.stream(200, at=50)
     hosts.members.nvml.gpu(0, ret=15)
     hosts.members.kernel.xid(0, 79, "GPU has fallen off the bus.")
     notice = await hosts.notice(before.launch, seconds=5)
     await task
-    assert seen.error is None and seen.broken == []
-    assert seen.ids == expected.ids and seen.done
+    assert response.error is None and response.broken == []
+    assert response.ids == expected.ids and response.done
     assert (notice.reason, notice.by) == ("device", "node/n2")
     assert await hosts.finding("xid-79") in (notice.fault_id, notice.caused_by), "one name for all that follows from it"
     await hosts.waits_for("waiting for node/n2", "GPU 0")
@@ -177,7 +177,7 @@ async def test_a_lost_gpu_of_the_member_ends_the_launch_at_once_and_its_streams_
     assert endpoint is not None and endpoint.state == "ready", "the owner's other group is not touched"
 
 
-async def test_a_doubt_of_the_members_gpu_stops_new_work_until_the_driver_has_spoken(hosts: TwoHosts) -> None:
+async def test_suspect_member_gpu_pauses_routing(hosts: TwoHosts) -> None:
     """It may last for half a second only: every change is read, whoever stands still meanwhile."""
     (before,) = await hosts.cluster.ready("g")
     store = hosts.cluster.store
@@ -200,17 +200,17 @@ async def test_a_doubt_of_the_members_gpu_stops_new_work_until_the_driver_has_sp
     assert (await hosts.part(before.launch)).doubt == ""
 
 
-async def test_a_gpu_of_the_member_that_may_finish_ends_the_launch_after_its_streams(hosts: TwoHosts) -> None:
+async def test_member_gpu_drains_before_launch_ends(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
-    seen, task = await hosts.stream(250, at=20)
+    response, task = await hosts.stream(250, at=20)
     hosts.members.nvml.gpu(0, action=4)
     hosts.members.kernel.xid(0, 48, "An uncorrectable double bit error (DBE) has been detected")
     await hosts.endpoint_is("unfit", 3)
     finding = await hosts.finding("xid-48")
     await task
-    assert seen.error is None and len(seen.ids) == 250
-    record = await cluster.stream(seen.stream)
+    assert response.error is None and len(response.ids) == 250
+    record = await cluster.stream(response.stream)
     assert record is not None and record.migrations == 0, "it finished where it was"
     notice = await hosts.notice(before.launch)
     assert (notice.reason, notice.by) == ("device", "node/n1") and "node/n2" in notice.evidence
@@ -221,10 +221,10 @@ async def test_a_gpu_of_the_member_that_may_finish_ends_the_launch_after_its_str
     await cluster.ready("g", above=before.generation)
 
 
-async def test_a_drain_is_taken_back_when_the_member_takes_its_word_back(hosts: TwoHosts) -> None:
+async def test_member_recovery_cancels_drain(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
-    seen, task = await hosts.stream(600, at=20)
+    response, task = await hosts.stream(600, at=20)
     hosts.members.nvml.gpu(0, action=4)
     hosts.members.kernel.xid(0, 48, "An uncorrectable double bit error (DBE) has been detected")
 
@@ -236,13 +236,13 @@ async def test_a_drain_is_taken_back_when_the_member_takes_its_word_back(hosts: 
     hosts.members.kernel.xid(0, 154, ACTION_NONE)
     back = await hosts.endpoint_is("ready", 8)
     await task
-    assert seen.error is None and len(seen.ids) == 600
+    assert response.error is None and len(response.ids) == 600
     await asyncio.sleep(4.0)  # longer than an idle launch is let be
     after = await hosts.endpoint_is("ready", 1)
     assert back.launch == after.launch == before.launch
 
 
-async def test_an_owner_that_is_started_again_knows_what_the_member_holds_against_its_gpu(hosts: TwoHosts) -> None:
+async def test_member_finding_survives_owner_restart(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
     _, task = await hosts.stream(900, at=5)

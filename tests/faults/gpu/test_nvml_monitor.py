@@ -30,9 +30,9 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nvml_monitor, "BACKOFF_MIN", 0.1)
 
 
-def lives(pid: int) -> bool:
-    seen = procfs.stat(pid)
-    return seen is not None and seen.state not in ("Z", "X")
+def is_alive(pid: int) -> bool:
+    stat = procfs.stat(pid)
+    return stat is not None and stat.state not in ("Z", "X")
 
 
 async def test_every_fact_of_eight_gpus_is_read(tmp_path: Path) -> None:
@@ -48,39 +48,37 @@ async def test_every_fact_of_eight_gpus_is_read(tmp_path: Path) -> None:
     assert (gpu.rows_corrected, gpu.rows_uncorrected, gpu.rows_pending, gpu.rows_failed) == (1, 2, True, False)
     assert (gpu.ecc_volatile_corrected, gpu.ecc_volatile_uncorrected) == (5, 6)
     assert (gpu.ecc_aggregate_corrected, gpu.ecc_aggregate_uncorrected) == (7, 8)
-    assert gpu.owners is not None and [(one.pid, one.memory) for one in gpu.owners] == [(4321, 1024)]
+    assert gpu.owners is not None and [(owner.pid, owner.memory) for owner in gpu.owners] == [(4321, 1024)]
     assert (gpu.recovery_action, gpu.clock_reasons, gpu.fabric_health) == (4, 0x48, 0xAA)
     assert (gpu.retired_pages, gpu.retired_pending) == (3, True)
     assert (gpu.nvlinks, gpu.nvlinks_up, gpu.nvlink_errors) == (18, 17, 9)
     assert (gpu.pcie_width, gpu.pcie_width_max, gpu.inforom, gpu.mig) == (8, 16, False, False)
 
 
-async def test_a_driver_that_hangs_is_told_first_and_then_the_child_is_killed_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    alive_when_told: list[bool] = []
+async def test_driver_hang_is_reported_before_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    alive_when_reported: list[bool] = []
     async with watching(tmp_path, sample_deadline=2.0) as watch:
         await watch.sample()
         first = watch.monitor.pid
-        hear = watch.monitor._notify
+        notify = watch.monitor._notify
 
         def look(event: object) -> None:
             if isinstance(event, DriverSilent):
-                alive_when_told.append(lives(first))
-            hear(event)  # type: ignore[arg-type]
+                alive_when_reported.append(is_alive(first))
+            notify(event)  # type: ignore[arg-type]
 
         monkeypatch.setattr(watch.monitor, "_notify", look)
         watch.stub.sleeps(MEMORY, 60.0)
         await watch.until(lambda: watch.silences)
         watch.stub.forget(MEMORY)
         await watch.sample()
-        assert alive_when_told[0] and not lives(first) and watch.monitor.pid != first
+        assert alive_when_reported[0] and not is_alive(first) and watch.monitor.pid != first
         assert (watch.silences[0].phase, watch.silences[0].seconds) == ("sample", 2.0)
         assert f"pid {first}" in watch.silences[0].stuck
         assert watch.changes[-1] == MonitorChanged(True) and watch.monitor.age() < 60.0
 
 
-async def test_a_hang_at_init_is_told_as_such(tmp_path: Path) -> None:
+async def test_init_hang_is_reported(tmp_path: Path) -> None:
     stub = Scenario(tmp_path)
     stub.sleeps("nvmlInitWithFlags", 60.0)
     async with watching(tmp_path, stub=stub, init_deadline=2.0) as watch:
@@ -89,9 +87,7 @@ async def test_a_hang_at_init_is_told_as_such(tmp_path: Path) -> None:
         assert watch.monitor.age() == float("inf")
 
 
-async def test_a_child_that_does_not_die_is_left_alone_and_one_more_is_started_but_no_third(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_at_most_two_stuck_children(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nvml_monitor, "KILL_WAIT", 0.2)
     # a process that is stopped stands for one that the kernel holds: neither the order to end nor the end of its
     # parent's pipe gets through to it
@@ -103,7 +99,7 @@ async def test_a_child_that_does_not_die_is_left_alone_and_one_more_is_started_b
             await watch.until(lambda: len(watch.silences) == 2)
             end = time.monotonic() + 1.0
             await watch.until(lambda: time.monotonic() > end)
-            assert len(watch.pids) == 2 and watch.monitor.pid == 0 and all(map(lives, watch.pids))
+            assert len(watch.pids) == 2 and watch.monitor.pid == 0 and all(map(is_alive, watch.pids))
             watch.stub.forget(MEMORY)
             os.kill(watch.pids[0], signal.SIGKILL)
             await watch.sample()
@@ -111,7 +107,7 @@ async def test_a_child_that_does_not_die_is_left_alone_and_one_more_is_started_b
             assert not Path(f"/proc/{watch.pids[0]}").exists(), "the child that died late was not collected"
         finally:
             monkeypatch.undo()
-            for pid in filter(lives, watch.pids):
+            for pid in filter(is_alive, watch.pids):
                 os.kill(pid, signal.SIGKILL)
 
 
@@ -127,7 +123,7 @@ async def test_a_lost_gpu_keeps_its_name_and_comes_back_by_a_new_handle(tmp_path
     assert watch.silences == []
 
 
-async def test_reset_required_is_told_without_any_xid(tmp_path: Path) -> None:
+async def test_reset_required_without_xid(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         watch.stub.gpu(0, ret=16)
@@ -137,20 +133,20 @@ async def test_reset_required_is_told_without_any_xid(tmp_path: Path) -> None:
         assert watch.events == []
 
 
-async def test_a_mismatch_at_init_is_an_answer_and_only_a_new_process_asks_again(tmp_path: Path) -> None:
+async def test_init_mismatch_is_retried_in_new_process(tmp_path: Path) -> None:
     stub = Scenario(tmp_path)
     stub.say(init=18)
     async with watching(tmp_path, stub=stub) as watch:
         sample = await watch.sample()
         assert (sample.error, sample.gpus, "MISMATCH" in sample.error_text) == (18, (), True)
-        assert MonitorChanged(False) not in [MonitorChanged(one.up) for one in watch.changes]
+        assert MonitorChanged(False) not in [MonitorChanged(change.up) for change in watch.changes]
         await watch.sample()
         stub.say(init=0)
         assert (await watch.sample(lambda sample: not sample.error)).gpus[0].uuid
         assert len(watch.pids) > 1
 
 
-async def test_no_library_is_an_answer_too(tmp_path: Path) -> None:
+async def test_missing_library_is_reported(tmp_path: Path) -> None:
     async with watching(tmp_path, library=str(tmp_path / "libnvidia-ml.so.1")) as watch:
         assert (await watch.sample()).error == 12
 
@@ -208,7 +204,7 @@ async def test_an_event_of_another_kind_has_no_xid(tmp_path: Path) -> None:
         assert (watch.events[0].kind, watch.events[0].xid) == (0x10, None)
 
 
-async def test_a_flood_of_events_is_counted_and_hides_neither_samples_nor_another_xid(tmp_path: Path) -> None:
+async def test_event_flood_is_coalesced(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         watch.stub.event(0, 8, 31, times=1500)
@@ -220,7 +216,7 @@ async def test_a_flood_of_events_is_counted_and_hides_neither_samples_nor_anothe
     assert watch.silences == []
 
 
-async def test_a_wait_that_fails_is_the_monitors_own_trouble_and_no_gpus(tmp_path: Path) -> None:
+async def test_failed_event_wait_blames_no_gpu(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         watch.stub.say(wait=15)
@@ -245,7 +241,7 @@ async def test_waits_that_end_too_early_do_not_spin(tmp_path: Path) -> None:
         assert spent < 0.5, f"{spent} s of CPU in one second"
 
 
-async def test_a_host_without_gpus_is_sampled_and_gpus_that_come_and_go_are_followed(tmp_path: Path) -> None:
+async def test_gpu_count_changes_are_followed(tmp_path: Path) -> None:
     async with watching(tmp_path, count=0) as watch:
         assert (await watch.sample()).gpus == ()
         watch.stub.say(count=4)
@@ -255,7 +251,7 @@ async def test_a_host_without_gpus_is_sampled_and_gpus_that_come_and_go_are_foll
     assert watch.silences == [] and len(watch.pids) == 1
 
 
-async def test_a_gpu_that_is_to_be_left_alone_is_not_asked_unless_it_is_named(tmp_path: Path) -> None:
+async def test_quiet_gpu_is_sampled_only_on_request(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         watch.monitor.quiet(PCI_2, 60.0)
@@ -265,7 +261,7 @@ async def test_a_gpu_that_is_to_be_left_alone_is_not_asked_unless_it_is_named(tm
         assert (await watch.gpu(2, lambda gpu: not gpu.missing)).temperature == 40
 
 
-async def test_an_ask_is_answered_long_before_the_next_turn_and_none_of_many_is_lost(tmp_path: Path) -> None:
+async def test_sample_requests_are_answered_at_once(tmp_path: Path) -> None:
     async with watching(tmp_path, interval=60.0) as watch:
         await watch.sample()
         for action in (1, 2, 3):
@@ -282,7 +278,7 @@ async def test_an_ask_is_answered_long_before_the_next_turn_and_none_of_many_is_
         await watch.gpu(0, lambda gpu: gpu.recovery_action == 5)
 
 
-async def test_an_ask_that_is_not_answered_is_a_silent_driver_though_the_interval_is_long(tmp_path: Path) -> None:
+async def test_unanswered_sample_request_times_out(tmp_path: Path) -> None:
     async with watching(tmp_path, interval=60.0, sample_deadline=1.5) as watch:
         await watch.sample()
         watch.stub.sleeps(MEMORY, 60.0)
@@ -291,12 +287,12 @@ async def test_an_ask_that_is_not_answered_is_a_silent_driver_though_the_interva
         assert watch.silences[0].seconds == 1.5, "by its deadline, and not at the next look"
 
 
-async def test_a_child_that_somebody_kills_is_told_and_replaced(tmp_path: Path) -> None:
+async def test_killed_child_is_replaced(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         os.kill(watch.monitor.pid, signal.SIGKILL)
         await watch.until(lambda: len(watch.changes) == 3)
-        assert [one.up for one in watch.changes] == [True, False, True]
+        assert [change.up for change in watch.changes] == [True, False, True]
         assert "signal 9" in watch.changes[1].why and watch.silences == []
 
 
@@ -304,17 +300,17 @@ async def test_a_child_that_somebody_kills_is_told_and_replaced(tmp_path: Path) 
     "words",
     ["print('hello')", "print('x' * (3 << 20), end='', flush=True)", "import sys; sys.exit('no such thing')"],
 )
-async def test_a_child_that_is_none_of_ours_is_ended_and_told(tmp_path: Path, words: str) -> None:
+async def test_child_with_invalid_output_is_killed(tmp_path: Path, words: str) -> None:
     program = tmp_path / "python"
     program.write_text(f'#!/bin/sh\nexec python3 -u -c "{words}; import time; time.sleep(60)"\n')
     program.chmod(0o755)
     async with watching(tmp_path, python=str(program)) as watch:
         await watch.until(lambda: watch.changes)
         assert not watch.changes[0].up and watch.changes[0].why and watch.samples == []
-    assert not any(map(lives, watch.pids))
+    assert not any(map(is_alive, watch.pids))
 
 
-async def test_a_program_that_is_not_there_is_told_and_no_crash(tmp_path: Path) -> None:
+async def test_missing_interpreter_is_reported(tmp_path: Path) -> None:
     async with watching(tmp_path, python=str(tmp_path / "nothing")) as watch:
         await watch.until(lambda: watch.changes)
         assert "cannot be started" in watch.changes[0].why
@@ -325,17 +321,17 @@ async def test_a_paused_monitor_has_no_child_and_goes_on_by_itself(tmp_path: Pat
         await watch.sample()
         pid = watch.monitor.pid
         watch.monitor.pause(2.0)
-        await watch.until(lambda: not lives(pid))
-        assert not all(one.up for one in watch.changes)
+        await watch.until(lambda: not is_alive(pid))
+        assert not all(change.up for change in watch.changes)
         await watch.sample()
 
 
-async def test_when_the_monitor_ends_its_child_is_gone_even_in_the_middle_of_a_call(tmp_path: Path) -> None:
+async def test_stop_kills_hung_child(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
         watch.stub.sleeps(MEMORY, 60.0)
         pid = watch.monitor.pid
-    assert not lives(pid)
+    assert not is_alive(pid)
 
 
 def test_a_child_whose_parent_is_killed_ends_though_its_driver_hangs(tmp_path: Path) -> None:
@@ -353,10 +349,10 @@ def test_a_child_whose_parent_is_killed_ends_though_its_driver_hangs(tmp_path: P
     with parent.stdout:
         child = int(parent.stdout.readline())
     time.sleep(0.5)
-    assert lives(child)
+    assert is_alive(child)
     parent.kill()
     parent.wait(10)
     end = time.monotonic() + 45
-    while lives(child):
+    while is_alive(child):
         assert time.monotonic() < end, "the child outlives its parent"
         time.sleep(0.02)

@@ -37,82 +37,76 @@ def checker(tmp_path: Path) -> Checker:
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Watched]:
     monkeypatch.setenv("INFCTL_NVML_STUB", str(tmp_path / "nvml-scenario"))
-    async with watched(tmp_path) as made:
-        yield made
+    async with watched(tmp_path) as started:
+        yield started
 
 
-async def may(node: Watched, what: GroupSpec, seconds: float = 15.0) -> None:
+async def wait_allowed(node: Watched, group: GroupSpec, seconds: float = 15.0) -> None:
     async def look() -> bool:
-        return await node.watch.refuse(what) == ""
+        return await node.watch.refuse(group) == ""
 
     await until(look, seconds, "it may be started")
 
 
-async def refused(node: Watched, what: GroupSpec, word: str, seconds: float = 15.0) -> str:
+async def wait_refused(node: Watched, group: GroupSpec, word: str, seconds: float = 15.0) -> str:
     async def look() -> str:
-        why = await node.watch.refuse(what)
-        return why if word in why else ""
+        reason = await node.watch.refuse(group)
+        return reason if word in reason else ""
 
     return await until(look, seconds, f"it waits for {word}")
 
 
-async def test_gpus_are_checked_alone_and_together_before_their_first_start_and_once(
-    node: Watched, checker: Checker
-) -> None:
-    what = spec(checker, "0", "1")
-    assert "check of GPU" in await node.watch.refuse(what)
-    await may(node, what)
+async def test_gpus_are_checked_once_before_first_start(node: Watched, checker: Checker) -> None:
+    group = spec(checker, "0", "1")
+    assert "check of GPU" in await node.watch.refuse(group)
+    await wait_allowed(node, group)
     assert sorted(checker.calls[:2]) == [f"gemm.py {uuid(0)}", f"gemm.py {uuid(1)}"]
     assert checker.calls[2:] == [f"allreduce.py {uuid(0)},{uuid(1)}"]
-    assert await node.watch.refuse(what) == "" and len(checker.calls) == 3
+    assert await node.watch.refuse(group) == "" and len(checker.calls) == 3
 
 
 async def test_a_wrong_product_holds_its_gpu_and_no_other(node: Watched, checker: Checker) -> None:
     checker.bad(1)
-    why = await refused(node, spec(checker, "0", "1"), "canary is open")
-    assert "GPU 1" in why and "1 of 4 elements are wrong" in why and "node/n1" in why
+    reason = await wait_refused(node, spec(checker, "0", "1"), "canary is open")
+    assert "GPU 1" in reason and "1 of 4 elements are wrong" in reason and "node/n1" in reason
     held = {index: view.held for index in (0, 1) if (view := node.view(index)) is not None}
     assert held == {0: False, 1: True}
-    await may(node, spec(checker, "0"))
+    await wait_allowed(node, spec(checker, "0"))
     assert not any("allreduce" in call for call in checker.calls), "what is bad alone is not tried with others"
 
 
-async def test_what_goes_wrong_between_gpus_holds_all_of_them(node: Watched, checker: Checker) -> None:
+async def test_failed_allreduce_holds_all_gpus(node: Watched, checker: Checker) -> None:
     checker.bad(0, 1, why="rank 1 has another sum")
-    why = await refused(node, spec(checker, "0", "1"), "canary is open")
-    assert "rank 1 has another sum" in why
+    reason = await wait_refused(node, spec(checker, "0", "1"), "canary is open")
+    assert "rank 1 has another sum" in reason
     assert all((view := node.view(index)) is not None and view.held for index in (0, 1))
 
 
-async def test_what_cannot_be_tried_is_no_bad_answer(node: Watched, checker: Checker) -> None:
+async def test_missing_torch_blocks_no_start(node: Watched, checker: Checker) -> None:
     checker.no_torch()
-    await may(node, spec(checker, "0"))
-    await may(node, spec(checker, "2"))
+    await wait_allowed(node, spec(checker, "0"))
+    await wait_allowed(node, spec(checker, "2"))
     assert [call.split()[1] for call in checker.calls] == [uuid(0), uuid(2)]
     assert not node.watch.state.open
 
 
-async def test_a_check_gets_the_groups_environment_and_a_set_up_error_is_no_fault(
-    node: Watched, checker: Checker
-) -> None:
+async def test_check_gets_group_environment(node: Watched, checker: Checker) -> None:
     checker.needs("LD_LIBRARY_PATH=/compat", "RuntimeError: The NVIDIA driver on your system is too old")
-    what = spec(checker, "0")
-    await may(node, what)
+    group = spec(checker, "0")
+    await wait_allowed(node, group)
     assert not node.watch.state.open and not node.watch.canaries.passed
     assert "too old" in node.said("gpu.canary-skipped")[0][0]
-    await may(node, replace(what, env={"LD_LIBRARY_PATH": "/compat"}))
+    await wait_allowed(node, replace(group, env={"LD_LIBRARY_PATH": "/compat"}))
     assert list(node.watch.canaries.passed.values()) == [2] and len(checker.calls) == 2
 
 
-async def test_an_all_reduce_without_a_verdict_is_a_fault_only_after_an_incident(
-    node: Watched, checker: Checker
-) -> None:
+async def test_allreduce_crash_is_fault_only_after_incident(node: Watched, checker: Checker) -> None:
     checker.crash(0, 1)
-    what = spec(checker, "0", "1")
-    await may(node, what)
+    group = spec(checker, "0", "1")
+    await wait_allowed(node, group)
     assert not node.watch.state.open and node.said("gpu.canary-skipped")
     node.watch.state = dataclasses.replace(node.watch.state, needs_canary={node.view(0).pci: 3})
-    assert "gpu.canary: off" in await refused(node, what, "canary is open")
+    assert "gpu.canary: off" in await wait_refused(node, group, "canary is open")
 
 
 async def test_gates_and_checks_follow_the_devices_that_the_engine_will_use(
@@ -123,9 +117,9 @@ async def test_gates_and_checks_follow_the_devices_that_the_engine_will_use(
         node.gpus.nvml.instance(2, "MIG-a", owner=f"4242 {9 << 30}", used=9 << 30)
         node.gpus.nvml.instance(2, "MIG-b")
         node.gpus.nvml.gpu(1, owner=f"4243 {70 << 30}")
-        await refused(node, spec(None, "1"), "4243")
-        await may(node, replace(spec(checker), tp=1))
-        await may(node, spec(checker, "MIG-b"))
+        await wait_refused(node, spec(None, "1"), "4243")
+        await wait_allowed(node, replace(spec(checker), tp=1))
+        await wait_allowed(node, spec(checker, "MIG-b"))
         assert "4242" in await node.watch.refuse(spec(checker, "MIG-a"))
         assert checker.calls == [f"gemm.py {uuid(3)}", "gemm.py MIG-b"]
         assert [gpu.default_rank for gpu in node.watch.records()[0]] == [-1, -1, -1, 0]
@@ -133,16 +127,16 @@ async def test_gates_and_checks_follow_the_devices_that_the_engine_will_use(
 
 
 async def test_after_an_incident_a_gpu_is_checked_anew(node: Watched, checker: Checker) -> None:
-    what = spec(checker, "0")
-    await may(node, what)
+    group = spec(checker, "0")
+    await wait_allowed(node, group)
     before = len(checker.calls)
     node.gpus.nvml.gpu(0, action=1)
     node.gpus.kernel.xid(0, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
     finding = await node.is_open(0, "xid-95")
-    assert "GPU 0" in await node.watch.refuse(what) and len(checker.calls) == before
+    assert "GPU 0" in await node.watch.refuse(group) and len(checker.calls) == before
     node.gpus.nvml.gpu(0, action=0)
     assert node.watch.clear(node.view(0).pci, finding, "ann", "it was reset") == ""  # type: ignore[union-attr]
-    await may(node, what)
+    await wait_allowed(node, group)
     assert len(checker.calls) > before
     view = node.view(0)
     assert view is not None and not view.held
@@ -150,11 +144,11 @@ async def test_after_an_incident_a_gpu_is_checked_anew(node: Watched, checker: C
 
 async def test_nothing_is_started_on_a_gpu_that_is_being_checked(node: Watched, checker: Checker) -> None:
     checker.hold()
-    await refused(node, spec(checker, "0", "1"), "waiting for a check")
+    await wait_refused(node, spec(checker, "0", "1"), "waiting for a check")
     assert "waiting for a check of GPU 1" in await node.watch.refuse(spec(None, "1")), "also of a group without a check"
     assert await node.watch.refuse(spec(None, "2")) == ""
     checker.go()
-    await may(node, spec(None, "1"))
+    await wait_allowed(node, spec(None, "1"))
 
 
 async def test_no_check_is_made_beside_a_worker(node: Watched, checker: Checker) -> None:
@@ -165,7 +159,7 @@ async def test_no_check_is_made_beside_a_worker(node: Watched, checker: Checker)
     assert checker.calls == []
 
 
-async def test_an_operator_ends_the_wait_for_a_check_that_nobody_can_make(node: Watched) -> None:
+async def test_clear_waives_pending_check(node: Watched) -> None:
     view = node.view(0)
     assert view is not None
     node.gpus.nvml.gpu(0, action=1)
@@ -181,9 +175,7 @@ async def test_an_operator_ends_the_wait_for_a_check_that_nobody_can_make(node: 
     assert "no open finding" in node.watch.clear(view.pci, "", "ann", "again")
 
 
-async def test_a_daemon_checks_its_gpus_before_the_group_and_says_what_is_wrong(
-    tmp_path: Path, checker: Checker
-) -> None:
+async def test_daemon_reports_failed_prestart_check(tmp_path: Path, checker: Checker) -> None:
     gpus = FakeGpus(tmp_path)
     config = gpus.write(tmp_path / "node.yaml")
     checker.bad(1)
@@ -195,11 +187,11 @@ async def test_a_daemon_checks_its_gpus_before_the_group_and_says_what_is_wrong(
             await cluster.apply_groups(("a", "b"), tp=2, sim=(), gpus=both, python=str(checker.path))
             await cluster.ready("b")
 
-            async def said() -> bool:
+            async def reports_canary() -> bool:
                 message = (await cluster.status("a")).message
                 return "GPU 1" in message and "canary is open" in message
 
-            await until(said, 15, "the group says why it is not started")
+            await until(reports_canary, 15, "the group says why it is not started")
             assert await cluster.endpoint("a") is None
             served = await watch(cluster.url, body(tokens=5), group="b")
             assert served.error is None and f"allreduce.py {uuid(2)},{uuid(3)}" in checker.calls

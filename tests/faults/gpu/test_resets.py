@@ -86,8 +86,8 @@ def tool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Tool:
 
 @pytest.fixture
 async def node(tmp_path: Path, tool: Tool) -> AsyncIterator[Watched]:
-    async with watched(tmp_path, canaries=False) as made:
-        yield made
+    async with watched(tmp_path, canaries=False) as started:
+        yield started
 
 
 async def uncontained(node: Watched) -> str:
@@ -105,8 +105,8 @@ async def test_a_free_gpu_is_reset_once_by_its_uuid_and_is_given_back(node: Watc
     await node.closed(finding)
     assert tool.all_calls == [f"-pm 0 -i {UUID}", f"--gpu-reset -i {UUID}", f"-pm 1 -i {UUID}"]
     assert tool.open_then == "", "nobody watches a GPU that is being reset"
-    ((said, fault),) = node.said("gpu.reset")
-    assert UUID in said and fault == finding
+    ((reset_message, fault),) = node.said("gpu.reset")
+    assert UUID in reset_message and fault == finding
     assert any("the GPU was reset" in message for message, _ in node.said("gpu.finding-closed"))
 
     async def taken() -> bool:
@@ -131,37 +131,35 @@ async def test_a_reset_waits_until_nobody_is_on_the_gpu(node: Watched, tool: Too
     assert len(tool.calls) == 1
 
 
-async def test_a_reset_that_fails_is_told_and_not_tried_again_in_a_later_life_either(
-    node: Watched, tool: Tool, tmp_path: Path
-) -> None:
+async def test_failed_reset_is_recorded_and_not_retried(node: Watched, tool: Tool, tmp_path: Path) -> None:
     tool.fails()
     node.allow_resets(per_day=5)
     finding = await uncontained(node)
 
-    async def told() -> bool:
+    async def has_failed() -> bool:
         return bool(node.said("gpu.reset-failed"))
 
-    await until(told, 15, "it is said")
+    await until(has_failed, 15, "it is said")
     ((why, fault),) = node.said("gpu.reset-failed")
     assert "exited with 3" in why and "it is in use" in why and "reboot the node" in why and fault == finding
     await node.looks()
     view = node.view(0)
     assert len(tool.calls) == 1 and view is not None and view.held
-    kept = tmp_path / "gpu" / "resets.json"
+    resets_file = tmp_path / "gpu" / "resets.json"
 
     async def written() -> bool:
-        return json.loads(kept.read_text())["failed"] == [finding]
+        return json.loads(resets_file.read_text())["failed"] == [finding]
 
     await until(written, 15, "it is on disk")
 
 
-async def test_without_the_policys_word_nothing_is_reset(node: Watched, tool: Tool) -> None:
+async def test_no_reset_without_policy(node: Watched, tool: Tool) -> None:
     finding = await uncontained(node)
     await node.looks()
     assert tool.calls == [] and finding in node.watch.state.open
 
 
-async def test_a_gpu_is_not_reset_more_often_in_a_day_than_the_policy_says(node: Watched, tool: Tool) -> None:
+async def test_daily_reset_limit(node: Watched, tool: Tool) -> None:
     tool.heals(node.gpus.nvml.path, 0)
     node.allow_resets(per_day=1)
     await node.closed(await uncontained(node))
@@ -172,7 +170,7 @@ async def test_a_gpu_is_not_reset_more_often_in_a_day_than_the_policy_says(node:
     assert len(tool.calls) == 1 and again in node.watch.state.open
 
 
-async def test_a_gpu_that_does_not_say_who_is_on_it_is_not_reset(node: Watched, tool: Tool) -> None:
+async def test_no_reset_with_unknown_processes(node: Watched, tool: Tool) -> None:
     node.allow_resets()
     node.gpus.nvml.gpu(0, ret=16)
     await node.is_open(0, "reset-required")
@@ -191,7 +189,7 @@ async def test_on_a_virtual_machine_nothing_is_reset(
         assert tool.calls == []
 
 
-async def test_a_reset_that_cannot_be_written_down_first_is_not_made(node: Watched, tool: Tool, tmp_path: Path) -> None:
+async def test_no_reset_unless_recorded_first(node: Watched, tool: Tool, tmp_path: Path) -> None:
     node.allow_resets()
     await node.looks(1)
     (tmp_path / "gpu" / "resets.json").mkdir()

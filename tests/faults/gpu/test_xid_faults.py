@@ -30,30 +30,28 @@ async def gpus(tmp_path: Path) -> AsyncIterator[FakeGpus]:
 @pytest.fixture
 async def cluster(tmp_path: Path, gpus: FakeGpus) -> AsyncIterator[Cluster]:
     placed = {"a": [0, 1], "b": [2, 3]}
-    async with running(tmp_path / "cluster", sim=FAST, gpus=placed, **watching(tmp_path, gpus), **SPEC) as made:
-        yield made
+    async with running(tmp_path / "cluster", sim=FAST, gpus=placed, **watching(tmp_path, gpus), **SPEC) as started:
+        yield started
 
 
-def assert_whole(seen: Seen, expected: Seen) -> None:
-    assert seen.error is None and seen.broken == []
-    assert seen.ids == expected.ids and seen.text == expected.text
-    assert seen.done and seen.usage == expected.usage
+def assert_whole(response: Seen, expected: Seen) -> None:
+    assert response.error is None and response.broken == []
+    assert response.ids == expected.ids and response.text == expected.text
+    assert response.done and response.usage == expected.usage
 
 
-async def test_a_gpu_that_falls_off_the_bus_moves_its_streams_and_stays_out_of_use(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_lost_gpu_migrates_streams_and_is_held(cluster: Cluster, gpus: FakeGpus) -> None:
     expected = await watch(cluster.url, body(tokens=400), group="b")
     (before,) = await cluster.ready("a")
-    seen, task = await start(cluster, 400, at=60, group="a")
+    response, task = await start(cluster, 400, at=60, group="a")
     gpus.nvml.gpu(0, ret=15)
     gpus.kernel.xid(0, 79, "GPU has fallen off the bus.")
     await task
-    assert_whole(seen, expected)
+    assert_whole(response, expected)
     assert await ended(cluster, before.launch) == "device"
     lost = await gpu_is(cluster, 0, "lost")
     assert lost.held and lost.groups == ["a"] and "reboot" in lost.action
-    (finding,) = [one for one in lost.findings if one.key == "xid-79"]
+    (finding,) = [finding for finding in lost.findings if finding.key == "xid-79"]
 
     async def waits() -> bool:
         status = await cluster.status("a")
@@ -70,20 +68,18 @@ async def test_a_gpu_that_falls_off_the_bus_moves_its_streams_and_stays_out_of_u
     # a gateway may see the cut before the notice, and cannot name the fault then: the command puts it together
     code, out, err = await cluster.cli("gpu", "events", lost.name, "--fault", finding.id, "-o", "json")
     assert code == 0, err
-    timeline = [(one["status"]["type"], one["status"]["subject"]) for one in json.loads(out)["items"]]
-    moves = {(f"stream.{kind}", f"stream/{seen.stream}") for kind in ("migrating", "resumed")}
+    timeline = [(event["status"]["type"], event["status"]["subject"]) for event in json.loads(out)["items"]]
+    moves = {(f"stream.{kind}", f"stream/{response.stream}") for kind in ("migrating", "resumed")}
     assert {("gpu.judged", f"gpu/{lost.name}"), ("fault.written", "group/a"), *moves} <= set(timeline)
 
 
-async def test_a_named_worker_is_restarted_although_it_answers_and_its_gpu_stays_in_use(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_application_xid_restarts_only_the_worker(cluster: Cluster, gpus: FakeGpus) -> None:
     (before,) = await cluster.ready("a")
     rank = await cluster.rank("a", 1)
-    seen, task = await start(cluster, 100, at=20, group="a")
+    response, task = await start(cluster, 100, at=20, group="a")
     gpus.kernel.xid(1, 31, "MMU Fault: ENGINE GRAPHICS faulted", pid=rank.pid)
     await task
-    assert seen.error is None and len(seen.ids) == 100
+    assert response.error is None and len(response.ids) == 100
     assert await ended(cluster, before.launch) == "xid"
     await cluster.ready("a", above=before.generation)
     # a line that names nobody means the only group on the GPU
@@ -101,11 +97,9 @@ async def test_a_named_worker_is_restarted_although_it_answers_and_its_gpu_stays
     assert await ended(cluster, last.launch) == "process-exited"
 
 
-async def test_a_gpu_that_may_finish_gets_no_new_work_and_ends_after_its_streams(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_drain_action_lets_streams_finish(cluster: Cluster, gpus: FakeGpus) -> None:
     (before,) = await cluster.ready("a")
-    seen, task = await start(cluster, 300, at=20, group="a")
+    response, task = await start(cluster, 300, at=20, group="a")
     gpus.nvml.gpu(1, action=4)
     gpus.kernel.xid(1, 48, "An uncorrectable double bit error (DBE) has been detected")
 
@@ -123,8 +117,8 @@ async def test_a_gpu_that_may_finish_gets_no_new_work_and_ends_after_its_streams
 
     assert await until(ran_on, 15, "the later stream is recorded") == "b"
     await task
-    assert seen.error is None and len(seen.ids) == 300
-    record = await cluster.stream(seen.stream)
+    assert response.error is None and len(response.ids) == 300
+    record = await cluster.stream(response.stream)
     assert record is not None and record.migrations == 0, "it finished where it was"
     assert await ended(cluster, before.launch) == "device"
     held = await gpu_is(cluster, 1, "drain")
@@ -154,7 +148,7 @@ async def test_a_driver_that_hangs_stops_nothing_that_runs(cluster: Cluster, gpu
 
 
 async def test_a_storm_of_equal_lines_is_one_finding_with_their_count(cluster: Cluster, gpus: FakeGpus) -> None:
-    async def say(index: int, row: str) -> None:
+    async def write_xid(index: int, row: str) -> None:
         while True:
             try:
                 gpus.kernel.xid(index, 63, f"Row Remapper: New row{row} marked for remapping")
@@ -163,21 +157,19 @@ async def test_a_storm_of_equal_lines_is_one_finding_with_their_count(cluster: C
                 await asyncio.sleep(0.001)
 
     for number in range(3000):
-        await say(2, f" (0x{number:016x})")
-    await say(3, "")
+        await write_xid(2, f" (0x{number:016x})")
+    await write_xid(3, "")
 
     async def both() -> list[Any]:
-        found = [await gpu_at(cluster, index) for index in (2, 3)]
-        counts = [one.findings[0].count if one and one.findings else 0 for one in found]
+        records = [await gpu_at(cluster, index) for index in (2, 3)]
+        counts = [gpu.findings[0].count if gpu and gpu.findings else 0 for gpu in records]
         return counts if counts == [3000, 1] else []
 
     assert await until(both, 30, "both findings, every line counted")
     assert len(await cluster.events("gpu.finding")) <= 2
 
 
-async def test_a_launch_that_was_to_finish_gets_nothing_new_from_the_next_life_either(
-    cluster: Cluster, gpus: FakeGpus
-) -> None:
+async def test_drain_survives_daemon_restart(cluster: Cluster, gpus: FakeGpus) -> None:
     (before,) = await cluster.ready("a")
     (other,) = await cluster.ready("b")
     _, task = await start(cluster, 600, at=20, group="a")

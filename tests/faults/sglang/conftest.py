@@ -11,8 +11,8 @@ def smollm_cluster(tmp_path_factory):
     need_sglang()
     home = Home(tmp_path_factory.mktemp("smollm"))
     python = fast_python(home.folder / "sglang", fork=True)
-    words = ("--replicas", "2", "--device", "cpu", "--dtype", "float32", "--warm-up", "--python", str(python))
-    with serving(home, REAL_MODEL, *words, "--tool-call-parser", "qwen"):
+    flags = ("--replicas", "2", "--device", "cpu", "--dtype", "float32", "--warm-up", "--python", str(python))
+    with serving(home, REAL_MODEL, *flags, "--tool-call-parser", "qwen"):
         yield home
 
 

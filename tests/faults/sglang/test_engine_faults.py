@@ -24,7 +24,7 @@ from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
-from infctl_daemon.proc import exit_records as ended
+from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.kill import STUCK_AFTER
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
@@ -43,8 +43,8 @@ pytestmark = [
 
 START_S = 900.0  # a minute on two free cores; others may use them, too
 TOKENS = 72
-AT = 24
-QUICKLY = 20.0  # on a busy machine; the engine itself notices a lost rank after half a minute, or never
+FAULT_AT_TOKEN = 24
+MAX_GAP_S = 20.0  # on a busy machine; the engine itself notices a lost rank after half a minute, or never
 SWEPT_S = 10.0  # from the fault: the processes of a launch hold 3 GB
 
 
@@ -66,8 +66,8 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
     a = free_engine_port()
     b = free_engine_port()
     args = (*engine.args, *ENGINE_ARGS, *THINKING_ARGS)
-    async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as made:
-        yield made
+    async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as started:
+        yield started
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -110,7 +110,7 @@ async def uninterrupted(cluster: Cluster, group: str, prompt: str, first: Sequen
 
 
 @contextlib.asynccontextmanager
-async def hurt(
+async def stream_through_fault(
     cluster: Cluster, group: str, other: str, prompt: str, *, planned: bool = False
 ) -> AsyncIterator[tuple[Footprint, Seen]]:
     """A stream that runs on `group` while the block does it harm, and goes on exactly where it was, on `other`.
@@ -119,37 +119,37 @@ async def hurt(
     """
     expected = await uninterrupted(cluster, other, prompt)
     before = cluster.footprint(group)
-    seen = Seen()
-    task = asyncio.create_task(watch(cluster.url, body(prompt, tokens=TOKENS), seen, group=group, timeout=180.0))
+    response = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(prompt, tokens=TOKENS), response, group=group, timeout=180.0))
     try:
-        await until(lambda: len(seen.ids) >= AT or task.done(), 60, f"{AT} tokens")
-        yield before, seen
+        await until(lambda: len(response.ids) >= FAULT_AT_TOKEN or task.done(), 60, f"{FAULT_AT_TOKEN} tokens")
+        yield before, response
         await task
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-    assert (seen.done, seen.error, seen.broken) == (True, None, [])
+    assert (response.done, response.error, response.broken) == (True, None, [])
 
     async def recorded() -> StreamRecord | None:
-        record = await cluster.stream(seen.stream)
+        record = await cluster.stream(response.stream)
         return record if record is not None and record.state == "COMPLETED" else None
 
     record = await until(recorded, 20, "the record of its end")
     assert record.migrations == (0 if planned else 1)
     moved = record.attempt > 1
     assert record.group == (other if moved else group)
-    if moved and seen.ids != expected:
+    if moved and response.ids != expected:
         base = record.replayed_tokens
-        assert base >= AT
+        assert base >= FAULT_AT_TOKEN
         expected = await uninterrupted(cluster, other, prompt, expected[:base])
-    assert seen.ids == expected
+    assert response.ids == expected
 
 
-async def told(cluster: Cluster, seen: Footprint, seconds: float) -> FaultNotice:
+async def wait_for_notice(cluster: Cluster, footprint: Footprint, seconds: float) -> FaultNotice:
     async def look() -> list[FaultNotice]:
-        return [notice for notice in await cluster.faults() if notice.launch == seen.launch]
+        return [notice for notice in await cluster.faults() if notice.launch == footprint.launch]
 
-    return (await until(look, seconds, f"the notice of {seen.launch}"))[0]
+    return (await until(look, seconds, f"the notice of {footprint.launch}"))[0]
 
 
 async def test_seed_does_not_depend_on_the_batch(cluster: Cluster) -> None:
@@ -171,54 +171,60 @@ async def test_every_kind_of_stateful_request_survives_a_killed_scheduler(cluste
 
 async def test_one_rank_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     rank = await cluster.rank("a", 1)
-    async with hurt(cluster, "a", "b", "One rank is killed and the stream") as (before, seen):
+    async with stream_through_fault(cluster, "a", "b", "One rank is killed and the stream") as (before, response):
         moment = time.monotonic()
         at_ms = time.time() * 1000
         rank.kill()
-        notice = await told(cluster, before, 3.0)
-        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        notice = await wait_for_notice(cluster, before, 3.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * MAX_GAP_S
         await cluster.nothing_left(before, SWEPT_S)
-    assert seen.gap_over(moment) < QUICKLY
+    assert response.gap_over(moment) < MAX_GAP_S
 
 
 async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> None:
     """SGLang itself takes no notice of such an end (0.5.23): its streams would hang."""
     rank = await cluster.rank("b", 1)
-    async with hurt(cluster, "b", "a", "A rank leaves in good order and the stream") as (before, seen):
+    async with stream_through_fault(cluster, "b", "a", "A rank leaves in good order and the stream") as (
+        before,
+        response,
+    ):
         moment = time.monotonic()
         at_ms = time.time() * 1000
         rank.send_signal(signal.SIGUSR2)
-        notice = await told(cluster, before, 5.0)
-        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        notice = await wait_for_notice(cluster, before, 5.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * MAX_GAP_S
         assert "scheduler_TP1" in notice.evidence
         # the first sign of an end is told, and code 0 can be read only once the process is a zombie
         without_code = notice.evidence.endswith(f"(pid {rank.pid}) ended")
         assert without_code or "exit code 0, unexpectedly" in notice.evidence
         await cluster.nothing_left(before, SWEPT_S)
-    assert seen.gap_over(moment) < QUICKLY
+    assert response.gap_over(moment) < MAX_GAP_S
 
 
 async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     main = (await cluster.tree("a"))[0]
-    async with hurt(cluster, "a", "b", "The main process is killed and the stream") as (before, seen):
+    async with stream_through_fault(cluster, "a", "b", "The main process is killed and the stream") as (
+        before,
+        response,
+    ):
         moment = time.monotonic()
         at_ms = time.time() * 1000
         main.kill()
-        notice = await told(cluster, before, 3.0)
-        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        notice = await wait_for_notice(cluster, before, 3.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * MAX_GAP_S
         await cluster.nothing_left(before, SWEPT_S)
-    assert seen.gap_over(moment) < QUICKLY
+    assert response.gap_over(moment) < MAX_GAP_S
 
 
 async def test_one_rank_of_the_real_engine_is_frozen(cluster: Cluster) -> None:
     rank = await cluster.rank("b", 1)
-    async with hurt(cluster, "b", "a", "One rank stands still and every client") as (before, seen):
+    async with stream_through_fault(cluster, "b", "a", "One rank stands still and every client") as (before, response):
         moment = time.monotonic()
         rank.send_signal(signal.SIGSTOP)
-        notice = await told(cluster, before, 30.0)
+        notice = await wait_for_notice(cluster, before, 30.0)
         assert notice.reason == "hang"
         await cluster.nothing_left(before, SWEPT_S)
-    assert seen.gap_over(moment) < QUICKLY
+    assert response.gap_over(moment) < MAX_GAP_S
 
 
 async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> None:
@@ -228,22 +234,22 @@ async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> Non
     """
     key = cluster.keys.endpoint("b")
     launch = (await cluster.status("b")).launch
-    kept = await cluster.store.get(key)
-    assert kept is not None
-    record = decode(EndpointRecord, kept.value)
-    async with proxy_to(record.url.removeprefix("http://")) as between:
-        detour = msgspec.structs.replace(record, url=f"http://{between.endpoint}")
-        await cluster.store.put(key, encode(detour), lease=kept.lease)
-        async with hurt(cluster, "b", "a", "One rank is killed and the stream") as (_, seen):
+    original = await cluster.store.get(key)
+    assert original is not None
+    record = decode(EndpointRecord, original.value)
+    async with proxy_to(record.url.removeprefix("http://")) as proxy:
+        detour = msgspec.structs.replace(record, url=f"http://{proxy.endpoint}")
+        await cluster.store.put(key, encode(detour), lease=original.lease)
+        async with stream_through_fault(cluster, "b", "a", "One rank is killed and the stream") as (_, response):
             moment = time.monotonic()
-            between.cut()
-        assert seen.gap_over(moment) < QUICKLY
-    await cluster.store.put(key, kept.value, lease=kept.lease)
+            proxy.cut()
+        assert response.gap_over(moment) < MAX_GAP_S
+    await cluster.store.put(key, original.value, lease=original.lease)
     await cluster.ready("b", timeout=60)
 
     async def idle() -> bool:
         async with await engine_of(cluster, "b") as http, http.get("/v1/loads") as answer:
-            return not any(one["num_running_reqs"] for one in (await answer.json())["loads"])
+            return not any(load["num_running_reqs"] for load in (await answer.json())["loads"])
 
     await until(idle, 20, "the engine has ended what nobody waits for", every=0.5)
     assert (await cluster.status("b")).launch == launch
@@ -256,8 +262,8 @@ def freezer() -> Iterator[Freezer | None]:
     if top is None:
         yield None
     else:
-        with a_freezer(top) as made:
-            yield made
+        with a_freezer(top) as started:
+            yield started
 
 
 async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freezer | None) -> None:
@@ -267,7 +273,10 @@ async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freeze
     """
     rank = await cluster.rank("a", 1)
     async with (
-        hurt(cluster, "a", "b", "The group will not die and the stream", planned=True) as (before, _seen),
+        stream_through_fault(cluster, "a", "b", "The group will not die and the stream", planned=True) as (
+            before,
+            _seen,
+        ),
         await engine_of(cluster, "a") as http,
     ):
         past = asyncio.create_task(http.post("/generate", json=generation([7, 8, 9], 3900)))
@@ -288,12 +297,12 @@ async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freeze
             await asyncio.gather(past, return_exceptions=True)
         code, out, err = await draining
         assert code == 0 and out.startswith("group/a drained"), out + err
-    last = next(e for e in ended.read(cluster.folder / "node", "a") if e.launch == before.launch)
+    last = next(e for e in exit_records.read(cluster.folder / "node", "a") if e.launch == before.launch)
     assert (last.reason, last.signal) == ("drained", signal.SIGKILL)
 
 
-def engine_log(cluster: Cluster, seen: Footprint) -> str:
-    return Path(ended.log_path(cluster.folder / "node", seen.launch)).read_text(errors="replace")
+def engine_log(cluster: Cluster, footprint: Footprint) -> str:
+    return Path(exit_records.log_path(cluster.folder / "node", footprint.launch)).read_text(errors="replace")
 
 
 async def stuck(cluster: Cluster) -> bool:

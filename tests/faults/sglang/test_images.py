@@ -47,11 +47,11 @@ async def cluster(tmp_path_factory):
     args = (*engine.args, "--enable-multimodal")
     a = free_engine_port()
     b = free_engine_port()
-    async with running(folder, tp=1, sim=args, patience=900, ports={"a": a, "b": b}, **spec) as made:
-        made.media = media
-        yield made
+    async with running(folder, tp=1, sim=args, patience=900, ports={"a": a, "b": b}, **spec) as started:
+        started.media = media
+        yield started
         with contextlib.suppress(psutil.NoSuchProcess):
-            (await made.tree("b"))[0].kill()  # an orderly stop takes ten seconds
+            (await started.tree("b"))[0].kill()  # an orderly stop takes ten seconds
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -69,11 +69,11 @@ async def test_the_answer_and_the_count_are_those_of_sglangs_own_route(cluster, 
     body = chat(messages, logit_bias=dict.fromkeys(cluster.media.values(), -100), max_tokens=8)
     key = decode(Secret, (await cluster.store.get(cluster.keys.secret("b"))).value).api_key
     url = (await cluster.endpoint("b")).url + CHAT
-    own = (await http.post(url, json=body, headers={"authorization": f"Bearer {key}"})).json()
-    ours = (await http.post(CHAT, json=body)).json()
-    assert ours["choices"][0]["message"]["content"] == own["choices"][0]["message"]["content"]
-    assert ours["usage"]["prompt_tokens"] == own["usage"]["prompt_tokens"]
-    room = CONTEXT - own["usage"]["prompt_tokens"]
+    direct = (await http.post(url, json=body, headers={"authorization": f"Bearer {key}"})).json()
+    through = (await http.post(CHAT, json=body)).json()
+    assert through["choices"][0]["message"]["content"] == direct["choices"][0]["message"]["content"]
+    assert through["usage"]["prompt_tokens"] == direct["usage"]["prompt_tokens"]
+    room = CONTEXT - direct["usage"]["prompt_tokens"]
     too_long = (await http.post(CHAT, json={**body, "max_tokens": room + 1})).json()["error"]  # counted before it runs
     assert too_long["code"] == "context_length_exceeded" and f"total of {CONTEXT + 1} tokens" in too_long["message"]
 
@@ -99,7 +99,9 @@ async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
     prompt = whole["usage"]["prompt_tokens"]
     other = {**body, "messages": [user(image(picture(6)), *TWO_IMAGES[0]["content"])], "max_tokens": 8}
     assert (await http.post(CHAT, json=other)).json()["choices"][0]["token_ids"] != expected[:8]
-    (scheduler,) = (one for one in await cluster.tree("a") if "sglang::scheduler" in " ".join(one.cmdline()))
+    (scheduler,) = (
+        process for process in await cluster.tree("a") if "sglang::scheduler" in " ".join(process.cmdline())
+    )
     ids = []
     frames = []
 
@@ -111,7 +113,9 @@ async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
             async for line in response.aiter_lines():
                 if line.startswith("data: {"):
                     frames.append(json.loads(line[6:]))
-                    ids.extend(token for one in frames[-1].get("choices", ()) for token in one.get("token_ids") or ())
+                    ids.extend(
+                        token for choice in frames[-1].get("choices", ()) for token in choice.get("token_ids") or ()
+                    )
 
     streaming = asyncio.create_task(stream())
     await until(lambda: len(ids) >= HELD_AT or streaming.done(), 120, "the first tokens")

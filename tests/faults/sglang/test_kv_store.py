@@ -60,7 +60,7 @@ async def test_damaged_and_foreign_blocks_give_a_miss_and_the_right_answer(tmp_p
     async with running(tmp_path, ()) as cluster:
         for group, (model, dtype) in models.items():
             await cluster.apply_groups([group], sim=(*engine.args, "--dtype", dtype), modelPath=model, **spec)
-        assert all(one.kv_identity for one in await cluster.ready(*models, timeout=900))
+        assert all(endpoint.kv_identity for endpoint in await cluster.ready(*models, timeout=900))
         await damaged_blocks_are_misses(cluster, path, "a", "a", partial(flush, cluster, "a"))
 
         async def unsalted(group):
@@ -76,9 +76,14 @@ async def test_damaged_and_foreign_blocks_give_a_miss_and_the_right_answer(tmp_p
         assert await unsalted("a") == STORED
         assert (await watch(cluster.url, body(prompt, 16, cache_salt="other"), group="a")).cached == 0
         for group in ("dtype", "weights"):
-            seen = await watch(cluster.url, body(prompt, 16), group=group)
-            right = await watch(cluster.url, body(prompt, 16, cache_salt=group), group=group)
-            assert (len(seen.ids), seen.ids, seen.cached, await unsalted(group)) == (16, right.ids, 0, 0), group
+            response = await watch(cluster.url, body(prompt, 16), group=group)
+            expected = await watch(cluster.url, body(prompt, 16, cache_salt=group), group=group)
+            assert (len(response.ids), response.ids, response.cached, await unsalted(group)) == (
+                16,
+                expected.ids,
+                0,
+                0,
+            ), group
         code, out, err = await cluster.cli("kv", "verify", "-o", "json")
         assert code == 0, out + err
         assert len(json.loads(out)["items"][0]["status"]["contents"]["byIdentity"]) == 3
@@ -88,9 +93,9 @@ def test_the_drill_passes_with_two_ranks(tmp_path):
     need_sglang()
     fast_python(tmp_path / "sglang", fork=True)
     dev = Dev(tmp_path, INFCTL_SGLANG_ENV=str(tmp_path / "sglang"), XDG_CACHE_HOME=str(SGLANG_MODEL.parents[2]))
-    done = dev.infctl("drill", "run", "lose-kv-store", "--fresh", "--engine", "sglang", "-o", "json", timeout=1700)
-    assert done.stdout, done.stderr
-    assert (failed(json.loads(done.stdout)), done.returncode) == ([], 0), done.stderr
+    process = dev.infctl("drill", "run", "lose-kv-store", "--fresh", "--engine", "sglang", "-o", "json", timeout=1700)
+    assert process.stdout, process.stderr
+    assert (failed(json.loads(process.stdout)), process.returncode) == ([], 0), process.stderr
 
 
 async def test_canary_stores_no_blocks(tmp_path):

@@ -67,8 +67,8 @@ async def test_halves_span_hosts_and_a_unified_group_takes_over(tmp_path_factory
 @pytest.mark.long
 async def test_the_engine_times_the_transfer(pairs):
     records = await pairs.burst()
-    assert all(one.transfer.tokens == len(windows.PROMPT) and one.migrations == 0 for one in records)
-    assert any(one.transfer.seconds for one in records)
+    assert all(record.transfer.tokens == len(windows.PROMPT) and record.migrations == 0 for record in records)
+    assert any(record.transfer.seconds for record in records)
     assert await pairs.counted("kv_transfers", "mismatched") == 0
 
 
@@ -97,7 +97,9 @@ async def test_a_parsed_chat_survives_its_decode_worker(pairs):
     assert reasoning and reasoning == expected.message.reasoning_content
 
 
-@pytest.mark.parametrize("name", ["kill-prefill", *(pytest.param(one, marks=pytest.mark.long) for one in LONG_DRILLS)])
+@pytest.mark.parametrize(
+    "name", ["kill-prefill", *(pytest.param(drill, marks=pytest.mark.long) for drill in LONG_DRILLS)]
+)
 async def test_drill(pairs, name):
     outcome = await DrillRun(for_slow_engine(find(name)), pairs.target, print).play()
     assert [check for check in outcome.checks if not check.holds] == []
@@ -126,12 +128,12 @@ async def test_a_client_leaves_before_its_prompt_is_computed(pairs):
 
 
 @pytest.mark.long
-async def test_a_prefill_worker_dies_before_its_kv_is_complete_and_a_decode_worker_while_it_streams(pairs):
+async def test_prefill_dies_then_decode_dies(pairs):
     await windows.a_prefill_worker_dies(pairs, "hold-prefill")
-    seen = Seen()
+    response = Seen()
     half = windows.TOKENS // 2
-    task = asyncio.create_task(watch(pairs.url, pairs.request(logit_bias=hold_at(half)), seen))
-    await until(lambda: len(seen.ids) == half, 120, "half of the answer")
-    first = await pairs.record(seen, "DECODING")
+    task = asyncio.create_task(watch(pairs.url, pairs.request(logit_bias=hold_at(half)), response))
+    await until(lambda: len(response.ids) == half, 120, "half of the answer")
+    first = await pairs.record(response, "DECODING")
     await pairs.kill(first.group)
     assert (await pairs.moved(task, first)).group != first.group

@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 def test_the_demo_streams_a_readable_chat_over_a_killed_scheduler(tmp_path):
     need_sglang()
     fast_python(tmp_path, fork=False)
-    words = ("demo", "--engine", "sglang", "--model", REAL_MODEL, "--tokens", "96", "--at", "40")
-    answer, _, report = Home(tmp_path).infctl(*words, INFCTL_SGLANG_ENV=str(tmp_path)).partition("timeline")
+    arguments = ("demo", "--engine", "sglang", "--model", REAL_MODEL, "--tokens", "96", "--at", "40")
+    answer, _, report = Home(tmp_path).infctl(*arguments, INFCTL_SGLANG_ENV=str(tmp_path)).partition("timeline")
     assert {"flour", "dough", "yeast"} & set(re.findall(r"[a-z]+", answer.lower())), answer
     assert "SIGKILL to sglang::scheduler" in report
     assert "tokens 96, lost 0, repeated 0, equal to an uninterrupted run: yes" in report

@@ -33,7 +33,7 @@ def spec_of(folder, *args, **env):
 
 
 async def scheduler(cluster, group):
-    return next(one for one in await cluster.tree(group) if "sglang::scheduler" in " ".join(one.cmdline()))
+    return next(process for process in await cluster.tree(group) if "sglang::scheduler" in " ".join(process.cmdline()))
 
 
 async def test_two_ranks_continue_from_any_token_and_after_two_migrations(tmp_path):
@@ -43,7 +43,7 @@ async def test_two_ranks_continue_from_any_token_and_after_two_migrations(tmp_pa
     kinds = KINDS | THINKING_KINDS
     async with running(tmp_path, patience=START_S, **spec_of(tmp_path)) as cluster:
         first, _ = endpoints = await cluster.ready("a", "b")
-        assert [(one.capabilities, one.plugin_problem) for one in endpoints] == [(ALL, "")] * 2
+        assert [(endpoint.capabilities, endpoint.plugin_problem) for endpoint in endpoints] == [(ALL, "")] * 2
         async with interrupted(cluster, "a", kinds, cuts):
             (await cluster.rank("a", 1)).kill()
             await held(cluster, "b", len(kinds))
@@ -62,6 +62,6 @@ async def test_a_prefill_decode_pair_continues_from_any_token(tmp_path):
         await cluster.apply_groups("p", tp=1, role="prefill", own=no_cache, **spec)
         await cluster.apply_groups("ab", tp=1, role="decode", own=without_cuda, **spec)
         endpoints = await cluster.ready(*"pab", timeout=START_S)
-        assert [(one.capabilities, one.plugin_problem) for one in endpoints] == [(ALL, "")] * 3
+        assert [(endpoint.capabilities, endpoint.plugin_problem) for endpoint in endpoints] == [(ALL, "")] * 3
         async with interrupted(cluster, "a", KINDS | THINKING_KINDS, everywhere):
             (await scheduler(cluster, "a")).kill()

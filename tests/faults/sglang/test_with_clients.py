@@ -25,11 +25,20 @@ for backend in {BACKENDS}:
 
 def test_sglangs_benchmark_runs_with_each_backend(smollm):
     results = smollm.folder / "benchmark.jsonl"
-    words = ["--base-url", smollm.url, "--dataset-name", "random-ids", "--num-prompts", "3", "--output-file", results]
-    words += ["--random-input-len", "16", "--random-output-len", "4", "--random-range-ratio", "1"]
+    arguments = [
+        "--base-url",
+        smollm.url,
+        "--dataset-name",
+        "random-ids",
+        "--num-prompts",
+        "3",
+        "--output-file",
+        results,
+    ]
+    arguments += ["--random-input-len", "16", "--random-output-len", "4", "--random-range-ratio", "1"]
     env = smollm.env | {"HF_HUB_OFFLINE": "1"}
-    done = subprocess.run([SGLANG_PYTHON, "-c", BENCHMARK, *words], env=env, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = subprocess.run([SGLANG_PYTHON, "-c", BENCHMARK, *arguments], env=env, capture_output=True, text=True)
+    assert process.returncode == 0, process.stdout + process.stderr
     runs = [json.loads(line) for line in results.read_text().splitlines()]
     assert [(run["backend"], run["completed"], run["total_output_tokens"]) for run in runs] == [
         (backend, 3, 12) for backend in BACKENDS

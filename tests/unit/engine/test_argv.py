@@ -30,9 +30,9 @@ def spec(**other: Any) -> GroupSpec:
     return GroupSpec(**(base | other))
 
 
-def build(one: GroupSpec, served: str = "tiny", **other: Any) -> argv.EngineCommand:
+def build(group: GroupSpec, served: str = "tiny", **other: Any) -> argv.EngineCommand:
     return argv.build(
-        one,
+        group,
         served_model=served,
         revision="abc",
         launch="a-22222222",
@@ -79,30 +79,30 @@ def test_parallel_sizes_become_flags_and_ones_do_not() -> None:
     assert not {"--pp-size", "--ep-size"} & set(build(spec(tp=4)).argv)
 
 
-def test_replicas_choose_their_own_rendezvous_ports_since_the_engine_binds_a_given_one_twice() -> None:
+def test_no_nccl_port_with_data_parallel() -> None:
     command = build(spec(tp=2, dp=2))
     assert value(command, "--dp-size") == "2"
     assert "--nccl-port" not in command.argv
 
 
-def test_the_caps_of_a_group_are_shared_out_to_its_replicas_which_have_their_own() -> None:
+def test_request_limits_are_split_among_replicas() -> None:
     command = build(spec(dp=4))
     assert value(command, "--max-running-requests") == "2"
     assert value(command, "--max-queued-requests") == "5"
     assert value(build(spec(dp=4, max_queued=0)), "--max-queued-requests") == "2", "an engine with 0 refuses all"
 
 
-def test_each_host_is_told_its_rank_and_where_the_ranks_of_this_launch_meet() -> None:
-    one = spec(tp=4, hosts=[Host(node="n1", gpus=["0", "1"]), Host(node="n2", gpus=["2", "3"])])
+def test_multi_host_rank_and_rendezvous() -> None:
+    group = spec(tp=4, hosts=[Host(node="n1", gpus=["0", "1"]), Host(node="n2", gpus=["2", "3"])])
     for rank, gpus in enumerate(("0,1", "2,3")):
-        command = build(one, host=rank, leader="10.0.0.1")
+        command = build(group, host=rank, leader="10.0.0.1")
         assert value(command, "--nnodes") == "2"
         assert value(command, "--node-rank") == str(rank)
         assert value(command, "--dist-init-addr") == "10.0.0.1:12261"
         assert "--nccl-port" not in command.argv
         assert command.env["CUDA_VISIBLE_DEVICES"] == gpus
     with pytest.raises(ConfigError, match="needs the first host"):
-        build(one)
+        build(group)
 
 
 def test_an_engine_sees_the_gpus_of_its_group_in_the_order_of_the_bus() -> None:
@@ -114,7 +114,7 @@ def test_an_engine_sees_the_gpus_of_its_group_in_the_order_of_the_bus() -> None:
     assert build(spec(env={"CUDA_VISIBLE_DEVICES": "7"})).env["CUDA_VISIBLE_DEVICES"] == "7"
 
 
-def test_a_role_becomes_a_mode_and_the_cap_that_it_ignores_is_not_pretended() -> None:
+def test_role_sets_disaggregation_mode() -> None:
     prefill = build(spec(role="prefill"))
     decode = build(spec(role="decode"))
     assert value(prefill, "--disaggregation-mode") == "prefill"
@@ -135,7 +135,7 @@ def test_keys_are_in_the_file_and_never_in_arguments_or_environment() -> None:
     assert not any("key" in name.lower() for name in command.env)
 
 
-def test_diagnostics_that_freeze_a_dying_engine_are_off_whatever_the_group_says() -> None:
+def test_crash_diagnostics_are_always_off() -> None:
     command = build(spec(env={"SGLANG_PYSPY_DUMP_BEFORE_CRASH": "1", "MINE": "x"}))
     assert command.env["SGLANG_PYSPY_DUMP_BEFORE_CRASH"] == "0"
     assert command.env["SGLANG_CUDA_COREDUMP_BEFORE_CRASH"] == "0"
@@ -178,7 +178,7 @@ def test_the_folder_of_the_interpreter_leads_the_path(monkeypatch: pytest.Monkey
     assert build(spec(python="/venv/bin/python", env={"PATH": "/cuda"})).env["PATH"] == "/venv/bin:/cuda"
 
 
-def test_local_media_files_are_off_where_the_engine_has_the_flag_and_the_group_does_not_allow_them() -> None:
+def test_local_media_files_are_off_by_default() -> None:
     off = "--no-allow-local-media-files"
     assert off in build(spec(), version=(1, 0, 1)).argv
     assert off not in build(spec(), version=(0, 5, 23)).argv
@@ -206,7 +206,7 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
         ("--config", "which holds the keys"),
     ],
 )
-def test_arguments_that_break_recovery_or_are_ours_are_refused_with_the_reason(argument: str, why: str) -> None:
+def test_reserved_and_unsafe_flags_are_refused(argument: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         build(spec(engine_args=[argument, "x"]))
 
@@ -246,7 +246,7 @@ def test_each_launch_gets_another_rendezvous_port_inside_the_groups_range() -> N
         ({"engine": "sim", "hosts": [Host(node="n1", gpus=["0"])]}, True),
     ],
 )
-def test_what_uses_no_gpu_waits_for_none(more: dict[str, Any], uses: bool) -> None:
+def test_uses_gpus(more: dict[str, Any], uses: bool) -> None:
     assert argv.uses_gpus(spec(**more)) is uses
 
 

@@ -41,19 +41,19 @@ class Server:
             writer.close()
 
     def close_all(self) -> None:
-        for one in self.connections:
-            one.close()
+        for writer in self.connections:
+            writer.close()
 
 
 @asynccontextmanager
 async def engine_of(server: Server) -> AsyncIterator[tuple[EngineClient, asyncio.Server]]:
     listening = await asyncio.start_server(server, "127.0.0.1", 0)
     port = listening.sockets[0].getsockname()[1]
-    fresh = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
-    kept = HttpPool()
-    async with fresh:
-        yield EngineClient(fresh, kept, f"http://127.0.0.1:{port}", "key"), listening
-    kept.close()
+    session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+    pool = HttpPool()
+    async with session:
+        yield EngineClient(session, pool, f"http://127.0.0.1:{port}", "key"), listening
+    pool.close()
     listening.close()
     server.close_all()
 
@@ -69,7 +69,7 @@ async def test_reading_keeps_one_connection_and_a_generation_takes_a_new_one() -
         assert len(server.connections) == 3
 
 
-async def test_a_connection_that_the_engine_closed_is_replaced_and_nobody_notices() -> None:
+async def test_closed_connection_is_replaced() -> None:
     server = Server()
     async with engine_of(server) as (engine, _):
         await engine.loads()
@@ -78,7 +78,7 @@ async def test_a_connection_that_the_engine_closed_is_replaced_and_nobody_notice
         assert len(server.connections) == 2
 
 
-async def test_an_engine_that_is_gone_is_not_hidden_by_its_kept_connection() -> None:
+async def test_pool_does_not_hide_dead_engine() -> None:
     server = Server()
     async with engine_of(server) as (engine, listening):
         await engine.loads()
@@ -88,7 +88,7 @@ async def test_an_engine_that_is_gone_is_not_hidden_by_its_kept_connection() -> 
             await engine.loads()
 
 
-async def test_an_engine_that_freezes_on_a_kept_connection_does_not_hold_the_question() -> None:
+async def test_frozen_engine_times_out() -> None:
     server = Server()
     async with engine_of(server) as (engine, _):
         await engine.loads()
@@ -101,7 +101,7 @@ async def test_an_engine_that_freezes_on_a_kept_connection_does_not_hold_the_que
 
 
 @pytest.mark.parametrize(
-    "said",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\ncontent-le",
         b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\n{",
@@ -112,28 +112,28 @@ async def test_an_engine_that_freezes_on_a_kept_connection_does_not_hold_the_que
     ],
     ids=["cut off in the head", "cut off", "cut off in a chunk", "not HTTP", "too long", "nothing"],
 )
-async def test_what_is_no_answer_is_told_at_once_and_asked_only_once(said: bytes) -> None:
-    asked = 0
+async def test_bad_response_fails_without_retry(response: bytes) -> None:
+    requests = 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal asked
+        nonlocal requests
         await reader.readuntil(b"\r\n\r\n")
-        asked += 1
-        writer.write(said)
+        requests += 1
+        writer.write(response)
         writer.close()
 
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
-    kept = HttpPool()
+    pool = HttpPool()
     head = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"
     with pytest.raises(OSError, match=r"connection|HTTP|larger than"):
-        await kept.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0)
-    assert asked == 1
-    kept.close()
+        await pool.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0)
+    assert requests == 1
+    pool.close()
     listening.close()
 
 
 @pytest.mark.parametrize(
-    "said",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\n\r\nwhole",
         b"HTTP/1.0 200 OK\r\ncontent-length: 5\r\n\r\nwhole",
@@ -142,18 +142,18 @@ async def test_what_is_no_answer_is_told_at_once_and_asked_only_once(said: bytes
     ],
     ids=["until the end", "old", "after a 100", "in chunks"],
 )
-async def test_every_way_to_answer_is_understood_though_it_ends_the_connection(said: bytes) -> None:
+async def test_every_body_framing_is_read(response: bytes) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        for at in range(0, len(said), 7):
-            writer.write(said[at : at + 7])
+        for at in range(0, len(response), 7):
+            writer.write(response[at : at + 7])
             await asyncio.sleep(0)
         writer.close()
 
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
-    kept = HttpPool()
+    pool = HttpPool()
     head = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"
     for _ in range(2):
-        assert await kept.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0) == (200, b"whole")
-    kept.close()
+        assert await pool.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0) == (200, b"whole")
+    pool.close()
     listening.close()

@@ -15,7 +15,7 @@ from tokenizers import Tokenizer
 
 from infctl.domain.errors import StartFailed
 from infctl_daemon.engine import identity
-from infctl_daemon.engine.digests import content_revision as revision
+from infctl_daemon.engine.digests import content_revision
 from infctl_daemon.engine.identity import identify
 from infctl_daemon.engine.sim.model import write_model
 
@@ -32,22 +32,22 @@ def model(tmp_path: Path) -> Path:
 
 
 def test_the_identity_holds_what_an_endpoint_says_about_its_model(model: Path) -> None:
-    found = identify(str(model))
-    assert found.revision == revision(model)
-    assert len(found.revision) == 64
-    assert found.tokenizer == str(model / "tokenizer.json")
-    assert found.tokenizer_digest == hashlib.sha256(b"{}").hexdigest()
-    assert (found.vocab_size, found.context_length, found.eos_ids) == (512, 4096, (1, 7))
+    identified = identify(str(model))
+    assert identified.revision == content_revision(model)
+    assert len(identified.revision) == 64
+    assert identified.tokenizer == str(model / "tokenizer.json")
+    assert identified.tokenizer_digest == hashlib.sha256(b"{}").hexdigest()
+    assert (identified.vocab_size, identified.context_length, identified.eos_ids) == (512, 4096, (1, 7))
 
 
 def test_a_changed_weight_or_configuration_is_another_revision(model: Path) -> None:
-    seen = {revision(model)}
+    revisions = {content_revision(model)}
     (model / "model.safetensors").write_bytes(b"weightz")
     os.utime(model / "model.safetensors", ns=(1, 1))
-    seen.add(revision(model))
+    revisions.add(content_revision(model))
     (model / "config.json").write_text("{}")
-    seen.add(revision(model))
-    assert len(seen) == 3
+    revisions.add(content_revision(model))
+    assert len(revisions) == 3
 
 
 def write_safetensors(path: Path, sizes: list[int]) -> list[int]:
@@ -91,10 +91,10 @@ def test_other_large_files_are_sampled_too(model: Path, name: str) -> None:
 
 
 def test_files_that_the_engine_does_not_load_make_no_difference(model: Path) -> None:
-    before = revision(model)
+    before = content_revision(model)
     for name in ("README.md", "training_args.bin", "pytorch_model.bin", "pytorch_model.bin.index.json"):
         (model / name).write_text("{}")
-    assert revision(model) == before
+    assert content_revision(model) == before
 
 
 @pytest.mark.parametrize(("index", "pinned"), [(False, "102314462bd24e1c"), (True, "a6fb401b9bb5873a")])
@@ -104,18 +104,20 @@ def test_a_digest_pinned_under_the_first_release_still_verifies(
     monkeypatch.setattr(identity, "LEGACY_CHEAP_UP_TO", 0)
     if index:
         (model / "model.safetensors.index.json").write_text("{}")
-    found = identify(str(model), stated=pinned)
-    assert found.legacy.startswith(pinned) and found.published == revision(model)
-    assert identify(str(model), need_legacy=True).legacy == found.legacy
-    assert identify(str(model)).legacy == (found.legacy if index else found.content)  # unless it would be slow
+    identified = identify(str(model), stated=pinned)
+    assert identified.legacy.startswith(pinned) and identified.published == content_revision(model)
+    assert identify(str(model), need_legacy=True).legacy == identified.legacy
+    assert identify(str(model)).legacy == (
+        identified.legacy if index else identified.content
+    )  # unless it would be slow
 
 
-def test_an_adopted_launch_gets_a_content_revision_only_if_its_files_are_unchanged(model: Path) -> None:
+def test_adopted_launch_needs_unchanged_files(model: Path) -> None:
     new = identify(str(model))
     old = replace(new, revision=new.legacy, content="", legacy="")
     written = (model / "model.safetensors").stat().st_ctime
-    found = identity.with_content(old, model, "", written + 1, "")
-    assert (found.revision, found.published, found.legacy) == (new.legacy, new.content, new.legacy)
+    identified = identity.with_content(old, model, "", written + 1, "")
+    assert (identified.revision, identified.published, identified.legacy) == (new.legacy, new.content, new.legacy)
     assert identity.with_content(old, model, "", written - 1, "") == old
 
 
@@ -131,7 +133,7 @@ def test_the_canarys_prompt_is_neither_truncated_nor_padded(tmp_path: Path) -> N
     assert identity.encode(file, text) == whole and 2 < len(whole) < 64
 
 
-def test_without_a_vocabulary_size_in_the_configuration_the_tokenizers_is_used(tmp_path: Path) -> None:
+def test_vocab_size_falls_back_to_tokenizer(tmp_path: Path) -> None:
     write_model(tmp_path)
     size = identify(str(tmp_path)).vocab_size
     (tmp_path / "config.json").write_text('{"text_config": {"model_type": "gemma3_text"}}')
@@ -146,7 +148,7 @@ def test_the_same_files_elsewhere_are_the_same_model(model: Path, tmp_path_facto
 
 
 def test_a_stated_revision_must_begin_the_real_one_unless_it_is_a_label(model: Path) -> None:
-    real = revision(model)
+    real = content_revision(model)
     assert identify(str(model), stated=real[:12]).revision == real
     assert identify(str(model), stated="release-3").revision == "release-3"
     with pytest.raises(StartFailed, match="not 00000000") as caught:
@@ -158,8 +160,8 @@ def test_a_stated_context_length_wins_and_nested_configurations_are_read(model: 
     (model / "config.json").write_text(
         json.dumps({"text_config": {"vocab_size": 9, "max_position_embeddings": 77, "eos_token_id": 3}})
     )
-    found = identify(str(model))
-    assert (found.vocab_size, found.context_length, found.eos_ids) == (9, 77, (1, 3, 7))
+    identified = identify(str(model))
+    assert (identified.vocab_size, identified.context_length, identified.eos_ids) == (9, 77, (1, 3, 7))
     assert identify(str(model), context_length=50).context_length == 50
 
 
@@ -176,7 +178,7 @@ def test_a_missing_folder_is_an_error_with_its_path() -> None:
         identify("/nonexistent/model")
 
 
-def test_the_models_own_sampling_is_read_and_only_what_is_a_number(model: Path) -> None:
+def test_numeric_sampling_defaults_are_read(model: Path) -> None:
     generation = {"eos_token_id": 7, "temperature": 0.6, "top_k": 20, "top_p": "0.9", "min_p": None, "do_sample": True}
     (model / "generation_config.json").write_text(json.dumps(generation))
     assert identify(str(model)).sampling_defaults == {"temperature": 0.6, "top_k": 20}

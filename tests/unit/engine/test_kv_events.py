@@ -24,11 +24,11 @@ PATHS = sockets(Path("/run/infctl/node"), "a-1", 2)
         ({"engine_args": ["--disable-radix-cache"]}, False),
     ],
 )
-def test_by_the_spec(change, expected):
+def test_events_depend_on_role_and_flags(change, expected):
     assert wanted(replace(SPEC, **change), POOL, (0, 5, 23), PATHS) is expected
 
 
-def test_not_where_they_are_useless_or_could_stop_the_engine():
+def test_events_depend_on_routing_version_and_path():
     assert not wanted(SPEC, replace(POOL, routing="least-loaded"), (1, 0, 1), PATHS)
     assert not wanted(SPEC, POOL, (), PATHS)
     assert not wanted(SPEC, POOL, (0, 5, 20), PATHS)

@@ -55,9 +55,9 @@ def save(tier, keys=KEYS, after=None):
 
 def load(tier, keys=KEYS):
     """Return how many blocks were loaded; each must be the right one."""
-    found = []
-    count = tier.load(keys, SIZE, TOKENS, lambda index, data: found.append((index, bytes(data))))
-    assert found == list(enumerate(map(kv_of, keys[:count])))
+    loaded = []
+    count = tier.load(keys, SIZE, TOKENS, lambda index, data: loaded.append((index, bytes(data))))
+    assert loaded == list(enumerate(map(kv_of, keys[:count])))
     return count
 
 
@@ -66,12 +66,12 @@ def copy_of(folder, key):
     return copy
 
 
-def used(folder, seconds_ago, *keys):
+def set_last_use(folder, seconds_ago, *keys):
     for key in keys:
         os.utime(copy_of(folder, key), (time.time() - seconds_ago,) * 2)
 
 
-def test_another_launch_reads_what_one_published_unless_its_identity_differs(folder):
+def test_blocks_are_shared_by_identity(folder):
     assert save(rank(folder)) == 4
     reader = rank(folder, "b-bbbbbbbb")
     assert reader.present(["k0", "new", "k2"]) == [True, False, False]
@@ -184,7 +184,7 @@ def hang(monkeypatch):
 
 
 @pytest.mark.parametrize("step", ["check_private", "copies", "read"])
-def test_hung_storage_costs_one_deadline_and_is_used_again_once_it_answers(folder, hang, monkeypatch, step):
+def test_hung_storage_costs_one_deadline(folder, hang, monkeypatch, step):
     monkeypatch.setattr(kv_tier, "PAUSE", 0.0)
     save(rank(folder))
     tier = rank(folder, timeout=0.2)
@@ -241,8 +241,8 @@ def test_eviction_takes_unused_prompts_first_and_from_their_ends(folder):
     save(tier := rank(folder))
     save(tier, ["other"])
     save(tier, ["k4"], after="k3")
-    used(folder, 900, *KEYS)  # but k4, which needs them, is new
-    used(folder, 500, "other")
+    set_last_use(folder, 900, *KEYS)  # but k4, which needs them, is new
+    set_last_use(folder, 500, "other")
     assert sweep(Order(str(folder), max_age=100, clean=True))["removed"] == {"expired": 1}
     sweep(Order(str(folder), size=4 * FILE, clean=True))
     assert tier.present([*KEYS, "k4", "other"], prefix=False) == [True, True, True, False, False, False]
@@ -306,7 +306,7 @@ def test_the_identity_changes_with_whatever_may_change_the_kv():
     assert same == identity("--dtype", "float16")
 
 
-def test_an_old_engine_and_a_prefill_group_whose_pages_would_differ_from_its_partners_go_without():
+def test_old_engine_and_unpaged_prefill_get_no_store():
     prefill = msgspec.structs.replace(SPEC, role="prefill")
     assert "1.0.1" in kv_store.why_not(SPEC, (0, 5, 23))
     assert "--page-size" in kv_store.why_not(prefill, (1, 0, 1))
@@ -319,5 +319,5 @@ def test_the_option_makes_groups_outdated_and_its_absence_changes_no_hash():
         return launch_hash(SPEC, "m", store), template_hash(pool)
 
     assert hashes(None) == ("1394cd25fc", "ba657ccded")
-    found = [hashes(one) for one in (None, KvStore(path="/a"), KvStore(path="/b"), KvStore(path="/a", size_mib=1))]
-    assert len({digest for pair in found for digest in pair}) == 8
+    pairs = [hashes(store) for store in (None, KvStore(path="/a"), KvStore(path="/b"), KvStore(path="/a", size_mib=1))]
+    assert len({digest for pair in pairs for digest in pair}) == 8

@@ -37,7 +37,7 @@ def admit(req):
     return req
 
 
-def test_an_interpreter_without_infctl_finds_the_entry_point_whatever_our_umask(tmp_path):
+def test_entry_point_is_found_under_strict_umask(tmp_path):
     before = os.umask(0o077)
     try:
         env = plugin.provide(tmp_path / "plugin", {"PYTHONPATH": "/theirs"})
@@ -57,8 +57,8 @@ def test_the_operators_list_of_plugins_holds(allowed, off):
 async def test_a_slow_check_is_given_up_and_aborted(monkeypatch):
     monkeypatch.setattr(capabilities, "DEADLINE", 0.01)
     engine = Mock(generate=lambda *args, **kwargs: asyncio.Future(), abort=AsyncMock())
-    found = await capabilities.CapabilityCheck().run(engine, spec(), 900)
-    assert found == ([], "the engine did not finish the check in time")
+    outcome = await capabilities.CapabilityCheck().run(engine, spec(), 900)
+    assert outcome == ([], "the engine did not finish the check in time")
     engine.abort.assert_awaited_once()
 
 
@@ -86,7 +86,7 @@ def test_a_grammar_that_cannot_continue_is_refused(grammar):
         lambda original, req: penalties.build_sampling_info(original, None, SimpleNamespace(reqs=[req])),
     ],
 )
-def test_a_hook_that_fails_takes_the_receipt_back_and_lets_the_engine_go_on(hook):
+def test_failed_hook_drops_receipt(hook):
     req = admit(request(2))
     assert req.customized_info == {"infctl_ack": [2]}
     assert hook(lambda *args: "the engine's result", req) == "the engine's result"
@@ -103,7 +103,7 @@ def test_the_hooks_of_whole_batches_let_the_engine_go_on():
     assert seeds.sample(original, None, None, SimpleNamespace(infctl_seeds={0: 1}), None) == original()
 
 
-def test_a_change_in_sglang_that_breaks_the_publish_timer_is_logged_and_fails_no_prefill(caplog):
+def test_broken_publish_timer_fails_no_prefill(caplog):
     (hook,) = publish_times.HOOKS.values()
     assert hook(lambda *_: "done", SimpleNamespace(enable_hicache_storage=False, tree_cache=None), Mock()) == "done"
     assert not caplog.records

@@ -42,8 +42,8 @@ def check(folder: Path, *engine_args: str) -> tuple[version.Version, str]:
 )
 def test_a_version_that_may_work_is_launched(tmp_path: Path, number: str, found: version.Version, warning: str) -> None:
     install(tmp_path, number)
-    got, warned = check(tmp_path)
-    assert got == found
+    actual, warned = check(tmp_path)
+    assert actual == found
     assert warning in warned if warning else not warned
 
 

@@ -50,8 +50,8 @@ def answers(gpu: GpuSample, pids: frozenset[int] = frozenset()) -> dict[str, Che
 
 
 def worst(checks: list[DoctorCheck]) -> CheckResult:
-    found = {check.answer for check in checks}
-    return BAD if BAD in found else UNKNOWN if UNKNOWN in found else OK
+    results = {check.answer for check in checks}
+    return BAD if BAD in results else UNKNOWN if UNKNOWN in results else OK
 
 
 def test_a_healthy_gpu_is_ok_in_every_check() -> None:
@@ -90,26 +90,24 @@ def test_a_healthy_gpu_is_ok_in_every_check() -> None:
     ],
     ids=str,
 )
-def test_one_thing_that_is_wrong_shows_in_its_own_check(
-    changes: dict[str, object], check: str, answer: CheckResult
-) -> None:
-    found = answers(replace(HEALTHY, **changes), frozenset({7}))  # type: ignore[arg-type]
-    assert found.pop(check) is answer
-    assert set(found.values()) <= {OK}
+def test_each_fault_shows_in_its_check(changes: dict[str, object], check: str, answer: CheckResult) -> None:
+    results = answers(replace(HEALTHY, **changes), frozenset({7}))  # type: ignore[arg-type]
+    assert results.pop(check) is answer
+    assert set(results.values()) <= {OK}
 
 
 def test_what_is_not_supported_is_listed_once_and_never_bad() -> None:
     names = ("ecc_mode", "rows_failed", "fabric_state", "temperature", "clock_reasons", "owners", "recovery_action")
     bare = GpuSample(0, PCI, missing={**dict.fromkeys(names, NOT_SUPPORTED), "power": "TIMEOUT"})
-    found = {check.check: check for check in gpu_checks(bare, frozenset())}
-    assert {name: check.answer for name, check in found.items()} == {
+    checks = {check.check: check for check in gpu_checks(bare, frozenset())}
+    assert {name: check.answer for name, check in checks.items()} == {
         "gpu": OK,
         "recovery-action": UNKNOWN,
         "not-supported": UNKNOWN,
         "not-answered": UNKNOWN,
     }
-    assert "ecc_mode" in found["not-supported"].message
-    assert found["not-answered"].message == "power (TIMEOUT)"
+    assert "ecc_mode" in checks["not-supported"].message
+    assert checks["not-answered"].message == "power (TIMEOUT)"
 
 
 @pytest.mark.parametrize(
@@ -125,7 +123,7 @@ def test_what_is_not_supported_is_listed_once_and_never_bad() -> None:
         (0x21AA, ["no partition assigned"]),
     ],
 )
-def test_a_fabric_mask_is_read_with_each_field_s_own_good_word(mask: int, faults: list[str]) -> None:
+def test_fabric_health_mask(mask: int, faults: list[str]) -> None:
     assert fabric_troubles(mask) == tuple(faults)
 
 
@@ -202,8 +200,8 @@ def test_the_fabric_manager_is_asked_for_only_beside_a_switch() -> None:
 
 
 def test_a_process_that_hangs_in_the_driver_is_named() -> None:
-    found = holder_checks(HostFacts(holders=(StuckHolder(4, "python", "D", "nv_wait"), StuckHolder(5, "sglang", "Z"))))
-    assert [(c.answer, c.message) for c in found] == [
+    checks = holder_checks(HostFacts(holders=(StuckHolder(4, "python", "D", "nv_wait"), StuckHolder(5, "sglang", "Z"))))
+    assert [(c.answer, c.message) for c in checks] == [
         (BAD, "python (pid 4) in state D in nv_wait"),
         (BAD, "sglang (pid 5) in state Z"),
     ]
@@ -240,7 +238,7 @@ def test_a_storm_of_numbers_is_counted_in_bounded_memory() -> None:
     assert len(count_lines((f"xid {n}" for n in range(50_000)), parse)) <= 1024
 
 
-def test_records_are_read_one_by_one_and_the_end_is_the_end(tmp_path: Path) -> None:
+def test_kernel_lines_stops_at_end(tmp_path: Path) -> None:
     read_end, write_end = os.pipe2(os.O_DIRECT)
     try:
         os.write(write_end, b"4,1,2,-;xid 79\n SUBSYSTEM=pci\n")
@@ -268,7 +266,7 @@ def test_a_log_that_cannot_be_read_is_unknown(tmp_path: Path) -> None:
         (b'{"kind":"sample","sample":{"at":1.0,"gpus":[{"index":0,"pci":"00000000:1b:00"}]}}\n', (0, "")),
     ],
 )
-def test_what_the_nvml_child_prints_is_hostile_until_parsed(out: bytes, found: tuple[int, str] | None) -> None:
+def test_nvml_child_output_is_validated(out: bytes, found: tuple[int, str] | None) -> None:
     sample = doctor_sample.read(out)
     assert (sample and (sample.error, sample.error_text)) == found
 

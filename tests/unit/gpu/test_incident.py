@@ -39,7 +39,7 @@ def finding(id_: str = "n1-f7") -> Finding:
     )
 
 
-def made(folder: Path, id_: str = "n1-f7") -> Incident:
+def make_incident(folder: Path, id_: str = "n1-f7") -> Incident:
     log = folder / "a.log"
     log.write_text(f"server_args: api_key={KEY}\ntext='my diary'\nout of luck at 10.0.0.7\n")
     gpu = GpuSample(index=1, pci=PCI, nvlinks=18, nvlinks_up=17, nvlink_errors=4, owners=(Owner(7, 100),))
@@ -64,7 +64,7 @@ def unpacked(path: Path) -> dict[str, str]:
 
 
 def test_a_bundle_holds_everything_around_the_finding_and_no_secret(tmp_path: Path) -> None:
-    path = save(tmp_path, made(tmp_path))
+    path = save(tmp_path, make_incident(tmp_path))
     files = unpacked(path)
     assert list(files) == ["incident.json", "kernel.log", "nvml.json", "nvlink.json", "processes.txt", "group-a.log",
                            "group-b.log"]  # fmt: skip
@@ -85,25 +85,25 @@ def test_a_bundle_holds_everything_around_the_finding_and_no_secret(tmp_path: Pa
 
 def test_the_index_is_what_the_bundles_say_newest_first(tmp_path: Path) -> None:
     for n, id_ in enumerate(("f1", "f2", "f3")):
-        os.utime(save(tmp_path, made(tmp_path, id_)), (n, n))
-    assert [told["id"] for told in load_index(tmp_path)] == ["f3", "f2", "f1"]
-    told = load_one(tmp_path, "f2")
-    assert told["id"] == "f2"
-    assert told["files"]["kernel.log"] == len(unpacked(tmp_path / "incidents" / "f2.tar.gz")["kernel.log"])
+        os.utime(save(tmp_path, make_incident(tmp_path, id_)), (n, n))
+    assert [metadata["id"] for metadata in load_index(tmp_path)] == ["f3", "f2", "f1"]
+    metadata = load_one(tmp_path, "f2")
+    assert metadata["id"] == "f2"
+    assert metadata["files"]["kernel.log"] == len(unpacked(tmp_path / "incidents" / "f2.tar.gz")["kernel.log"])
     with open_bundle(tmp_path, "f2") as file:
-        assert told["bytes"] == len(file.read()) > 100
+        assert metadata["bytes"] == len(file.read()) > 100
     assert load_index(tmp_path / "nothing") == []
 
 
-def test_what_is_no_bundle_is_skipped(tmp_path: Path) -> None:
-    whole = save(tmp_path, made(tmp_path, "f1"))
+def test_invalid_bundles_are_skipped(tmp_path: Path) -> None:
+    whole = save(tmp_path, make_incident(tmp_path, "f1"))
     folder = whole.parent
     (folder / "junk.tar.gz").write_bytes(b"junk")
     (folder / "cut.tar.gz").write_bytes(whole.read_bytes()[:40])
     (folder / "other.tar.gz").write_bytes(whole.read_bytes())
     (folder / "link.tar.gz").symlink_to("/etc/passwd")
     (folder / "dir.tar.gz").mkdir()
-    assert [told["id"] for told in load_index(tmp_path)] == ["f1"]
+    assert [metadata["id"] for metadata in load_index(tmp_path)] == ["f1"]
     for id_ in ("junk", "cut", "other", "link", "dir"):
         with pytest.raises(NotFound):
             load_one(tmp_path, id_)
@@ -117,25 +117,25 @@ def test_an_id_never_leads_out_of_the_folder(tmp_path: Path, id_: str) -> None:
         with pytest.raises(NotFound):
             call(tmp_path, id_)
     with pytest.raises(NotFound):
-        save(tmp_path, replace(made(tmp_path), finding=finding(id_)))
+        save(tmp_path, replace(make_incident(tmp_path), finding=finding(id_)))
     assert not (tmp_path / "incidents").exists()
 
 
-def test_the_oldest_go_first_and_the_newest_never(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_bundles_are_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incidents, "MAX_BUNDLES", 3)
     for n in range(6):
-        os.utime(save(tmp_path, made(tmp_path, f"f{n}")), (n, n))
-    assert [told["id"] for told in load_index(tmp_path)] == ["f5", "f4", "f3"]
+        os.utime(save(tmp_path, make_incident(tmp_path, f"f{n}")), (n, n))
+    assert [metadata["id"] for metadata in load_index(tmp_path)] == ["f5", "f4", "f3"]
     monkeypatch.setattr(incidents, "MAX_TOTAL", 1)
-    save(tmp_path, made(tmp_path, "f0"))
-    assert [told["id"] for told in load_index(tmp_path)] == ["f0"]
+    save(tmp_path, make_incident(tmp_path, "f0"))
+    assert [metadata["id"] for metadata in load_index(tmp_path)] == ["f0"]
 
 
 def test_logs_and_kernel_lines_are_cut_to_their_ends(tmp_path: Path) -> None:
-    one = made(tmp_path)
-    one.logs["a"].write_text("".join(f"line {n} {'x' * 80}\n" for n in range(30_000, 60_000)))
+    incident = make_incident(tmp_path)
+    incident.logs["a"].write_text("".join(f"line {n} {'x' * 80}\n" for n in range(30_000, 60_000)))
     lines = [f"NVRM: Xid (PCI:0000:2a:00): {n}" for n in range(25_000, 60_000)]
-    files = unpacked(save(tmp_path, replace(one, kernel_lines=lines, logs={"a": one.logs["a"]})))
+    files = unpacked(save(tmp_path, replace(incident, kernel_lines=lines, logs={"a": incident.logs["a"]})))
     assert len(files["group-a.log"]) <= LOG_BYTES
     assert files["group-a.log"].splitlines()[-1].startswith("line 59999 ")
     assert files["group-a.log"].startswith("line ")
@@ -144,7 +144,7 @@ def test_logs_and_kernel_lines_are_cut_to_their_ends(tmp_path: Path) -> None:
 
 
 def test_a_write_that_fails_leaves_the_bundle_that_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = save(tmp_path, made(tmp_path))
+    path = save(tmp_path, make_incident(tmp_path))
     before = path.read_bytes()
 
     def full(fd: int) -> None:
@@ -152,14 +152,14 @@ def test_a_write_that_fails_leaves_the_bundle_that_was_there(tmp_path: Path, mon
 
     monkeypatch.setattr(incidents.os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        save(tmp_path, replace(made(tmp_path), driver="other"))
+        save(tmp_path, replace(make_incident(tmp_path), driver="other"))
     assert path.read_bytes() == before
     assert [p.name for p in path.parent.iterdir()] == [path.name]
 
 
-def test_what_a_killed_life_left_aside_goes(tmp_path: Path) -> None:
-    left = tmp_path / "incidents" / "f1.tar.gz.1.new"
-    left.parent.mkdir()
-    left.write_bytes(b"half")
-    save(tmp_path, made(tmp_path))
-    assert not left.exists()
+def test_stale_temporary_file_is_removed(tmp_path: Path) -> None:
+    leftover = tmp_path / "incidents" / "f1.tar.gz.1.new"
+    leftover.parent.mkdir()
+    leftover.write_bytes(b"half")
+    save(tmp_path, make_incident(tmp_path))
+    assert not leftover.exists()

@@ -27,7 +27,7 @@ class Options:
     model_path: str
     host: str = "127.0.0.1"
     port: int = 30000
-    world: int = 1
+    world_size: int = 1
     attn_dp_size: int = 1
     nnodes: int = 1
     node_rank: int = 0
@@ -113,7 +113,7 @@ class Options:
     @property
     def ranks(self) -> range:
         """The ranks that run on this node."""
-        share = self.world // self.nnodes
+        share = self.world_size // self.nnodes
         return range(self.node_rank * share, (self.node_rank + 1) * share)
 
 
@@ -124,8 +124,8 @@ def _tool_call_parser(name: str) -> str:
 
 
 def _parser() -> argparse.ArgumentParser:
-    p = argparse.ArgumentParser(prog="infctl_daemon.engine.sim", allow_abbrev=False, description=__doc__)
-    engine = p.add_argument_group("SGLang flags")
+    parser = argparse.ArgumentParser(prog="infctl_daemon.engine.sim", allow_abbrev=False, description=__doc__)
+    engine = parser.add_argument_group("SGLang flags")
     engine.add_argument("--config", type=Path, help="YAML file with flags; the command line wins")
     engine.add_argument("--model-path", "--model")
     engine.add_argument("--host", default="127.0.0.1")
@@ -175,7 +175,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--disaggregation-mode", choices=("null", "prefill", "decode"), default="null")
     engine.add_argument("--disaggregation-bootstrap-port", type=int, default=8998)
     engine.add_argument("--gated-launch-port", type=int, default=0)
-    sim = p.add_argument_group("simulation (times in seconds)")
+    sim = parser.add_argument_group("simulation (times in seconds)")
     sim.add_argument("--sim-import-seconds", type=float, default=0.0, help="start time before the launch gate")
     sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="load time before the port is bound")
     sim.add_argument("--sim-load-shards", type=int, default=0, help="steps of the load's progress bar; 0: no bar")
@@ -209,30 +209,30 @@ def _parser() -> argparse.ArgumentParser:
     )
     sim.add_argument("--sim-admin-port", type=int, help="loopback port for POST /fault")
     sim.add_argument("--sim-fault", action="append", default=[], help="kind[:key=value,…], may be repeated")
-    return p
+    return parser
 
 
-def _from_file(path: Path) -> list[str]:
+def _read_config_flags(path: Path) -> list[str]:
     """Flags of a YAML file, as SGLang reads them: keys are long flag names, true means a bare flag."""
     import yaml  # a tenth of a second that most starts need not pay
 
     loaded = yaml.safe_load(path.read_text(encoding="utf-8")) or {}
     if not isinstance(loaded, dict):
         raise SystemExit(f"{path}: expected a mapping of flags")
-    out: list[str] = []
+    flags: list[str] = []
     for key, value in loaded.items():
         flag = "--" + str(key).replace("_", "-")
         if value is True:
-            out.append(flag)
+            flags.append(flag)
         elif value is not False and value is not None:
-            out += [flag, str(value)]
-    return out
+            flags += [flag, str(value)]
+    return flags
 
 
-def _wrong_nodes(world: int, nnodes: int, node_rank: int, address: str | None) -> str:
+def _node_problem(world_size: int, nnodes: int, node_rank: int, address: str | None) -> str:
     """Why ranks cannot be spread so; "" where they can."""
-    if nnodes < 1 or world % nnodes:
-        return f"--nnodes {nnodes}: {world} ranks do not spread evenly over so many nodes"
+    if nnodes < 1 or world_size % nnodes:
+        return f"--nnodes {nnodes}: {world_size} ranks do not spread evenly over so many nodes"
     if not 0 <= node_rank < nnodes:
         return f"--node-rank {node_rank} is not one of 0 to {nnodes - 1} (--nnodes {nnodes})"
     if nnodes > 1 and not (address or "").rpartition(":")[2].isdigit():
@@ -243,26 +243,26 @@ def _wrong_nodes(world: int, nnodes: int, node_rank: int, address: str | None) -
 def parse(argv: Sequence[str]) -> Options:
     """Options of a command line; raises SystemExit on one that cannot be meant."""
     parser = _parser()
-    first, _ = parser.parse_known_args(argv)
-    words = [*_from_file(first.config), *argv] if first.config else list(argv)
-    args, unknown = parser.parse_known_args(words)
+    command_line, _ = parser.parse_known_args(argv)
+    arguments = [*_read_config_flags(command_line.config), *argv] if command_line.config else list(argv)
+    args, unknown = parser.parse_known_args(arguments)
     if unknown:
         log.warning("ignoring flags: %s", " ".join(unknown))
     if not args.model_path:
         parser.error("--model-path is required")
     if bool(args.ssl_certfile) != bool(args.ssl_keyfile):
         parser.error("--ssl-certfile and --ssl-keyfile must be given together")
-    world = args.tp * args.pp
-    wrong = _wrong_nodes(world, args.nnodes, args.node_rank, args.dist_init_addr)
-    if wrong:
-        parser.error(wrong)
+    world_size = args.tp * args.pp
+    problem = _node_problem(world_size, args.nnodes, args.node_rank, args.dist_init_addr)
+    if problem:
+        parser.error(problem)
     return Options(
         model_path=args.model_path,
         host=args.host,
         port=args.port,
         gate_port=args.gated_launch_port,
         import_seconds=args.sim_import_seconds,
-        world=world,
+        world_size=world_size,
         attn_dp_size=args.attn_dp_size,
         nnodes=args.nnodes,
         node_rank=args.node_rank,

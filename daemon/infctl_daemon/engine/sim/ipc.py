@@ -45,8 +45,8 @@ class Pipe:
     def send(self, message: object) -> None:
         try:
             self.sock.sendall(dump(message))
-        except (BrokenPipeError, ConnectionResetError) as gone:
-            raise PeerGone from gone
+        except (BrokenPipeError, ConnectionResetError) as error:
+            raise PeerGone from error
 
     def _take(self) -> Any:
         if len(self._buffer) < 4:
@@ -61,8 +61,8 @@ class Pipe:
     def _fill(self) -> None:
         try:
             data = self.sock.recv(1 << 18)
-        except ConnectionResetError as gone:
-            raise PeerGone from gone
+        except ConnectionResetError as error:
+            raise PeerGone from error
         if not data:
             raise PeerGone
         self._buffer += data
@@ -88,8 +88,8 @@ class Pipe:
     def within(self, seconds: float) -> Any:
         """The next message, or None after `seconds`; unlike `poll` it goes on after the first part of one."""
         deadline = time.monotonic() + seconds
-        while (left := deadline - time.monotonic()) > 0:
-            message = self.poll(left)
+        while (remaining := deadline - time.monotonic()) > 0:
+            message = self.poll(remaining)
             if message is not None:
                 return message
         return None
@@ -100,28 +100,28 @@ class Outbox(Pipe):
 
     def __init__(self, sock: socket.socket, bound: int = 1 << 26) -> None:
         super().__init__(sock)
-        self._left = bytearray()
+        self._unsent = bytearray()
         self._bound = bound
 
     @property
     def behind(self) -> bool:
-        return bool(self._left)
+        return bool(self._unsent)
 
     def send(self, message: object) -> None:
-        self._left += dump(message)
+        self._unsent += dump(message)
         self.flush()
 
     def flush(self) -> None:
         """Sends what can be sent now; waits only beyond the bound."""
         try:
-            while self._left:
-                waits = len(self._left) > self._bound
-                sent = self.sock.send(self._left, 0 if waits else socket.MSG_DONTWAIT)
-                del self._left[:sent]
+            while self._unsent:
+                waits = len(self._unsent) > self._bound
+                sent = self.sock.send(self._unsent, 0 if waits else socket.MSG_DONTWAIT)
+                del self._unsent[:sent]
         except BlockingIOError:
             return
-        except (BrokenPipeError, ConnectionResetError) as gone:
-            raise PeerGone from gone
+        except (BrokenPipeError, ConnectionResetError) as error:
+            raise PeerGone from error
 
 
 async def read(reader: asyncio.StreamReader) -> Any:
@@ -129,8 +129,8 @@ async def read(reader: asyncio.StreamReader) -> Any:
     try:
         (size,) = _LENGTH.unpack(await reader.readexactly(4))
         return marshal.loads(await reader.readexactly(size))
-    except (asyncio.IncompleteReadError, ConnectionResetError) as gone:
-        raise PeerGone from gone
+    except (asyncio.IncompleteReadError, ConnectionResetError) as error:
+        raise PeerGone from error
 
 
 class Messages(asyncio.Protocol):
@@ -144,17 +144,17 @@ class Messages(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer
         buffer += data
-        items: list[Any] = []
-        at = 0
-        while len(buffer) - at >= 4:
-            (size,) = _LENGTH.unpack_from(buffer, at)
-            if len(buffer) - at - 4 < size:
+        updates: list[Any] = []
+        offset = 0
+        while len(buffer) - offset >= 4:
+            (size,) = _LENGTH.unpack_from(buffer, offset)
+            if len(buffer) - offset - 4 < size:
                 break
-            items += marshal.loads(memoryview(buffer)[at + 4 : at + 4 + size])
-            at += 4 + size
-        if at:
-            del buffer[:at]
-            self._take(items)
+            updates += marshal.loads(memoryview(buffer)[offset + 4 : offset + 4 + size])
+            offset += 4 + size
+        if offset:
+            del buffer[:offset]
+            self._take(updates)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._ended.done():

@@ -19,17 +19,17 @@ class LoraError(Exception):
         self.loaded = loaded
 
 
-_OFF = "LoRA is not enabled. Please set `--enable-lora` to enable LoRA."
+_DISABLED_MESSAGE = "LoRA is not enabled. Please set `--enable-lora` to enable LoRA."
 
 
 class Adapters:
-    """`given` maps names to folders; at most `most` are loaded (None: no limit), the least used leaves first."""
+    """`paths` maps names to folders; at most `max_loaded` are loaded (None: no limit), the least used leaves first."""
 
-    def __init__(self, enabled: bool, given: dict[str, str], most: int | None) -> None:
+    def __init__(self, enabled: bool, paths: dict[str, str], max_loaded: int | None) -> None:
         self.enabled = enabled
-        self._most = most
-        self._loaded: OrderedDict[str, str] = OrderedDict(given)
-        self._ever: dict[str, str] = dict(given)
+        self._max_loaded = max_loaded
+        self._loaded: OrderedDict[str, str] = OrderedDict(paths)
+        self._known_paths: dict[str, str] = dict(paths)
 
     @property
     def loaded(self) -> dict[str, str]:
@@ -38,7 +38,7 @@ class Adapters:
     def load(self, name: str, path: str) -> None:
         """Raises `LoraError`."""
         if not self.enabled:
-            raise LoraError(_OFF)
+            raise LoraError(_DISABLED_MESSAGE)
         if name in self._loaded:
             raise LoraError(f"Failed to load LoRA adapter {name} because it is already loaded", self.loaded)
         if not (Path(path) / "adapter_config.json").is_file():
@@ -47,14 +47,14 @@ class Adapters:
                 f"'{path}'. Use `repo_type` argument if needed.",
                 self.loaded,
             )
-        self._loaded[name] = self._ever[name] = path
-        while self._most is not None and len(self._loaded) > self._most:
+        self._loaded[name] = self._known_paths[name] = path
+        while self._max_loaded is not None and len(self._loaded) > self._max_loaded:
             self._loaded.popitem(last=False)
 
     def unload(self, name: str) -> None:
         """Raises `LoraError`."""
         if not self.enabled:
-            raise LoraError(_OFF)
+            raise LoraError(_DISABLED_MESSAGE)
         if name not in self._loaded:
             raise LoraError(f"LoRA with name {name} does not exist. Loaded LoRAs: o{_keys(self._loaded)}")
         del self._loaded[name]
@@ -67,12 +67,13 @@ class Adapters:
                 "--enable-lora flag and preload adapters using --lora-paths or /load_lora_adapter endpoint."
             )
         if name not in self._loaded:
-            if name not in self._ever:
+            if name not in self._known_paths:
                 raise LoraError(
-                    f"Got LoRA adapter that has never been loaded: {name}\nAll loaded adapters: {_keys(self._ever)}."
+                    f"Got LoRA adapter that has never been loaded: {name}\n"
+                    f"All loaded adapters: {_keys(self._known_paths)}."
                 )
             try:
-                self.load(name, self._ever[name])
+                self.load(name, self._known_paths[name])
             except LoraError as error:
                 raise LoraError(f"Failed to implicitly load LoRA adapter {name}: {error}") from error
         self._loaded.move_to_end(name)
@@ -82,10 +83,10 @@ def _keys(names: Any) -> str:
     return f"dict_keys({list(names)})"
 
 
-def parse_paths(words: list[str]) -> dict[str, str]:
+def parse_paths(arguments: list[str]) -> dict[str, str]:
     """`name=folder` or `folder` of the command line (the folder is then the name)."""
-    out: dict[str, str] = {}
-    for word in words:
-        name, equals, path = word.partition("=")
-        out[name] = path if equals else word
-    return out
+    paths: dict[str, str] = {}
+    for argument in arguments:
+        name, equals, path = argument.partition("=")
+        paths[name] = path if equals else argument
+    return paths

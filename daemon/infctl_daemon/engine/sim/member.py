@@ -40,7 +40,7 @@ class Member:
     async def run(self) -> None:
         """Until all ranks of this node have left; a crash never returns."""
         loop = asyncio.get_running_loop()
-        self.tree.watch(self._child_ended)
+        self.tree.watch(self._on_child_exit)
         loop.add_signal_handler(signal.SIGQUIT, self._crash, "SIGQUIT")
         await serve_admin(self.faults.admin_app(), self.options.admin_port)
         serving = loop.create_task(self._serve())
@@ -66,7 +66,7 @@ class Member:
         rank = self.options.node_rank
         log.warning("SIGTERM received on node_rank %d; waiting for rank 0 to stop the schedulers", rank)
 
-    def _child_ended(self, name: str, code: int) -> None:
+    def _on_child_exit(self, name: str, code: int) -> None:
         log.error("Scheduler %s terminated with %d", name, code)
         self._living.discard(name)
         delay = self.options.crash_delay
@@ -86,13 +86,13 @@ def _app() -> web.Application:
     async def ok(_: web.Request) -> web.Response:
         return web.Response()
 
-    async def nothing(_: web.Request) -> web.Response:
+    async def not_found(_: web.Request) -> web.Response:
         return web.json_response({"detail": "Not Found"}, status=404)
 
     app = web.Application()
     for path in ("/ping", "/health", "/health_generate"):
         app.router.add_get(path, ok)
-    app.router.add_route("*", "/{path:.*}", nothing)
+    app.router.add_route("*", "/{path:.*}", not_found)
     return app
 
 

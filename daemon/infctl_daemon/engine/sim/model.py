@@ -39,14 +39,14 @@ quick slow short long new old whole empty ready frozen alive dead healthy quiet 
 
 def _byte_chars() -> list[str]:
     """The printable stand-in of each byte, 0 to 255 (the alphabet of byte-level BPE)."""
-    keep = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    chars = {b: chr(b) for b in keep}
+    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
+    chars = {byte: chr(byte) for byte in printable}
     spare = 256
-    for b in range(256):
-        if b not in chars:
-            chars[b] = chr(spare)
+    for byte in range(256):
+        if byte not in chars:
+            chars[byte] = chr(spare)
             spare += 1
-    return [chars[b] for b in range(256)]
+    return [chars[byte] for byte in range(256)]
 
 
 BYTE_CHARS = _byte_chars()
@@ -60,12 +60,12 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
     space = BYTE_CHARS[32]
     for word in sorted(set(_WORDS.split())):
         for text in (word, space + word):
-            have = text[0]
+            prefix = text[0]
             for char in text[1:]:
-                if have + char not in vocab:
-                    vocab[have + char] = len(vocab)
-                    merges.append([have, char])
-                have += char
+                if prefix + char not in vocab:
+                    vocab[prefix + char] = len(vocab)
+                    merges.append([prefix, char])
+                prefix += char
     if vision:
         vocab[IMAGE] = len(vocab)
     added = [
@@ -79,16 +79,16 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
         | {"normalized": False, "special": True}
         for name in ((*SPECIALS, IMAGE) if vision else SPECIALS)
     ]
-    level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     return {
         "version": "1.0",
         "truncation": None,
         "padding": None,
         "added_tokens": added,
         "normalizer": None,
-        "pre_tokenizer": level,
+        "pre_tokenizer": byte_level,
         "post_processor": None,
-        "decoder": level,
+        "decoder": byte_level,
         "model": {
             "type": "BPE",
             "dropout": None,
@@ -104,8 +104,8 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
     }
 
 
-def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> None:
-    """Writes config.json, generation_config.json, tokenizer.json and tokenizer_config.json into `out`."""
+def write_model(folder: Path, *, context: int = CONTEXT, vision: bool = False) -> None:
+    """Writes config.json, generation_config.json, tokenizer.json and tokenizer_config.json into `folder`."""
     tokenizer = _tokenizer(vision=vision)
     config = {
         "architectures": [VISION_MODEL if vision else "SimForCausalLM"],
@@ -126,7 +126,7 @@ def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> N
         "clean_up_tokenization_spaces": False,
         "chat_template": CHAT_TEMPLATE,
     }
-    out.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     files = {
         "config.json": config,
         "generation_config.json": {"eos_token_id": EOS_ID},
@@ -135,7 +135,7 @@ def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> N
     }
     for name, content in files.items():
         text = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
-        (out / name).write_text(text, encoding="utf-8")
+        (folder / name).write_text(text, encoding="utf-8")
 
 
 def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | None, generation: bool) -> str:

@@ -55,7 +55,7 @@ class Main:
     async def run(self) -> None:
         """Until a drain has ended; a crash never returns."""
         loop = asyncio.get_running_loop()
-        self.tree.watch(self._child_ended)
+        self.tree.watch(self._on_child_exit)
         loop.add_signal_handler(signal.SIGQUIT, self._crash, "SIGQUIT")
         await serve_admin(self.faults.admin_app(), self.options.admin_port)
         await self._serve()
@@ -71,14 +71,14 @@ class Main:
         loop = asyncio.get_running_loop()
         self._spawn(loop.create_task(self._relay()))
         await self.engine.ready.wait()
-        half = KvTransfer(options, self.engine) if options.mode != "null" else None
-        if half is not None:
-            await half.listen()
-        surface = HttpApi(
-            options, self.engine, self.tree.board, self.status, vocab, tokenizer, lambda: self.faults.switches,
-            self.faults.wire_faults, half,
+        kv_transfer = KvTransfer(options, self.engine) if options.mode != "null" else None
+        if kv_transfer is not None:
+            await kv_transfer.listen()
+        api = HttpApi(
+            options, self.engine, self.tree.load_snapshot, self.status, vocab, tokenizer, lambda: self.faults.switches,
+            self.faults.wire_faults, kv_transfer,
         )  # fmt: skip
-        await self.listener.start(surface.app())
+        await self.listener.start(api.app())
         loop.add_signal_handler(signal.SIGTERM, self._terminate)
         await self._warm_up()
         calm_collector()
@@ -99,7 +99,7 @@ class Main:
 
     # -- ends -----------------------------------------------------------------------------------------------
 
-    def _child_ended(self, name: str, code: int) -> None:
+    def _on_child_exit(self, name: str, code: int) -> None:
         if name == "0":
             self._scheduler_ended.set()
         # SGLang's own watchdog takes no notice of a code 0 either (0.5.23)
@@ -133,16 +133,16 @@ class Main:
     async def _watchdog(self) -> None:
         """Ends the engine when a batch has made no progress for the watchdog's time and a quarter."""
         limit = self.options.watchdog_seconds
-        last = -1
-        since = 0.0
+        last_steps = -1
+        progress_at = 0.0
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(min(1.0, limit / 4))
-            loads = self.tree.board.read()
-            if loads.steps != last or not (self.tree.board.in_step or loads.running or loads.waiting):
-                last = loads.steps
-                since = loop.time()
-            elif loop.time() - since > limit:
+            loads = self.tree.load_snapshot.read()
+            if loads.steps != last_steps or not (self.tree.load_snapshot.in_step or loads.running or loads.waiting):
+                last_steps = loads.steps
+                progress_at = loop.time()
+            elif loop.time() - progress_at > limit:
                 self._crash("watchdog: no progress")
 
 

@@ -45,7 +45,7 @@ def _load_weights(options: Options) -> None:
         time.sleep(min(0.5, options.load_seconds - elapsed))
 
 
-def _guarded(body: Callable[[], None]) -> None:
+def _run_child(body: Callable[[], None]) -> None:
     """A child whose peer is gone, or that finds no place in its group, ends with one line and not a traceback."""
     try:
         body()
@@ -62,7 +62,7 @@ class Tree:
 
     def __init__(self, options: Options) -> None:
         self.options = options
-        self.board = LoadSnapshot(options.named_memory)
+        self.load_snapshot = LoadSnapshot(options.named_memory)
         self.children: dict[str, int] = {}
         self._sockets: list[socket.socket] = []
         self.control, self._control_far = self._pair()
@@ -75,12 +75,12 @@ class Tree:
         self._sockets += pair
         return pair
 
-    def _close_unused(self, *kept: socket.socket) -> None:
+    def _close_unused(self, *used: socket.socket) -> None:
         """Closes every socket of the tree that this process does not use, so that an end is seen as an end."""
         for sock in self._sockets:
-            if sock not in kept:
+            if sock not in used:
                 sock.close()
-        self._sockets = list(kept)
+        self._sockets = list(used)
 
     def start(self) -> None:
         """Forks all children of this node. Call before there is an event loop or a thread."""
@@ -100,13 +100,13 @@ class Tree:
 
     def _fork_rank(self, rank: int, body: Callable[[], None]) -> None:
         def run() -> None:
-            self.board.leave_segment("rank")
+            self.load_snapshot.leave_segment("rank")
             body()
 
         self._fork(str(rank), f"sim::scheduler_TP{rank}", run)
 
     def _fork(self, name: str, title: str, body: Callable[[], None]) -> None:
-        self.children[name] = fork_child(title, partial(_guarded, body))
+        self.children[name] = fork_child(title, partial(_run_child, body))
 
     def _run_detokenizer(self) -> None:
         self._close_unused(self._feed_far, self._output_far)
@@ -140,7 +140,7 @@ class Tree:
         await_loaded(peers, options)
         control = Pipe(self._control_far)
         feed = Outbox(self._feed)
-        Scheduler(options, self.board, control, feed, Collective([Pipe(s) for s in near] + peers)).run()
+        Scheduler(options, self.load_snapshot, control, feed, Collective([Pipe(s) for s in near] + peers)).run()
 
     async def wait_loaded(self) -> bool:
         """On a node without rank 0: True once its ranks have loaded, False when one of them is gone before."""
@@ -182,7 +182,7 @@ class Tree:
     def tidy(self) -> None:
         """The end in good order."""
         self.kill_children()
-        self.board.unlink(frozenset(self.children.values()))
+        self.load_snapshot.unlink(frozenset(self.children.values()))
 
     def watch(self, on_exit: Callable[[str, int], None]) -> None:
         """Calls `on_exit(name, code)` in the running loop when a child has ended; a signal is a negative code."""
@@ -190,19 +190,19 @@ class Tree:
         for name, pid in self.children.items():
             pidfd = pidfd_open(pid)
 
-            def ended(name: str = name, pidfd: int = pidfd) -> None:
+            def on_readable(name: str = name, pidfd: int = pidfd) -> None:
                 loop.remove_reader(pidfd)
-                end = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)  # stays a zombie: its pid is not reused
+                status = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)  # stays a zombie: its pid is not reused
                 os.close(pidfd)
-                on_exit(name, _code(end))
+                on_exit(name, _exit_code(status))
 
-            loop.add_reader(pidfd, ended)
+            loop.add_reader(pidfd, on_readable)
 
 
-def _code(end: os.waitid_result | None) -> int:
-    if end is None:
+def _exit_code(status: os.waitid_result | None) -> int:
+    if status is None:
         return 1
-    return end.si_status if end.si_code == os.CLD_EXITED else -end.si_status
+    return status.si_status if status.si_code == os.CLD_EXITED else -status.si_status
 
 
 def diagnostics_enabled(environ: Any = os.environ) -> bool:

@@ -12,15 +12,15 @@ import math
 from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
 from infctl.domain.gpu.kernel.line import KernelLine
 
-EVERY = 0.25
-KEYS = 2048  # entries with a full key
-COARSE = 2560  # including entries keyed without process and text
-LIMIT = 4096  # including entries keyed only by kind, GPU, Xid and action
-CHANGES = 8
+REPEAT_SECONDS = 0.25
+MAX_FULL_KEYS = 2048  # entries with a full key
+MAX_COARSE_KEYS = 2560  # including entries keyed without process and text
+MAX_ENTRIES = 4096  # including entries keyed only by kind, GPU, Xid and action
+MAX_CHANGES = 8
 
 Key = tuple[object, ...]
 _NO_NUMBERS = {ord(digit): None for digit in "0123456789abcdefABCDEFx"}
-_TEXT = 200
+_KEY_TEXT_CHARS = 200
 
 
 def key_of(line: KernelLine) -> Key:
@@ -41,19 +41,19 @@ def key_of(line: KernelLine) -> Key:
         line.switch,
         line.instance,
         line.uuid,
-        line.text[:_TEXT].translate(_NO_NUMBERS),
+        line.text[:_KEY_TEXT_CHARS].translate(_NO_NUMBERS),
     )
 
 
 class _Entry:
-    __slots__ = ("at", "count", "due", "line", "replayed", "seq", "told")
+    __slots__ = ("at", "count", "delivered_at", "due", "line", "replayed", "seq")
 
     def __init__(self, line: KernelLine, replayed: bool) -> None:
         self.line = line
         self.at = 0.0
         self.seq = -1
         self.replayed = replayed
-        self.told = -math.inf  # monotonic
+        self.delivered_at = -math.inf  # monotonic
         self.due = 0.0
         self.count = 0
 
@@ -65,8 +65,8 @@ class LineAggregator:
         self._entries: dict[Key, _Entry] = {}
         self._changes: list[ReaderChanged] = []
         self._lost = 0
-        self._lost_sent = -math.inf
-        self._swept = -math.inf
+        self._lost_sent_at = -math.inf
+        self._swept_at = -math.inf
         self._waiting = 0  # entries with a count
 
     def __len__(self) -> int:
@@ -79,7 +79,7 @@ class LineAggregator:
 
     def add(self, line: KernelLine, key: Key, at: float, seq: int, replayed: bool, now: float) -> bool | None:
         """Count one line. Return True if it is due now, False if later, or None if it is already scheduled."""
-        entry = self._entries.get((key, True) if replayed else key) or self._place(line, key, replayed, now)
+        entry = self._entries.get((key, True) if replayed else key) or self._find_or_add_entry(line, key, replayed, now)
         if entry is None:
             return self.lose(1, now)
         entry.line = line
@@ -89,40 +89,45 @@ class LineAggregator:
         if entry.count > 1:
             return None
         self._waiting += 1
-        entry.due = entry.told + EVERY
+        entry.due = entry.delivered_at + REPEAT_SECONDS
         return entry.due <= now
 
     def lose(self, count: int, now: float) -> bool:
         """Count lost records. Return True if the report is due now."""
         first = not self._lost
         self._lost += count
-        return first and self._lost_sent + EVERY <= now
+        return first and self._lost_sent_at + REPEAT_SECONDS <= now
 
     def change(self, changed: ReaderChanged) -> None:
         """Queue a reader state change, which is due at once. Only the last few are kept."""
-        self._changes = [*self._changes[1 - CHANGES :], changed]
+        self._changes = [*self._changes[1 - MAX_CHANGES :], changed]
 
     def take(self, now: float, everything: bool = False) -> list[GpuEvent]:
         """Return the events that are due, oldest first."""
         events: list[GpuEvent] = [*self._changes]
         self._changes = []
-        if self._lost and (everything or self._lost_sent + EVERY <= now):
+        if self._lost and (everything or self._lost_sent_at + REPEAT_SECONDS <= now):
             events.append(RecordsLost(self._lost))
             self._lost = 0
-            self._lost_sent = now
+            self._lost_sent_at = now
         if self._waiting:
-            ready = [e for e in self._entries.values() if e.count and (everything or e.due <= now)]
-            verdicts = {e.line.pci for e in ready if e.line.action is not None}
-            if verdicts:
+            ready = [entry for entry in self._entries.values() if entry.count and (everything or entry.due <= now)]
+            gpus_with_action = {entry.line.pci for entry in ready if entry.line.action is not None}
+            if gpus_with_action:
                 ready += [
-                    e
-                    for e in self._entries.values()
-                    if e.count and e.due > now and e.line.action is not None and e.line.pci in verdicts
+                    entry
+                    for entry in self._entries.values()
+                    if entry.count
+                    and entry.due > now
+                    and entry.line.action is not None
+                    and entry.line.pci in gpus_with_action
                 ]
-            for entry in sorted({id(e): e for e in ready}.values(), key=lambda e: (e.seq, e.at)):
+            for entry in sorted(
+                {id(entry): entry for entry in ready}.values(), key=lambda entry: (entry.seq, entry.at)
+            ):
                 events.append(LineSeen(entry.line, entry.at, entry.count, entry.seq, entry.replayed))
                 entry.count = 0
-                entry.told = now
+                entry.delivered_at = now
                 self._waiting -= 1
         self._sweep(now)
         return events
@@ -131,31 +136,35 @@ class LineAggregator:
         """Return when the next event is due, or infinity."""
         if self._changes:
             return -math.inf
-        lost = self._lost_sent + EVERY if self._lost else math.inf
+        lost = self._lost_sent_at + REPEAT_SECONDS if self._lost else math.inf
         if not self._waiting:
             return lost
-        return min(lost, min(e.due for e in self._entries.values() if e.count))
+        return min(lost, min(entry.due for entry in self._entries.values() if entry.count))
 
-    def _place(self, line: KernelLine, key: Key, replayed: bool, now: float) -> _Entry | None:
-        if len(self._entries) >= KEYS and now >= self._swept + EVERY:
+    def _find_or_add_entry(self, line: KernelLine, key: Key, replayed: bool, now: float) -> _Entry | None:
+        if len(self._entries) >= MAX_FULL_KEYS and now >= self._swept_at + REPEAT_SECONDS:
             self._sweep(now)
-        steps: tuple[tuple[Key, int], ...] = (
-            (key, KEYS),
-            (("coarse", line.kind, line.pci, line.xid, line.severity, line.action, line.unit), COARSE),
-            (("bare", line.kind, line.pci, line.xid, line.action), LIMIT),
+        levels: tuple[tuple[Key, int], ...] = (
+            (key, MAX_FULL_KEYS),
+            (("coarse", line.kind, line.pci, line.xid, line.severity, line.action, line.unit), MAX_COARSE_KEYS),
+            (("bare", line.kind, line.pci, line.xid, line.action), MAX_ENTRIES),
         )
-        for place, room in steps:
-            known = (place, True) if replayed else place
-            if (entry := self._entries.get(known)) is not None:
+        for level_key, max_entries in levels:
+            entry_key = (level_key, True) if replayed else level_key
+            if (entry := self._entries.get(entry_key)) is not None:
                 return entry
-            if len(self._entries) < room:
-                entry = self._entries[known] = _Entry(line, replayed)
+            if len(self._entries) < max_entries:
+                entry = self._entries[entry_key] = _Entry(line, replayed)
                 return entry
         return None
 
     def _sweep(self, now: float) -> None:
         """Drop idle entries, so that their next line is delivered at once."""
-        self._swept = now
-        idle = [key for key, entry in self._entries.items() if not entry.count and entry.told + EVERY <= now]
+        self._swept_at = now
+        idle = [
+            key
+            for key, entry in self._entries.items()
+            if not entry.count and entry.delivered_at + REPEAT_SECONDS <= now
+        ]
         for key in idle:
             del self._entries[key]

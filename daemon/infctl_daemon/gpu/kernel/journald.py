@@ -18,17 +18,17 @@ import msgspec
 from infctl_daemon.gpu.kernel.pipeline import LogPipeline
 from infctl_daemon.gpu.kernel.source import SourceEnded, Waker
 
-FIRST = 10.0  # seconds until the first entry
-_LINE = 1 << 20  # longest entry
-_CHUNK = 1 << 16
-_ERRORS = 2048
-_END = 1.0
+FIRST_ENTRY_SECONDS = 10.0  # seconds until the first entry
+_MAX_ENTRY_BYTES = 1 << 20  # longest entry
+_READ_BYTES = 1 << 16
+_STDERR_TAIL_BYTES = 2048
+_EXIT_WAIT_SECONDS = 1.0
 
 
 def command(program: str, cursor: str) -> list[str]:
     """Return the command. It repeats the entry at `cursor`, which proves that this is the same journal."""
-    where = f"--cursor={cursor}" if cursor else "--boot"
-    return [program, "-k", "-o", "json", "--all", "--no-pager", "-f", "-n", "all", where]
+    start = f"--cursor={cursor}" if cursor else "--boot"
+    return [program, "-k", "-o", "json", "--all", "--no-pager", "-f", "-n", "all", start]
 
 
 class JournaldSource:
@@ -39,12 +39,12 @@ class JournaldSource:
     def __init__(self, program: str, waker: Waker, cursor: str, first: float | None = None) -> None:
         self._waker = waker
         self._cursor = cursor
-        self._first = FIRST if first is None else first
-        self._deadline = time.monotonic() + self._first
-        self._seen = False
-        self._rest = b""
+        self._first_entry_seconds = FIRST_ENTRY_SECONDS if first is None else first
+        self._deadline = time.monotonic() + self._first_entry_seconds
+        self._has_entry = False
+        self._partial_line = b""
         self._dropping = False
-        self._errors = b""
+        self._stderr_tail = b""
         self._child = subprocess.Popen(
             command(program, cursor),
             stdin=subprocess.DEVNULL,
@@ -58,7 +58,7 @@ class JournaldSource:
     def pid(self) -> int:
         return self._child.pid
 
-    def run(self, intake: LogPipeline, up: Callable[[], None]) -> None:
+    def run(self, pipeline: LogPipeline, on_up: Callable[[], None]) -> None:
         assert self._child.stdout is not None and self._child.stderr is not None
         out = self._child.stdout.fileno()
         err = self._child.stderr.fileno()
@@ -67,65 +67,65 @@ class JournaldSource:
         poll = select.poll()
         for fd in (out, err, self._waker.fd):
             poll.register(fd, select.POLLIN)
-        intake.opened()
+        pipeline.opened()
         try:
             while True:
-                left = None if self._seen else max(0.0, self._deadline - time.monotonic()) * 1000
-                ready = [fd for fd, _ in poll.poll(left)]
+                timeout_ms = None if self._has_entry else max(0.0, self._deadline - time.monotonic()) * 1000
+                ready = [fd for fd, _ in poll.poll(timeout_ms)]
                 if self._waker.woken:
                     return
-                if not self._seen and time.monotonic() >= self._deadline:
-                    raise SourceEnded(f"journalctl returned no kernel message within {self._first:g} s")
+                if not self._has_entry and time.monotonic() >= self._deadline:
+                    raise SourceEnded(f"journalctl returned no kernel message within {self._first_entry_seconds:g} s")
                 if err in ready and not self._read_stderr(err):
                     poll.unregister(err)
                 if out in ready:
-                    self._read(out, intake, up)
+                    self._read(out, pipeline, on_up)
         except SourceEnded:
-            if not self._seen and self._cursor:
-                intake.forget()  # the cursor's journal is gone or was replaced
+            if not self._has_entry and self._cursor:
+                pipeline.forget()  # the cursor's journal is gone or was replaced
             raise
         except OSError as error:
             raise SourceEnded(f"journalctl: {error.strerror or error}") from None
         finally:
-            self._end()
+            self._stop_child()
 
     def _read_stderr(self, err: int) -> bool:
         """Keep the tail of stderr. Return False at EOF."""
         try:
-            said = os.read(err, _CHUNK)
+            chunk = os.read(err, _READ_BYTES)
         except BlockingIOError:
             return True
-        self._errors = (self._errors + said)[-_ERRORS:]
-        return bool(said)
+        self._stderr_tail = (self._stderr_tail + chunk)[-_STDERR_TAIL_BYTES:]
+        return bool(chunk)
 
-    def _read(self, out: int, intake: LogPipeline, up: Callable[[], None]) -> None:
+    def _read(self, out: int, pipeline: LogPipeline, on_up: Callable[[], None]) -> None:
         try:
-            data = os.read(out, _CHUNK)
+            data = os.read(out, _READ_BYTES)
         except BlockingIOError:
             return
         if not data:
-            raise SourceEnded(self._why())
-        intake.tick()
-        *lines, self._rest = (self._rest + data).split(b"\n")
+            raise SourceEnded(self._describe_exit())
+        pipeline.tick()
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
             if self._dropping:
                 self._dropping = False
-                intake.lose(1)
-            elif self._entry(line, intake) and not self._seen:
-                self._seen = True
-                up()
-        if len(self._rest) > _LINE:
-            self._rest = b""
+                pipeline.lose(1)
+            elif self._handle_line(line, pipeline) and not self._has_entry:
+                self._has_entry = True
+                on_up()
+        if len(self._partial_line) > _MAX_ENTRY_BYTES:
+            self._partial_line = b""
             self._dropping = True
-        intake.save_position()
+        pipeline.save_position()
 
-    def _entry(self, line: bytes, intake: LogPipeline) -> bool:
+    def _handle_line(self, line: bytes, pipeline: LogPipeline) -> bool:
         """Handle one line from journalctl. Return True if it is a kernel entry."""
         try:
             fields = msgspec.json.decode(line, type=dict[str, Any])
         except msgspec.MsgspecError:
             if line.strip():
-                intake.strange(line, "not a journal entry")
+                pipeline.report_malformed(line, "not a journal entry")
             return False
         if fields.get("_TRANSPORT") != "kernel":
             return False
@@ -135,35 +135,35 @@ class JournaldSource:
             return True  # delivered by a previous run
         text = message(fields.get("MESSAGE"))
         if text is None:
-            intake.lose(1)
+            pipeline.lose(1)
             return True
         mono = parse_timestamp(fields.get("__MONOTONIC_TIMESTAMP"))
         wall = parse_timestamp(fields.get("__REALTIME_TIMESTAMP"))
-        intake.entry(
+        pipeline.entry(
             text,
             kernel=fields.get("SYSLOG_FACILITY") == "0",
             at=time.time() if wall is None else wall,
-            replayed=not self._cursor and intake.before(mono, wall),
+            replayed=not self._cursor and pipeline.is_before_start(mono, wall),
             cursor=cursor,
         )
         return True
 
-    def _why(self) -> str:
+    def _describe_exit(self) -> str:
         try:
-            code: object = self._child.wait(_END)
+            code: object = self._child.wait(_EXIT_WAIT_SECONDS)
         except subprocess.TimeoutExpired:
             code = "?"
-        said = self._errors.decode(errors="replace").strip().rpartition("\n")[2]
-        return f"journalctl exited with {code}" + (f": {said[:200]}" if said else "")
+        last_line = self._stderr_tail.decode(errors="replace").strip().rpartition("\n")[2]
+        return f"journalctl exited with {code}" + (f": {last_line[:200]}" if last_line else "")
 
-    def _end(self) -> None:
+    def _stop_child(self) -> None:
         for pipe in (self._child.stdout, self._child.stderr):
             if pipe is not None:
                 pipe.close()
         for stop in (self._child.terminate, self._child.kill):
             stop()
             try:
-                self._child.wait(_END)
+                self._child.wait(_EXIT_WAIT_SECONDS)
                 return
             except subprocess.TimeoutExpired:
                 continue

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from infctl_daemon.gpu.kernel.pipeline import LogPipeline
 from infctl_daemon.gpu.kernel.source import SourceEnded, Waker
 
-RECORD = 8192  # a smaller buffer loses the records that do not fit
-_BURST = 128  # records between checks of the clock and the waker
-_STUCK = 64  # consecutive errors before giving up
+RECORD_BYTES = 8192  # a smaller buffer loses the records that do not fit
+_BATCH_RECORDS = 128  # records between checks of the clock and the waker
+_MAX_READ_ERRORS = 64  # consecutive errors before giving up
 
 Read = Callable[[int, int], bytes]
 
@@ -49,45 +49,45 @@ class KmsgSource:
         self._read = read
         self._failures = 0
         self._fd = open_kmsg(path)
-        self._ring = stat.S_ISCHR(os.fstat(self._fd).st_mode)
+        self._is_device = stat.S_ISCHR(os.fstat(self._fd).st_mode)
 
-    def run(self, intake: LogPipeline, up: Callable[[], None]) -> None:
+    def run(self, pipeline: LogPipeline, on_up: Callable[[], None]) -> None:
         poll = select.poll()
         poll.register(self._fd, select.POLLIN)
         poll.register(self._waker.fd, select.POLLIN)
         try:
-            intake.opened()
-            up()
+            pipeline.opened()
+            on_up()
             while not self._waker.woken:
                 # poll first: a pipe without a writer yet reads as EOF
-                if poll.poll(0 if intake.backlog else None):
+                if poll.poll(0 if pipeline.backlog else None):
                     if self._waker.woken:
                         return
-                    intake.tick()
-                    empty = self._burst(intake)
+                    pipeline.tick()
+                    empty = self._read_batch(pipeline)
                 else:
                     empty = True
-                if empty and intake.backlog and not intake.drained() and self._ring:
-                    intake.forget()
+                if empty and pipeline.backlog and not pipeline.drained() and self._is_device:
+                    pipeline.forget()
                     os.lseek(self._fd, 0, os.SEEK_SET)
-                intake.save_position()
+                pipeline.save_position()
         except OSError as error:
             raise SourceEnded(error.strerror or str(error)) from None
         finally:
             os.close(self._fd)
 
-    def _burst(self, intake: LogPipeline) -> bool:
+    def _read_batch(self, pipeline: LogPipeline) -> bool:
         """Read a batch of records. Return True if there are no more."""
         fd = self._fd
         read = self._read
-        record = intake.record
-        for _ in range(_BURST):
+        record = pipeline.record
+        for _ in range(_BATCH_RECORDS):
             try:
-                raw = read(fd, RECORD)
+                raw = read(fd, RECORD_BYTES)
             except BlockingIOError:
                 return True
             except OSError as error:
-                self._failed(error, intake)
+                self._on_read_error(error, pipeline)
                 continue
             if not raw:
                 raise SourceEnded("end of file")
@@ -95,10 +95,10 @@ class KmsgSource:
             record(raw)
         return False
 
-    def _failed(self, error: OSError, intake: LogPipeline) -> None:
+    def _on_read_error(self, error: OSError, pipeline: LogPipeline) -> None:
         self._failures += 1
-        if self._failures >= _STUCK or error.errno not in (errno.EPIPE, errno.EINVAL):
+        if self._failures >= _MAX_READ_ERRORS or error.errno not in (errno.EPIPE, errno.EINVAL):
             raise error
         if error.errno == errno.EINVAL:  # the kernel skipped an oversized record
-            intake.lose(1, known_gap=True)
+            pipeline.lose(1, known_gap=True)
         # EPIPE is an overrun: reading resumes at the oldest record, and the sequence gap counts the loss

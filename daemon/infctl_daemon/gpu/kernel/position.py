@@ -14,9 +14,9 @@ import msgspec
 from infctl_daemon.proc.state_file import write_durably
 from infctl_daemon.runtime.log import Logger
 
-EVERY = 1.0
-_CURSOR = 512
-_SEQ = 1 << 63
+WRITE_DELAY_SECONDS = 1.0
+_MAX_CURSOR_CHARS = 512
+_SEQ_LIMIT = 1 << 63
 
 
 class Position(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,16 +31,16 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
 def read_position(path: Path, boot_id: str) -> Position:
     """Return the saved position, or an empty one if the file is missing, invalid or from another boot."""
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Position)
+        saved = msgspec.json.decode(path.read_bytes(), type=Position)
     except (OSError, msgspec.MsgspecError):
-        found = Position()
-    if not boot_id or found.boot_id != boot_id:
+        saved = Position()
+    if not boot_id or saved.boot_id != boot_id:
         return Position(boot_id=boot_id)
-    plain = found.cursor.isascii() and found.cursor.isprintable() and len(found.cursor) <= _CURSOR
+    is_valid_cursor = saved.cursor.isascii() and saved.cursor.isprintable() and len(saved.cursor) <= _MAX_CURSOR_CHARS
     return Position(
         boot_id=boot_id,
-        seq=found.seq if -1 <= found.seq < _SEQ else -1,
-        cursor=found.cursor if plain else "",
+        seq=saved.seq if -1 <= saved.seq < _SEQ_LIMIT else -1,
+        cursor=saved.cursor if is_valid_cursor else "",
     )
 
 
@@ -50,15 +50,15 @@ class PositionWriter:
     `offer` never blocks. `close` writes the latest position at once and waits for that, with a deadline.
     """
 
-    def __init__(self, path: Path, log: Logger, every: float = EVERY) -> None:
+    def __init__(self, path: Path, log: Logger, every: float = WRITE_DELAY_SECONDS) -> None:
         self._path = path
         self._log = log
-        self._every = every
+        self._delay = every
         self._offered: Position | None = None
-        self._kept: Position | None = None
+        self._saved: Position | None = None
         self._dirty = threading.Event()
         self._closing = threading.Event()
-        self._failed = ""
+        self._last_error = ""
         self._thread = threading.Thread(target=self._run, name="kernel-position", daemon=True)
 
     def start(self) -> None:
@@ -81,22 +81,22 @@ class PositionWriter:
         while not closing:
             self._dirty.wait()
             self._dirty.clear()
-            ripe = self._offered
-            closing = self._closing.wait(self._every)
-            self._write(self._offered if closing else ripe)
+            delayed = self._offered
+            closing = self._closing.wait(self._delay)
+            self._write(self._offered if closing else delayed)
 
     def _write(self, offered: Position | None) -> None:
-        if offered is None or offered == self._kept:
+        if offered is None or offered == self._saved:
             return
         try:
             write_durably(self._path, msgspec.json.encode(offered))
         except OSError as error:
             why = error.strerror or str(error)
-            if why != self._failed:
+            if why != self._last_error:
                 self._log.warning("cannot save the kernel log position", path=str(self._path), why=why)
-            self._failed = why
+            self._last_error = why
             return
-        self._kept = offered
-        if self._failed:
+        self._saved = offered
+        if self._last_error:
             self._log.info("kernel log position saved again")
-        self._failed = ""
+        self._last_error = ""

@@ -28,9 +28,9 @@ from infctl_daemon.runtime.log import Logger
 DEVICE = "/dev/kmsg"
 FILE = "kernel-log.json"
 PAUSES = (1.0, 60.0)  # initial and maximum seconds before reopening
-_STEADY = 60.0  # seconds of reading after which the backoff resets
-_NOT_OURS = (errno.ENOENT, errno.EPERM, errno.EACCES)
-_END = 5.0
+_BACKOFF_RESET_SECONDS = 60.0  # seconds of reading after which the backoff resets
+_FALLBACK_ERRNOS = (errno.ENOENT, errno.EPERM, errno.EACCES)
+_STOP_WAIT_SECONDS = 5.0
 
 OnEvents = Callable[[list[GpuEvent]], None]
 
@@ -74,8 +74,8 @@ class KernelLog:
         self._posted = False
         self._armed = False
         self._up = False
-        self._since = 0.0
-        self._why = "not started"
+        self._up_since = 0.0
+        self._down_reason = "not started"
         self._source = ""
 
     @property
@@ -91,7 +91,7 @@ class KernelLog:
     @property
     def trouble(self) -> str:
         """Why the log is not being read, or ""."""
-        return "" if self.healthy else self._why or "the reader has died"
+        return "" if self.healthy else self._down_reason or "the reader has died"
 
     @property
     def source(self) -> str:
@@ -129,7 +129,7 @@ class KernelLog:
         """Deliver the remaining events and save the position, waiting a few seconds at most."""
         self._waker.wake()
         if self._thread.ident is not None:
-            await asyncio.to_thread(self._thread.join, _END)
+            await asyncio.to_thread(self._thread.join, _STOP_WAIT_SECONDS)
         if self._timer is not None:
             self._timer.cancel()
         if self._thread.is_alive():
@@ -180,24 +180,24 @@ class KernelLog:
         pause = self._pauses[0]
         try:
             while not self._waker.woken:
-                self._since = math.inf
+                self._up_since = math.inf
                 try:
-                    self._open().run(self._pipeline, self._reading)
+                    self._open().run(self._pipeline, self._on_up)
                     return
                 except SourceEnded as ended:
-                    self._failed(str(ended))
+                    self._on_failure(str(ended))
                 except OSError as error:
-                    self._failed(error.strerror or str(error))
+                    self._on_failure(error.strerror or str(error))
                 except Exception as error:
                     self._log.exception("the kernel log reader failed")
-                    self._failed(f"{type(error).__name__}: {error}")
-                if time.monotonic() - self._since >= _STEADY:
+                    self._on_failure(f"{type(error).__name__}: {error}")
+                if time.monotonic() - self._up_since >= _BACKOFF_RESET_SECONDS:
                     pause = self._pauses[0]
                 self._waker.sleep(pause)
                 pause = min(pause * 2, self._pauses[1])
         except BaseException as error:
             self._log.exception("the kernel log reader has died")
-            self._failed(f"the reader has died: {type(error).__name__}: {error}")
+            self._on_failure(f"the reader has died: {type(error).__name__}: {error}")
 
     def _open(self) -> LogSource:
         source: LogSource
@@ -205,7 +205,7 @@ class KernelLog:
             source = KmsgSource(self._path, self._waker, self._read)
         except OSError as error:
             why = f"{self._path}: {error.strerror or error}"
-            if error.errno not in _NOT_OURS or not self._journalctl or isinstance(self._path, int):
+            if error.errno not in _FALLBACK_ERRNOS or not self._journalctl or isinstance(self._path, int):
                 raise OSError(error.errno, why) from None
             program = shutil.which(self._journalctl)
             if program is None:
@@ -214,17 +214,17 @@ class KernelLog:
         self._source = source.name
         return source
 
-    def _reading(self) -> None:
-        self._since = time.monotonic()
+    def _on_up(self) -> None:
+        self._up_since = time.monotonic()
         self._up = True
-        self._why = ""
+        self._down_reason = ""
         self._log.info("reading the kernel log", source=self._source, path=str(self._path))
         self._pipeline.change(ReaderChanged(True))
 
-    def _failed(self, why: str) -> None:
-        told = not self._up and why == self._why
+    def _on_failure(self, why: str) -> None:
+        is_reported = not self._up and why == self._down_reason
         self._up = False
-        self._why = why
-        if not told:
+        self._down_reason = why
+        if not is_reported:
             self._log.warning("cannot read the kernel log; retrying", why=why)
             self._pipeline.change(ReaderChanged(False, why))

@@ -22,7 +22,7 @@ class LogSource(Protocol):
 
     name: str
 
-    def run(self, intake: LogPipeline, up: Callable[[], None]) -> None: ...
+    def run(self, pipeline: LogPipeline, on_up: Callable[[], None]) -> None: ...
 
 
 class Waker:

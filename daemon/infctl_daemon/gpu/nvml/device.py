@@ -25,7 +25,7 @@ from infctl_daemon.gpu.nvml.probes import (
 )
 
 FATAL = (LOST, RESET_REQUIRED)
-RECHECK = 600.0  # seconds until an unsupported field is retried
+RECHECK_SECONDS = 600.0  # seconds until an unsupported field is retried
 
 
 @dataclass(slots=True)
@@ -52,8 +52,8 @@ class GpuReader:
         """Return the UUID, or "". Raises NvmlCallError if the GPU is lost or needs a reset."""
         try:
             self._values["uuid"] = str(call(self.nv, lambda: self.nv.nvmlDeviceGetUUID(self.handle)))
-        except NvmlCallError as refused:
-            if refused.code in FATAL:
+        except NvmlCallError as error:
+            if error.code in FATAL:
                 raise
         return self.uuid
 
@@ -64,8 +64,8 @@ class GpuReader:
             for probe in PROBES:
                 if self._is_due(probe.fields[0], now, full):
                     self._query(probe, now)
-        except NvmlCallError as refused:
-            return GpuSample(self.index, self.pci, self.uuid, self.name, error=refused.code)
+        except NvmlCallError as error:
+            return GpuSample(self.index, self.pci, self.uuid, self.name, error=error.code)
         return GpuSample(self.index, self.pci, **self._values, missing=dict(self._missing))
 
     def _is_due(self, name: str, now: float, full: bool) -> bool:
@@ -75,49 +75,49 @@ class GpuReader:
 
     def _query(self, probe: Probe, now: float) -> None:
         try:
-            values = call(self.nv, lambda: probe.ask(self.nv, self.handle))
-        except NvmlCallError as refused:
+            values = call(self.nv, lambda: probe.query(self.nv, self.handle))
+        except NvmlCallError as error:
             for name in probe.fields:
-                self._refuse(name, refused, now, probe.every)
+                self._mark_missing(name, error, now, probe.interval)
             return
         for name, value in zip(probe.fields, values, strict=True):
-            self._store(name, value, now, probe.every)
+            self._store(name, value, now, probe.interval)
 
     def _query_fields(self, now: float, full: bool) -> None:
         due = [probe for probe in FIELDS if self._is_due(probe.field, now, full)]
-        ids = [one for probe in due for one in probe.ids]
+        ids = [field_id for probe in due for field_id in probe.ids]
         try:
             answers = call(self.nv, lambda: self.nv.nvmlDeviceGetFieldValues(self.handle, ids)) if ids else ()
-        except NvmlCallError as refused:
+        except NvmlCallError as error:
             for probe in due:
-                self._refuse(probe.field, refused, now, probe.every)
+                self._mark_missing(probe.field, error, now, probe.interval)
             return
         by_id = dict(zip(ids, answers, strict=True))
         for probe in due:
             parts = []
-            first = None
-            for one in probe.ids:
+            first_error = None
+            for field_id in probe.ids:
                 try:
-                    parts.append(field_value(by_id[one]))
-                except NvmlCallError as refused:
-                    first = first or refused
-                    if refused.code in FATAL:
+                    parts.append(field_value(by_id[field_id]))
+                except NvmlCallError as error:
+                    first_error = first_error or error
+                    if error.code in FATAL:
                         raise
             if parts:
-                self._store(probe.field, probe.read(sum(parts)), now, probe.every)
-            elif first:
-                self._refuse(probe.field, first, now, probe.every)
+                self._store(probe.field, probe.read(sum(parts)), now, probe.interval)
+            elif first_error:
+                self._mark_missing(probe.field, first_error, now, probe.interval)
 
-    def _store(self, name: str, value: Any, now: float, every: float) -> None:
+    def _store(self, name: str, value: Any, now: float, interval: float) -> None:
         self._values[name] = value
         self._missing.pop(name, None)
-        self._due[name] = now + every
+        self._due[name] = now + interval
 
-    def _refuse(self, name: str, refused: NvmlCallError, now: float, every: float) -> None:
+    def _mark_missing(self, name: str, error: NvmlCallError, now: float, interval: float) -> None:
         """Mark a field as missing, or re-raise an error that affects the whole GPU."""
-        if refused.code in FATAL:
-            raise refused
+        if error.code in FATAL:
+            raise error
         if name not in ("uuid", "name"):  # a handle's GPU never changes, so keep its identity
             self._values[name] = None
-        self._missing[name] = code_name(refused.code) if refused.code else "UNREADABLE"
-        self._due[name] = now + (RECHECK if refused.code in (UNSUPPORTED, NO_FUNCTION) else every)
+        self._missing[name] = code_name(error.code) if error.code else "UNREADABLE"
+        self._due[name] = now + (RECHECK_SECONDS if error.code in (UNSUPPORTED, NO_FUNCTION) else interval)

@@ -68,18 +68,18 @@ class NvmlMonitor:
         self._up: bool | None = None
         self._child: NvmlProcess | None = None
         self._stuck_children: list[NvmlProcess] = []
-        self._over: asyncio.Future[None] | None = None
+        self._child_done: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._phase = ""
-        self._again = BACKOFF_MIN
+        self._backoff = BACKOFF_MIN
         self._exit_expected = False  # the child has reported the error that it will exit for
-        self._asked = self._answered = 0
-        self._once_more: set[str] | None = None
+        self._requests_sent = self._requests_answered = 0
+        self._queued_pcis: set[str] | None = None
         self._paused_until = 0.0
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()  # there is no child
         self._idle.set()
-        self._said: dict[str, str] = {}
+        self._last_logged: dict[str, str] = {}
 
     @property
     def pid(self) -> int:
@@ -95,10 +95,10 @@ class NvmlMonitor:
 
         Never waits. A request made while another is pending is sent after it.
         """
-        if self._child is None or self._asked > self._answered:
-            self._once_more = (self._once_more or set()) | set(pcis)
+        if self._child is None or self._requests_sent > self._requests_answered:
+            self._queued_pcis = (self._queued_pcis or set()) | set(pcis)
         elif self._child.send(sample_request_line(pcis)):
-            self._asked += 1
+            self._requests_sent += 1
             if self._phase == "sample":
                 self._arm("sample", self._sample_deadline, sooner=True)
 
@@ -112,7 +112,7 @@ class NvmlMonitor:
         self._paused_until = time.monotonic() + min(seconds, MAX_PAUSE) if seconds > 0 else 0.0
         self._wake.set()
         if seconds > 0 and self._child is not None:
-            self._down(f"paused for {seconds:.0f} s")
+            self._mark_down(f"paused for {seconds:.0f} s")
             self._finish()
 
     async def let_go(self, seconds: float) -> None:
@@ -128,7 +128,7 @@ class NvmlMonitor:
             while True:
                 await self._run_child()
                 self.restarts += 1
-                wait, self._again = self._again, min(self._again * 2, BACKOFF_MAX)
+                wait, self._backoff = self._backoff, min(self._backoff * 2, BACKOFF_MAX)
                 await asyncio.sleep(wait)
                 await self._wait_for_slot()
         finally:
@@ -140,31 +140,35 @@ class NvmlMonitor:
         """Wait until another child may be started."""
         while True:
             self._stuck_children = [child for child in self._stuck_children if not child.gone]
-            left = self._paused_until - time.monotonic()
-            if len(self._stuck_children) < MAX_CHILDREN and left <= 0:
+            pause_left = self._paused_until - time.monotonic()
+            if len(self._stuck_children) < MAX_CHILDREN and pause_left <= 0:
                 return
             self._wake.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(left if left > 0 else BACKOFF_MAX):
+                async with asyncio.timeout(pause_left if pause_left > 0 else BACKOFF_MAX):
                     await self._wake.wait()
 
     async def _run_child(self) -> None:
-        self._over = asyncio.get_running_loop().create_future()
-        self._asked = self._answered = 0
+        self._child_done = asyncio.get_running_loop().create_future()
+        self._requests_sent = self._requests_answered = 0
         self._exit_expected = False
         self.events_why = ""
         try:
             self._child = NvmlProcess(
-                self._argv, self._env, on_line=self._line, on_end=self._ended, on_protocol_error=self._protocol_error
+                self._argv,
+                self._env,
+                on_line=self._on_line,
+                on_end=self._on_exit,
+                on_protocol_error=self._on_protocol_error,
             )
         except OSError as error:
-            self._down(f"the NVML child cannot be started: {error}")
+            self._mark_down(f"the NVML child cannot be started: {error}")
             return
         child = self._child
         self._idle.clear()
         self._arm("init", self._init_deadline)
         try:
-            await self._over
+            await self._child_done
             child.kill()
             if not await child.ended(KILL_WAIT):
                 self._log_change("undying", "an NVML child survived SIGKILL", where=child.where())
@@ -178,40 +182,42 @@ class NvmlMonitor:
             child.leave()
             self._idle.set()
 
-    def _line(self, raw: bytes) -> None:
-        if self._over is None or self._over.done():
+    def _on_line(self, raw: bytes) -> None:
+        if self._child_done is None or self._child_done.done():
             return
         try:
             line = decode(raw)
         except BadLine as bad:
-            self._protocol_error(str(bad))
+            self._on_protocol_error(str(bad))
             return
         match line:
             case InitLine(error=0):
                 self._arm("sample", self._sample_deadline)
             case InitLine(error, text):
-                self._answer(NodeSample(time.time(), error=error, error_text=text))
+                self._publish_sample(NodeSample(time.time(), error=error, error_text=text))
             case SampleLine(sample, asks):
-                self._sampled(sample, asks)
+                self._on_sample(sample, asks)
             case EventLine(event):
                 self._notify(event)
             case EventsLine(_, why):
                 self.events_why = why
                 self._log_change("events", why or "NVML events are available again")
 
-    def _sampled(self, sample: NodeSample, asks: int) -> None:
-        self._answered = min(asks, self._asked)
+    def _on_sample(self, sample: NodeSample, asks: int) -> None:
+        self._requests_answered = min(asks, self._requests_sent)
         if sample.error == 0:
-            self._again = BACKOFF_MIN
-        until_next = max(self._interval - sample.took_ms / 1e3, 0.0) if self._answered == self._asked else 0.0
+            self._backoff = BACKOFF_MIN
+        until_next = (
+            max(self._interval - sample.took_ms / 1e3, 0.0) if self._requests_answered == self._requests_sent else 0.0
+        )
         self._arm("sample", until_next + self._sample_deadline)
-        if self._once_more is not None and self._answered == self._asked:
-            pcis = self._once_more
-            self._once_more = None
+        if self._queued_pcis is not None and self._requests_answered == self._requests_sent:
+            pcis = self._queued_pcis
+            self._queued_pcis = None
             self.request_sample(pcis)
-        self._answer(sample)
+        self._publish_sample(sample)
 
-    def _answer(self, sample: NodeSample) -> None:
+    def _publish_sample(self, sample: NodeSample) -> None:
         self.last = sample
         self._last_at = time.monotonic()
         self._exit_expected = bool(sample.error)
@@ -230,7 +236,7 @@ class NvmlMonitor:
             return
         self._disarm()
         self._phase = phase
-        self._timer = loop.call_later(seconds, self._missed, phase)
+        self._timer = loop.call_later(seconds, self._on_deadline, phase)
 
     def _disarm(self) -> None:
         if self._timer is not None:
@@ -238,7 +244,7 @@ class NvmlMonitor:
         self._timer = None
         self._phase = ""
 
-    def _missed(self, phase: str) -> None:
+    def _on_deadline(self, phase: str) -> None:
         self._disarm()
         if self._child is None:
             return
@@ -249,27 +255,29 @@ class NvmlMonitor:
         self._notify(DriverSilent(phase, deadline, where))
         self._finish()
 
-    def _protocol_error(self, why: str) -> None:
-        if self._over is not None and not self._over.done():
-            self._down(f"invalid output from the NVML child: {why}")
+    def _on_protocol_error(self, why: str) -> None:
+        if self._child_done is not None and not self._child_done.done():
+            self._mark_down(f"invalid output from the NVML child: {why}")
             self._finish()
 
-    def _ended(self, how: str) -> None:
+    def _on_exit(self, exit_status: str) -> None:
         self._wake.set()
         child = self._child
-        over = self._over
-        if child is None or over is None or over.done() or not child.gone:
+        child_done = self._child_done
+        if child is None or child_done is None or child_done.done() or not child.gone:
             return
         if not self._exit_expected:
-            self._down(f"the NVML child exited: {how}{': ' + child.stderr_tail[-300:] if child.stderr_tail else ''}")
+            self._mark_down(
+                f"the NVML child exited: {exit_status}{': ' + child.stderr_tail[-300:] if child.stderr_tail else ''}"
+            )
         self._finish()
 
     def _finish(self) -> None:
         self._disarm()
-        if self._over is not None and not self._over.done():
-            self._over.set_result(None)
+        if self._child_done is not None and not self._child_done.done():
+            self._child_done.set_result(None)
 
-    def _down(self, why: str) -> None:
+    def _mark_down(self, why: str) -> None:
         self._log_change("down", why)
         if self._up is not False:
             self._up = False
@@ -277,6 +285,6 @@ class NvmlMonitor:
 
     def _log_change(self, topic: str, message: str, **fields: object) -> None:
         """Log the message if it changed for this topic."""
-        if self._said.get(topic, "") != message:
-            self._said[topic] = message
+        if self._last_logged.get(topic, "") != message:
+            self._last_logged[topic] = message
             self._log.warning(message or "NVML is responding again", topic=f"nvml-{topic}", **fields)

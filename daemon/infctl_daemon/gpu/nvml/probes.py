@@ -21,14 +21,14 @@ _INVALID_ARGUMENT = 2
 _NOT_FOUND = 6
 _CORRUPTED_INFOROM = 14
 _OTHER_VERSION = 25
-SLOW = 60.0
-RARE = 600.0
+SLOW_SECONDS = 60.0
+RARE_SECONDS = 600.0
 MAX_OWNERS = 256
 MAX_LINKS = 36
 _MAX_INSTANCES = 16
 _SENSOR_GPU, _THRESHOLD_SLOWDOWN = 0, 1  # nvml.h
 
-_WORDS = {
+_CODE_NAMES = {
     1: "UNINITIALIZED",
     2: "INVALID_ARGUMENT",
     3: NOT_SUPPORTED,
@@ -56,7 +56,7 @@ _MEMBERS = ("dVal", "uiVal", "ulVal", "ullVal", "sllVal", "siVal", "usVal")
 
 def code_name(code: int) -> str:
     """Return the name of an NVML return code."""
-    return _WORDS.get(code, f"NVML_{code}")
+    return _CODE_NAMES.get(code, f"NVML_{code}")
 
 
 class NvmlCallError(Exception):
@@ -79,42 +79,42 @@ def call(nv: Any, function: Callable[[], Any]) -> Any:
         raise NvmlCallError(0) from None
 
 
-def _memory(nv: Any, gpu: Any) -> tuple[int, int]:
+def _read_memory(nv: Any, gpu: Any) -> tuple[int, int]:
     try:  # v2 does not count the driver's reserved memory as used
         info = call(nv, lambda: nv.nvmlDeviceGetMemoryInfo(gpu, nv.nvmlMemory_v2))
-    except NvmlCallError as refused:
-        if refused.code not in (NO_FUNCTION, _OTHER_VERSION):
+    except NvmlCallError as error:
+        if error.code not in (NO_FUNCTION, _OTHER_VERSION):
             raise
         info = nv.nvmlDeviceGetMemoryInfo(gpu)
     return info.total, info.used
 
 
-def _owners(nv: Any, gpu: Any) -> tuple[tuple[Owner, ...]]:
-    found = nv.nvmlDeviceGetComputeRunningProcesses_v3(gpu)
-    return (tuple(Owner(int(one.pid), one.usedGpuMemory) for one in found[:MAX_OWNERS]),)
+def _read_owners(nv: Any, gpu: Any) -> tuple[tuple[Owner, ...]]:
+    processes = nv.nvmlDeviceGetComputeRunningProcesses_v3(gpu)
+    return (tuple(Owner(int(process.pid), process.usedGpuMemory) for process in processes[:MAX_OWNERS]),)
 
 
-def _rows(nv: Any, gpu: Any) -> tuple[int, int, bool, bool]:
+def _read_remapped_rows(nv: Any, gpu: Any) -> tuple[int, int, bool, bool]:
     corrected, uncorrected, pending, failed = nv.nvmlDeviceGetRemappedRows(gpu)
     return corrected, uncorrected, bool(pending), bool(failed)
 
 
-def _temperature(nv: Any, gpu: Any) -> tuple[int]:
+def _read_temperature(nv: Any, gpu: Any) -> tuple[int]:
     try:
         return (call(nv, lambda: nv.nvmlDeviceGetTemperatureV(gpu, _SENSOR_GPU)),)
-    except NvmlCallError as refused:
-        if refused.code not in (NO_FUNCTION, _OTHER_VERSION):
+    except NvmlCallError as error:
+        if error.code not in (NO_FUNCTION, _OTHER_VERSION):
             raise
         return (nv.nvmlDeviceGetTemperature(gpu, _SENSOR_GPU),)
 
 
-def _links(nv: Any, gpu: Any) -> tuple[int, int]:
+def _read_nvlinks(nv: Any, gpu: Any) -> tuple[int, int]:
     count = up = 0
     for link in range(MAX_LINKS):
         try:
             state = call(nv, lambda link=link: nv.nvmlDeviceGetNvLinkState(gpu, link))  # type: ignore[misc]
-        except NvmlCallError as refused:
-            if refused.code in (_INVALID_ARGUMENT, UNSUPPORTED) and (count or refused.code == _INVALID_ARGUMENT):
+        except NvmlCallError as error:
+            if error.code in (_INVALID_ARGUMENT, UNSUPPORTED) and (count or error.code == _INVALID_ARGUMENT):
                 break
             raise
         count = count + 1
@@ -144,55 +144,59 @@ class _FabricV3(_FabricV2):
     _fields_ = (("summary", ctypes.c_uint8),)
 
 
-def _fabric(nv: Any, gpu: Any) -> tuple[int, int, int, int]:
+def _read_fabric(nv: Any, gpu: Any) -> tuple[int, int, int, int]:
     """Read the newest structure that the driver knows. What an older one lacks is 0, as if unsupported."""
     for version, layout in ((3, _FabricV3), (2, _FabricV2)):
         info = layout(version=version << 24 | ctypes.sizeof(layout))
         try:
             call(nv, partial(lambda out: nv.nvmlDeviceGetGpuFabricInfoV(gpu, out), ctypes.byref(info)))
-        except NvmlCallError as refused:
-            if refused.code not in (_INVALID_ARGUMENT, _OTHER_VERSION, NO_FUNCTION):
+        except NvmlCallError as error:
+            if error.code not in (_INVALID_ARGUMENT, _OTHER_VERSION, NO_FUNCTION):
                 raise
         else:
             return info.state, info.status, info.mask, getattr(info, "summary", 0)
-    first = _FabricV1()
-    nv.nvmlDeviceGetGpuFabricInfo(gpu, ctypes.byref(first))
-    return first.state, first.status, 0, 0
+    info_v1 = _FabricV1()
+    nv.nvmlDeviceGetGpuFabricInfo(gpu, ctypes.byref(info_v1))
+    return info_v1.state, info_v1.status, 0, 0
 
 
-def _optional(nv: Any, function: Callable[[], Any], *absent: int) -> Any:
+def _call_optional(nv: Any, function: Callable[[], Any], *absent: int) -> Any:
     """Return the result, or None for one of these return codes."""
     try:
         return call(nv, function)
-    except NvmlCallError as refused:
-        if refused.code not in absent:
+    except NvmlCallError as error:
+        if error.code not in absent:
             raise
         return None
 
 
-def _numa(nv: Any, gpu: Any) -> tuple[bool]:
-    node = _optional(nv, lambda: nv.nvmlDeviceGetNumaNodeId(gpu), UNSUPPORTED)
+def _read_numa(nv: Any, gpu: Any) -> tuple[bool]:
+    node = _call_optional(nv, lambda: nv.nvmlDeviceGetNumaNodeId(gpu), UNSUPPORTED)
     return (node is not None and node >= 0,)
 
 
-def _mig(nv: Any, gpu: Any) -> tuple[bool, tuple[MigInstance, ...]]:
+def _read_mig(nv: Any, gpu: Any) -> tuple[bool, tuple[MigInstance, ...]]:
     if not nv.nvmlDeviceGetMigMode(gpu)[0]:
         return False, ()
-    found = []
+    instances = []
     for index in range(min(nv.nvmlDeviceGetMaxMigDeviceCount(gpu), _MAX_INSTANCES)):
-        part = _optional(nv, partial(nv.nvmlDeviceGetMigDeviceHandleByIndex, gpu, index), _NOT_FOUND, _NO_PERMISSION)
-        if part is not None:
-            memory = _optional(nv, partial(_memory, nv, part), UNSUPPORTED, _NO_PERMISSION)
-            owners = _optional(nv, partial(_owners, nv, part), UNSUPPORTED, _NO_PERMISSION)
-            found.append(MigInstance(str(nv.nvmlDeviceGetUUID(part)), memory and memory[1], owners and owners[0]))
-    return True, tuple(found)
+        instance = _call_optional(
+            nv, partial(nv.nvmlDeviceGetMigDeviceHandleByIndex, gpu, index), _NOT_FOUND, _NO_PERMISSION
+        )
+        if instance is not None:
+            memory = _call_optional(nv, partial(_read_memory, nv, instance), UNSUPPORTED, _NO_PERMISSION)
+            owners = _call_optional(nv, partial(_read_owners, nv, instance), UNSUPPORTED, _NO_PERMISSION)
+            instances.append(
+                MigInstance(str(nv.nvmlDeviceGetUUID(instance)), memory and memory[1], owners and owners[0])
+            )
+    return True, tuple(instances)
 
 
-def _inforom(nv: Any, gpu: Any) -> tuple[bool]:
+def _validate_inforom(nv: Any, gpu: Any) -> tuple[bool]:
     try:
         call(nv, lambda: nv.nvmlDeviceValidateInforom(gpu))
-    except NvmlCallError as refused:
-        if refused.code != _CORRUPTED_INFOROM:
+    except NvmlCallError as error:
+        if error.code != _CORRUPTED_INFOROM:
             raise
         return (False,)
     return (True,)
@@ -203,34 +207,34 @@ class Probe:
     """One call, the fields it fills, and the seconds its result is cached (0: never)."""
 
     fields: tuple[str, ...]
-    ask: Callable[[Any, Any], tuple[Any, ...]]
-    every: float = 0.0
+    query: Callable[[Any, Any], tuple[Any, ...]]
+    interval: float = 0.0
 
 
 PROBES = (
-    Probe(("rows_corrected", "rows_uncorrected", "rows_pending", "rows_failed"), _rows),
-    Probe(("memory_total", "memory_used"), _memory),
-    Probe(("owners",), _owners),
+    Probe(("rows_corrected", "rows_uncorrected", "rows_pending", "rows_failed"), _read_remapped_rows),
+    Probe(("memory_total", "memory_used"), _read_memory),
+    Probe(("owners",), _read_owners),
     Probe(("clock_reasons",), lambda nv, gpu: (nv.nvmlDeviceGetCurrentClocksEventReasons(gpu),)),
-    Probe(("temperature",), _temperature),
+    Probe(("temperature",), _read_temperature),
     Probe(("power",), lambda nv, gpu: (nv.nvmlDeviceGetPowerUsage(gpu),)),
-    Probe(("uuid",), lambda nv, gpu: (str(nv.nvmlDeviceGetUUID(gpu)),), SLOW),
-    Probe(("fabric_state", "fabric_status", "fabric_health", "fabric_summary"), _fabric, SLOW),
-    Probe(("nvlinks", "nvlinks_up"), _links, SLOW),
-    Probe(("pcie_width",), lambda nv, gpu: (nv.nvmlDeviceGetCurrPcieLinkWidth(gpu),), SLOW),
-    Probe(("ecc_mode",), lambda nv, gpu: (bool(nv.nvmlDeviceGetEccMode(gpu)[0]),), SLOW),
-    Probe(("persistence",), lambda nv, gpu: (bool(nv.nvmlDeviceGetPersistenceMode(gpu)),), SLOW),
-    Probe(("mig", "mig_instances"), _mig),
-    Probe(("power_limit",), lambda nv, gpu: (nv.nvmlDeviceGetEnforcedPowerLimit(gpu),), SLOW),
-    Probe(("name",), lambda nv, gpu: (str(nv.nvmlDeviceGetName(gpu)),), RARE),
-    Probe(("pcie_width_max",), lambda nv, gpu: (nv.nvmlDeviceGetMaxPcieLinkWidth(gpu),), RARE),
+    Probe(("uuid",), lambda nv, gpu: (str(nv.nvmlDeviceGetUUID(gpu)),), SLOW_SECONDS),
+    Probe(("fabric_state", "fabric_status", "fabric_health", "fabric_summary"), _read_fabric, SLOW_SECONDS),
+    Probe(("nvlinks", "nvlinks_up"), _read_nvlinks, SLOW_SECONDS),
+    Probe(("pcie_width",), lambda nv, gpu: (nv.nvmlDeviceGetCurrPcieLinkWidth(gpu),), SLOW_SECONDS),
+    Probe(("ecc_mode",), lambda nv, gpu: (bool(nv.nvmlDeviceGetEccMode(gpu)[0]),), SLOW_SECONDS),
+    Probe(("persistence",), lambda nv, gpu: (bool(nv.nvmlDeviceGetPersistenceMode(gpu)),), SLOW_SECONDS),
+    Probe(("mig", "mig_instances"), _read_mig),
+    Probe(("power_limit",), lambda nv, gpu: (nv.nvmlDeviceGetEnforcedPowerLimit(gpu),), SLOW_SECONDS),
+    Probe(("name",), lambda nv, gpu: (str(nv.nvmlDeviceGetName(gpu)),), RARE_SECONDS),
+    Probe(("pcie_width_max",), lambda nv, gpu: (nv.nvmlDeviceGetMaxPcieLinkWidth(gpu),), RARE_SECONDS),
     Probe(
         ("temperature_slowdown",),
         lambda nv, gpu: (nv.nvmlDeviceGetTemperatureThreshold(gpu, _THRESHOLD_SLOWDOWN),),
-        RARE,
+        RARE_SECONDS,
     ),
-    Probe(("numa",), _numa, RARE),
-    Probe(("inforom",), _inforom, RARE),
+    Probe(("numa",), _read_numa, RARE_SECONDS),
+    Probe(("inforom",), _validate_inforom, RARE_SECONDS),
 )
 
 
@@ -243,7 +247,7 @@ class FieldProbe:
 
     field: str
     ids: tuple[int | tuple[int, int], ...]
-    every: float = 0.0
+    interval: float = 0.0
     read: Callable[[int], int | bool] = int
 
 
@@ -255,12 +259,12 @@ FIELDS = (
     FieldProbe("recovery_action", (230,)),  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION
     FieldProbe("ecc_volatile_corrected", (3,)),
     FieldProbe("ecc_volatile_uncorrected", (4,)),
-    FieldProbe("ecc_aggregate_corrected", (5,), SLOW),
-    FieldProbe("ecc_aggregate_uncorrected", (6,), SLOW),
-    FieldProbe("retired_pages", (29, 30), SLOW),
-    FieldProbe("retired_pending", (31,), SLOW, bool),
-    FieldProbe("nvlink_errors", (38, 45, 52, 59, *_RECOVERIES), SLOW),
-    FieldProbe("pcie_replays", (94,), SLOW),
+    FieldProbe("ecc_aggregate_corrected", (5,), SLOW_SECONDS),
+    FieldProbe("ecc_aggregate_uncorrected", (6,), SLOW_SECONDS),
+    FieldProbe("retired_pages", (29, 30), SLOW_SECONDS),
+    FieldProbe("retired_pending", (31,), SLOW_SECONDS, bool),
+    FieldProbe("nvlink_errors", (38, 45, 52, 59, *_RECOVERIES), SLOW_SECONDS),
+    FieldProbe("pcie_replays", (94,), SLOW_SECONDS),
 )
 
 

@@ -19,17 +19,19 @@ from infctl_daemon.proc import procfs, stuck
 from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.spawn import exit_text
 
-_PART = 1 << 16
+_READ_BYTES = 1 << 16
 _LAST_READS = 64  # of output left in the pipe after the child exits
-_TAIL = 2048  # bytes of its standard error
+_STDERR_TAIL_BYTES = 2048  # bytes of its standard error
 # the child inherits nothing that could be a secret
 _INHERITED = ("PATH", "LANG", "LC_ALL", "TZ", "HOME", "VIRTUAL_ENV", "INFCTL_NVML_STUB")
-_FAMILIES = ("LD_", "PYTHON", "NVIDIA_")
+_INHERITED_PREFIXES = ("LD_", "PYTHON", "NVIDIA_")
 _unreaped: list[subprocess.Popen[bytes]] = []  # kept referenced to avoid a ResourceWarning
 
 
-def child_env(own: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in own.items() if name in _INHERITED or name.startswith(_FAMILIES)}
+def child_env(parent_env: Mapping[str, str]) -> dict[str, str]:
+    return {
+        name: value for name, value in parent_env.items() if name in _INHERITED or name.startswith(_INHERITED_PREFIXES)
+    }
 
 
 class NvmlProcess:
@@ -51,7 +53,7 @@ class NvmlProcess:
         self._on_end = on_end
         self._on_protocol_error = on_protocol_error
         self._loop = asyncio.get_running_loop()
-        self._rest = bytearray()
+        self._partial_line = bytearray()
         self._tail = b""
         self._killed = False
         self._gone = asyncio.Event()
@@ -79,11 +81,11 @@ class NvmlProcess:
             self._close_pipes()
             _unreaped.append(self._popen)
             raise
-        seen = procfs.stat(self._popen.pid)
-        self.ident = seen.ident if seen else ProcessId(self._popen.pid, 0)
-        self._loop.add_reader(self._fds[1], self._readable)
+        stat = procfs.stat(self._popen.pid)
+        self.ident = stat.ident if stat else ProcessId(self._popen.pid, 0)
+        self._loop.add_reader(self._fds[1], self._read_stdout)
         self._loop.add_reader(self._fds[2], self._read_stderr)
-        self._loop.add_reader(self._pidfd, self._ended)
+        self._loop.add_reader(self._pidfd, self._on_exit)
 
     @property
     def gone(self) -> bool:
@@ -96,8 +98,8 @@ class NvmlProcess:
 
     def where(self) -> str:
         """Describe where in the kernel it is waiting, or return ""."""
-        found = stuck.examine(self.ident, "nvml child")
-        return found.text if found else ""
+        wait = stuck.examine(self.ident, "nvml child")
+        return wait.text if wait else ""
 
     def send(self, line: bytes) -> bool:
         """Send a command. Return False if the child is gone or not reading."""
@@ -134,43 +136,43 @@ class NvmlProcess:
             os.close(self._pidfd)
             self._pidfd = -1
 
-    def _readable(self) -> bool:
+    def _read_stdout(self) -> bool:
         try:
-            part = os.read(self._fds[1], _PART) if self._fds else b""
+            chunk = os.read(self._fds[1], _READ_BYTES) if self._fds else b""
         except BlockingIOError:
             return False
         except OSError:
-            part = b""
-        if not part:
+            chunk = b""
+        if not chunk:
             if self._fds:
                 self._loop.remove_reader(self._fds[1])
             return False
-        *lines, rest = (self._rest + part).split(b"\n")
+        *lines, rest = (self._partial_line + chunk).split(b"\n")
         for line in lines:
             if self._fds:  # a line's handler may have closed the pipes
                 self._on_line(bytes(line))
-        self._rest = rest
+        self._partial_line = rest
         if len(rest) > MAX_LINE and self._fds:
-            self._rest = bytearray()
+            self._partial_line = bytearray()
             self._on_protocol_error(f"a line of more than {MAX_LINE} bytes")
         return True
 
     def _read_stderr(self) -> None:
         try:
-            part = os.read(self._fds[2], _PART)
+            chunk = os.read(self._fds[2], _READ_BYTES)
         except OSError:
-            part = b""
-        if part:
-            self._tail = (self._tail + part)[-_TAIL:]
+            chunk = b""
+        if chunk:
+            self._tail = (self._tail + chunk)[-_STDERR_TAIL_BYTES:]
         elif self._fds:
             self._loop.remove_reader(self._fds[2])
 
-    def _ended(self) -> None:
+    def _on_exit(self) -> None:
         status = self._popen.poll()
         if status is None:
             return
         for _ in range(_LAST_READS):
-            if not self._readable():
+            if not self._read_stdout():
                 break
         if self._fds:
             self._read_stderr()

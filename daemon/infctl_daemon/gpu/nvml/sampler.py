@@ -46,32 +46,32 @@ class GpuSlot:
     def sample(self, nv: Any, now: float, *, full: bool) -> GpuSample:
         if self.reader is None:
             if now < self.retry_at and not full:
-                return self.bare()
+                return self.empty_sample()
             try:
                 self.open(nv)
-            except NvmlCallError as refused:
-                self._lose(refused.code, now)
-                return self.bare()
+            except NvmlCallError as error:
+                self._mark_lost(error.code, now)
+                return self.empty_sample()
         assert self.reader is not None
-        seen = self.reader.sample(now, full=full)
-        self.uuid, self.name = seen.uuid or self.uuid, seen.name or self.name
-        if self.error == RESET_REQUIRED and not seen.error:
+        sample = self.reader.sample(now, full=full)
+        self.uuid, self.name = sample.uuid or self.uuid, sample.name or self.name
+        if self.error == RESET_REQUIRED and not sample.error:
             self.reader = None  # a handle from before the reset may be stale
             self.retry_at = now
-        self.error = seen.error
-        if seen.error == LOST:
-            self._lose(LOST, now)
-        elif not seen.error:
+        self.error = sample.error
+        if sample.error == LOST:
+            self._mark_lost(LOST, now)
+        elif not sample.error:
             self.retry_wait = RETRY
-        return self.bare() if seen.error else seen
+        return self.empty_sample() if sample.error else sample
 
-    def _lose(self, code: int, now: float) -> None:
+    def _mark_lost(self, code: int, now: float) -> None:
         self.reader = None
         self.error = code or _UNKNOWN
         self.retry_at = now + self.retry_wait
         self.retry_wait = min(self.retry_wait * 2, RETRY_MAX)
 
-    def bare(self, missing: dict[str, str] | None = None) -> GpuSample:
+    def empty_sample(self, missing: dict[str, str] | None = None) -> GpuSample:
         return GpuSample(self.index, self.pci, self.uuid, self.name, self.error, missing=missing or {})
 
 
@@ -84,8 +84,8 @@ class HostSampler:
     library: str = ""
     slots: list[GpuSlot] = field(default_factory=list)
     handles: tuple[GpuReader, ...] = ()
-    _quiet: dict[str, float] = field(default_factory=dict)
-    _unknown: int = 0
+    _quiet_until: dict[str, float] = field(default_factory=dict)
+    _unknown_errors: int = 0
 
     def begin(self) -> None:
         """Read the driver and library versions. One that is unavailable stays ""."""
@@ -97,45 +97,45 @@ class HostSampler:
 
     def keep_quiet(self, pci: str, seconds: float) -> None:
         """Skip the GPU for `seconds`; 0 resumes sampling."""
-        self._quiet.pop(pci, None)
-        if seconds > 0 and len(self._quiet) < MAX_GPUS:
-            self._quiet[pci] = time.monotonic() + min(seconds, MAX_QUIET)
+        self._quiet_until.pop(pci, None)
+        if seconds > 0 and len(self._quiet_until) < MAX_GPUS:
+            self._quiet_until[pci] = time.monotonic() + min(seconds, MAX_QUIET)
 
     def sample(self, named: Collection[str] = ()) -> NodeSample:
         """Sample every GPU. Those in `named` are read in full, even during a quiet period."""
         at = time.time()
         now = time.monotonic()
-        error = self._count(now)
-        gpus = () if error else tuple(self._one(slot, now, named) for slot in self.slots)
+        error = self._update_slots(now)
+        gpus = () if error else tuple(self._sample_slot(slot, now, named) for slot in self.slots)
         if not error:
-            self._publish()
-        took = (time.monotonic() - now) * 1e3
+            self._update_handles()
+        took_ms = (time.monotonic() - now) * 1e3
         return NodeSample(
-            at, took, self.driver, self.library, error, f"count: {code_name(error)}" if error else "", gpus
+            at, took_ms, self.driver, self.library, error, f"count: {code_name(error)}" if error else "", gpus
         )
 
     def needs_new_process(self, sample: NodeSample) -> bool:
-        self._unknown = self._unknown + 1 if sample.error == _UNKNOWN else 0
-        return sample.error in NEEDS_NEW_PROCESS or self._unknown >= _MAX_UNKNOWN
+        self._unknown_errors = self._unknown_errors + 1 if sample.error == _UNKNOWN else 0
+        return sample.error in NEEDS_NEW_PROCESS or self._unknown_errors >= _MAX_UNKNOWN
 
-    def _count(self, now: float) -> int:
+    def _update_slots(self, now: float) -> int:
         """Reset the slots if the GPU count has changed. Return an NVML error code, or 0."""
         try:
             count = min(int(call(self.nv, self.nv.nvmlDeviceGetCount)), MAX_GPUS)
-        except NvmlCallError as refused:
-            return refused.code or _UNKNOWN
+        except NvmlCallError as error:
+            return error.code or _UNKNOWN
         if count != len(self.slots):
             self.slots = [GpuSlot(index) for index in range(count)]
         return 0
 
-    def _one(self, slot: GpuSlot, now: float, named: Collection[str]) -> GpuSample:
-        if slot.pci in self._quiet and slot.pci not in named:
-            if now < self._quiet[slot.pci]:
-                return slot.bare({"all": "QUIET"})
-            del self._quiet[slot.pci]
+    def _sample_slot(self, slot: GpuSlot, now: float, named: Collection[str]) -> GpuSample:
+        if slot.pci in self._quiet_until and slot.pci not in named:
+            if now < self._quiet_until[slot.pci]:
+                return slot.empty_sample({"all": "QUIET"})
+            del self._quiet_until[slot.pci]
         return slot.sample(self.nv, now, full=slot.pci in named)
 
-    def _publish(self) -> None:
+    def _update_handles(self) -> None:
         readers = tuple(slot.reader for slot in self.slots if slot.reader is not None)
         same = len(readers) == len(self.handles) and all(a is b for a, b in zip(readers, self.handles, strict=True))
         if not same:

@@ -37,14 +37,14 @@ class SimulatedGpus:
         self._notify = notify
         self._count = count
         self._interval = interval
-        self._asked = asyncio.Event()
+        self._sample_requested = asyncio.Event()
         self.last: NodeSample | None = None
 
     def age(self) -> float:
         return time.time() - self.last.at if self.last is not None else float("inf")
 
     def request_sample(self, pcis: Iterable[str] = ()) -> None:
-        self._asked.set()
+        self._sample_requested.set()
 
     def quiet(self, pci: str, seconds: float) -> None:
         """Do nothing: a simulated GPU cannot hang."""
@@ -59,11 +59,11 @@ class SimulatedGpus:
         """Deliver samples until cancelled."""
         self._notify(MonitorChanged(True))
         while True:
-            self._asked.clear()
+            self._sample_requested.clear()
             self.last = sample_of(self._count, time.time())
             self._notify(SampleTaken(self.last))
             try:
                 async with asyncio.timeout(self._interval):
-                    await self._asked.wait()
+                    await self._sample_requested.wait()
             except TimeoutError:
                 continue

@@ -23,10 +23,10 @@ def vocab(tmp_path_factory: pytest.TempPathFactory) -> Vocabulary:
     return Vocabulary(out)
 
 
-def request(vocab: Vocabulary, ids: list[int], said: int = 0, **params: Any) -> Request:
-    made = Request("r", ids, {**PARAMS, **params}, vocab, lambda _: "", 0)
-    made.out = [300] * said
-    return made
+def request(vocab: Vocabulary, ids: list[int], generated: int = 0, **params: Any) -> Request:
+    new_request = Request("r", ids, {**PARAMS, **params}, vocab, lambda _: "", 0)
+    new_request.out = [300] * generated
+    return new_request
 
 
 def test_a_prompt_is_cached_up_to_its_last_token_once_it_was_computed(vocab: Vocabulary):
@@ -67,36 +67,36 @@ def test_without_a_cache_everything_is_computed(vocab: Vocabulary):
     assert memory.enter(request(vocab, [1, 2, 3])) == 3
 
 
-def test_kept_prefixes_give_way_the_least_used_first(vocab: Vocabulary):
+def test_eviction_is_lru(vocab: Vocabulary):
     memory = Memory(8, 7, keep=True)
     old = request(vocab, [1, 2, 3, 4])
     new = request(vocab, [5, 6, 7, 8])
-    for one in (old, new):
-        memory.enter(one)
-        memory.remember(one)
+    for cached in (old, new):
+        memory.enter(cached)
+        memory.remember(cached)
     memory.trim(4)
     assert memory.enter(request(vocab, [5, 6, 7, 8])) == 1
     assert memory.enter(request(vocab, [1, 2, 3, 4])) == 4
 
 
-def test_the_shortest_outputs_leave_first_and_one_stays(vocab: Vocabulary):
+def test_shortest_outputs_are_retracted_first(vocab: Vocabulary):
     memory = Memory(30, 7, keep=True)
-    batch = [request(vocab, [1] * 5, said=n) for n in (9, 2, 6)]
+    batch = [request(vocab, [1] * 5, generated=n) for n in (9, 2, 6)]
     assert to_retract(batch, 1, memory) == [batch[1]]
     assert to_retract(batch[:1], 100, memory) == []
     assert to_retract([request(vocab, [1] * 40), request(vocab, [1] * 40)], 1, memory) != []
     assert len(to_retract([request(vocab, [1] * 40), request(vocab, [1] * 40)], 1, memory)) == 1
 
 
-def test_a_retracted_one_is_computed_again_with_its_output_and_forgets_penalties(vocab: Vocabulary):
+def test_retracted_request_is_recomputed(vocab: Vocabulary):
     memory = Memory(100, 7, keep=True)
-    one = request(vocab, [1, 2, 3], adjust=(1.0, 0.0, 1.0, {}))
-    memory.enter(one)
-    memory.remember(one)
+    retracted = request(vocab, [1, 2, 3], adjust=(1.0, 0.0, 1.0, {}))
+    memory.enter(retracted)
+    memory.remember(retracted)
     for _ in range(4):
-        one.step(wrong=False)
-    state = one.state
-    one.retract()
-    assert one.retractions == 1
-    assert memory.enter(one) == 4
-    assert one.state == state
+        retracted.step(token_fault=None)
+    state = retracted.state
+    retracted.retract()
+    assert retracted.retractions == 1
+    assert memory.enter(retracted) == 4
+    assert retracted.state == state

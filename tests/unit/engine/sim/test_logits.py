@@ -26,28 +26,28 @@ def request(vocab: Vocabulary, ids: list[int], n: int, *, adjust: tuple = (0.0, 
         "skip_special": True, "every": 1, "salt": 0, "adjust": adjust, "logs": logs, "space": 0, "adapter": None,
         "features": [],
     }  # fmt: skip
-    made = Request("r", ids, params, vocab, lambda _: "", 0)
+    new_request = Request("r", ids, params, vocab, lambda _: "", 0)
     state = origin(0, "a")
     for token in ids:
         state = fold(state, token)
-    made.state = state
-    return made
+    new_request.state = state
+    return new_request
 
 
 def generate(vocab: Vocabulary, ids: list[int], n: int, adjust: tuple = (0.0, 0.0, 1.0, {})) -> list[int]:
-    made = request(vocab, ids, n, adjust=adjust)
-    while made.step(wrong=False) is None:
+    new_request = request(vocab, ids, n, adjust=adjust)
+    while new_request.step(token_fault=None) is None:
         pass
-    return made.out
+    return new_request.out
 
 
 @settings(deadline=None, max_examples=60)
 @given(state=STATES, missing=st.integers(0, 2), top=st.integers(1, 20))
 def test_first_of_the_ranking_is_the_choice(vocab: Vocabulary, state: int, missing: int, top: int):
-    odds = Distribution(vocab, state, missing)
-    ranked = odds.top(top)
-    assert odds.best() == ranked[0][1] == vocab.choose(state, 0, missing)
-    assert [t for _, t in ranked] == [t for _, t in odds.top(top + 5)][:top]
+    distribution = Distribution(vocab, state, missing)
+    ranked = distribution.top(top)
+    assert distribution.best() == ranked[0][1] == vocab.choose(state, 0, missing)
+    assert [t for _, t in ranked] == [t for _, t in distribution.top(top + 5)][:top]
     values = [v for v, _ in ranked]
     assert values == sorted(values, reverse=True)
     assert len({t for _, t in ranked}) == top
@@ -56,7 +56,7 @@ def test_first_of_the_ranking_is_the_choice(vocab: Vocabulary, state: int, missi
 
 @settings(deadline=None, max_examples=30)
 @given(state=STATES)
-def test_probabilities_of_the_whole_vocabulary_are_nearly_one_in_sum(vocab: Vocabulary, state: int):
+def test_probabilities_sum_to_about_one(vocab: Vocabulary, state: int):
     total = sum(2.718281828**v for v, _ in Distribution(vocab, state, 0).top(vocab.size))
     assert 0.9 < total < 1.2
 
@@ -92,21 +92,21 @@ def test_a_penalty_counts_before_the_factor_and_the_bias_after_it():
     assert adjust.adjust(9, 3.0) == 3.0
 
 
-def test_everything_likely_forbidden_leaves_something_unlikely(vocab: Vocabulary):
+def test_banning_likely_tokens_picks_unlikely_one(vocab: Vocabulary):
     likely = [t for _, t in Distribution(vocab, 5, 0).top(8)]
-    odds = Distribution(vocab, 5, 0, adjust=LogitAdjustments(bias=dict.fromkeys(likely, -100.0)))
-    assert odds.best() not in likely
-    assert odds.top(1)[0][1] == odds.best()
+    distribution = Distribution(vocab, 5, 0, adjust=LogitAdjustments(bias=dict.fromkeys(likely, -100.0)))
+    assert distribution.best() not in likely
+    assert distribution.top(1)[0][1] == distribution.best()
 
 
 def test_replay_and_prompt_give_the_values_of_the_first_run(vocab: Vocabulary):
     prompt = [300, 301, 302]
     first = request(vocab, prompt, 60, logs=(-1, 2, (40,)))
-    while first.step(wrong=False) is None:
+    while first.step(token_fault=None) is None:
         pass
     again = request(vocab, prompt + first.out[:20], 40, logs=(0, 2, (40,)))
     again.log_input(origin(0, "a"))
-    while again.step(wrong=False) is None:
+    while again.step(token_fault=None) is None:
         pass
     assert again.output_logs == first.output_logs[20:]
     assert again.input_logs[0] == (None, 300, None, None)
@@ -120,19 +120,19 @@ def test_lists_as_they_stand_in_a_frame():
     )
     entry = (-0.5, 9, [(-0.25, 8)], [(-3.0, 5)])
     lists.take([(None, 7, None, None), entry], [entry])
-    one = b'[-0.5,9,"<9>\\n"]'
+    chosen = b'[-0.5,9,"<9>\\n"]'
     top = b'[[-0.25,8,"<8>\\n"]]'
     ids = b'[[-3.0,5,"<5>\\n"]]'
     assert lists.body() == b"".join(
         (
-            b'"input_token_logprobs":[[null,7,"<7>\\n"],', one, b'],"output_token_logprobs":[', one,
+            b'"input_token_logprobs":[[null,7,"<7>\\n"],', chosen, b'],"output_token_logprobs":[', chosen,
             b'],"output_token_logprobs_length":1,"input_top_logprobs":[null,', top, b'],"output_top_logprobs":[', top,
             b'],"input_token_ids_logprobs":[null,', ids, b'],"output_token_ids_logprobs":[', ids, b"],",
         )
     )  # fmt: skip
 
 
-def test_asked_for_nothing_beside_the_chosen(vocab: Vocabulary):
+def test_entry_without_top_logprobs(vocab: Vocabulary):
     value, token, top, ids = LogprobRequest().entry(Distribution(vocab, 5, 0), 300)
     assert (token, top, ids) == (300, None, None)
     assert value is not None

@@ -30,7 +30,9 @@ def tokenizer(folder: Path) -> Tokenizer:
     return Tokenizer.from_file(str(folder / "tokenizer.json"))
 
 
-def say(vocab: Vocabulary, ids: list[int], n: int, *, seed: int = 0, revision: str = "a", salt: int = 0) -> list[int]:
+def generate(
+    vocab: Vocabulary, ids: list[int], n: int, *, seed: int = 0, revision: str = "a", salt: int = 0
+) -> list[int]:
     state = origin(seed, revision)
     for token in ids:
         state = fold(state, token)
@@ -47,24 +49,24 @@ def say(vocab: Vocabulary, ids: list[int], n: int, *, seed: int = 0, revision: s
 @settings(deadline=None)
 @given(ids=st.lists(st.integers(0, 1300), min_size=1, max_size=20), cut=st.integers(1, 199))
 def test_prompt_and_k_tokens_are_continued_exactly(vocab: Vocabulary, ids: list[int], cut: int):
-    whole = say(vocab, ids, 200)
-    assert say(vocab, ids + whole[:cut], 200 - cut) == whole[cut:]
+    whole = generate(vocab, ids, 200)
+    assert generate(vocab, ids + whole[:cut], 200 - cut) == whole[cut:]
 
 
 def test_seed_revision_and_prefix_each_change_what_follows(vocab: Vocabulary):
-    base = say(vocab, [40, 41], 32)
-    assert say(vocab, [40, 41], 32) == base
+    base = generate(vocab, [40, 41], 32)
+    assert generate(vocab, [40, 41], 32) == base
     others = [
-        say(vocab, [40, 41], 32, seed=1),
-        say(vocab, [40, 41], 32, revision="b"),
-        say(vocab, [41, 40], 32),
-        say(vocab, [40, 41], 32, salt=7),
+        generate(vocab, [40, 41], 32, seed=1),
+        generate(vocab, [40, 41], 32, revision="b"),
+        generate(vocab, [41, 40], 32),
+        generate(vocab, [40, 41], 32, salt=7),
     ]
     assert all(other != base for other in others)
 
 
 def test_text_is_valid_and_holds_characters_of_several_tokens(vocab: Vocabulary, tokenizer: Tokenizer):
-    ids = say(vocab, [40], 4000)
+    ids = generate(vocab, [40], 4000)
     text = tokenizer.decode(ids)
     assert "\ufffd" not in text[:-1]
     assert sum(ord(c) > 127 for c in text) > 20 and sum(0x1F000 <= ord(c) < 0x20000 for c in text) > 4
@@ -83,15 +85,15 @@ def test_missing_bytes_of_a_prompt_cut_inside_a_character(
 
 @settings(deadline=None)
 @given(ids=st.lists(st.integers(7, 1300), max_size=12))
-def test_missing_kept_step_by_step_is_missing_counted_at_once(vocab: Vocabulary, ids: list[int]):
-    whole = say(vocab, [40, *ids], 60)
+def test_missing_bytes_are_tracked_incrementally(vocab: Vocabulary, ids: list[int]):
+    whole = generate(vocab, [40, *ids], 60)
     missing = vocab.missing([40, *ids])
     for i, token in enumerate(whole):
         missing = vocab.after(token, missing)
         assert missing == vocab.missing([40, *ids, *whole[: i + 1]])
 
 
-def test_banned_tokens_are_never_said(vocab: Vocabulary):
+def test_banned_tokens_are_not_chosen(vocab: Vocabulary):
     state = origin(0, "a")
     first = vocab.choose(state, 0, 0)
     assert vocab.choose(state, 0, 0, {first}) != first
@@ -99,7 +101,7 @@ def test_banned_tokens_are_never_said(vocab: Vocabulary):
 
 @settings(deadline=None)
 @given(text=st.text(max_size=80))
-def test_any_text_goes_there_and_back(tokenizer: Tokenizer, text: str):
+def test_tokenizer_round_trip(tokenizer: Tokenizer, text: str):
     assert tokenizer.decode(tokenizer.encode(text).ids, skip_special_tokens=False) == text
 
 
@@ -127,18 +129,18 @@ def test_chat_text():
 
 @settings(deadline=None)
 @given(state=st.integers(0, 2**64 - 1), salt=st.sampled_from([0, 7, 2**61]), missing=st.integers(0, 2))
-def test_the_short_way_says_what_the_long_way_says(vocab: Vocabulary, state: int, salt: int, missing: int):
+def test_follow_equals_choose_and_fold(vocab: Vocabulary, state: int, salt: int, missing: int):
     token = vocab.choose(state, salt, missing)
     assert vocab.follow(state, salt, missing) == (token, fold(state, token), vocab.after(token, missing))
 
 
 @settings(deadline=None)
 @given(ids=st.lists(st.integers(0, 1300), min_size=1, max_size=60), start=st.lists(st.integers(0, 1300), max_size=5))
-def test_text_without_a_window_is_the_text_with_one(vocab: Vocabulary, tokenizer: Tokenizer, ids: list[int], start):
-    short = Text(tokenizer, vocab.spoken(), True, False)
+def test_detokenizer_fast_path_equals_window(vocab: Vocabulary, tokenizer: Tokenizer, ids: list[int], start):
+    short = Text(tokenizer, vocab.ascii_texts(), True, False)
     long = Text(tokenizer, {}, True, False)
-    said = say(vocab, [*start, 40], 60)
-    for token in ids + said:
+    output = generate(vocab, [*start, 40], 60)
+    for token in ids + output:
         assert short.push([token], None) == long.push([token], None)
     end = {"type": "length", "length": 1}
     assert short.push([300], end) == long.push([300], end)

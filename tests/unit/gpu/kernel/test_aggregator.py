@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind
-from infctl_daemon.gpu.kernel.aggregator import EVERY, KEYS, LIMIT, LineAggregator, key_of
+from infctl_daemon.gpu.kernel.aggregator import MAX_ENTRIES, MAX_FULL_KEYS, REPEAT_SECONDS, LineAggregator, key_of
 
 LINE = KernelLine(LineKind.XID, "00000000:05:00", 13, "Ch 00000005", pid=7)
 
 
-def add(tally: LineAggregator, line: KernelLine, now: float, seq: int = 0, replayed: bool = False) -> bool | None:
-    return tally.add(line, key_of(line), 1000.0 + now, seq, replayed, now)
+def add(aggregator: LineAggregator, line: KernelLine, now: float, seq: int = 0, replayed: bool = False) -> bool | None:
+    return aggregator.add(line, key_of(line), 1000.0 + now, seq, replayed, now)
 
 
 def lines(events: list[GpuEvent]) -> list[LineSeen]:
@@ -20,28 +20,28 @@ def lines(events: list[GpuEvent]) -> list[LineSeen]:
 
 
 def test_the_first_line_is_due_at_once_and_its_repeats_are_one_count() -> None:
-    tally = LineAggregator()
-    assert add(tally, LINE, 0.0) is True
-    assert [e.count for e in lines(tally.take(0.0))] == [1]
+    aggregator = LineAggregator()
+    assert add(aggregator, LINE, 0.0) is True
+    assert [e.count for e in lines(aggregator.take(0.0))] == [1]
     last = replace(LINE, text="Ch 00000009")
-    assert [add(tally, last, 0.01, seq) for seq in (1, 2, 3)] == [False, None, None]
-    assert tally.take(0.1) == []
-    assert tally.due() == EVERY
-    (told,) = lines(tally.take(EVERY))
-    assert (told.count, told.seq, told.line) == (3, 3, last)
-    assert tally.empty
+    assert [add(aggregator, last, 0.01, seq) for seq in (1, 2, 3)] == [False, None, None]
+    assert aggregator.take(0.1) == []
+    assert aggregator.due() == REPEAT_SECONDS
+    (delivered,) = lines(aggregator.take(REPEAT_SECONDS))
+    assert (delivered.count, delivered.seq, delivered.line) == (3, 3, last)
+    assert aggregator.empty
 
 
-def test_what_was_quiet_for_a_while_is_a_first_line_again_and_takes_no_room_meanwhile() -> None:
-    tally = LineAggregator()
-    add(tally, LINE, 0.0)
-    tally.take(0.0)
-    tally.take(1.0)
-    assert len(tally) == 0
-    assert add(tally, LINE, 1.0) is True
+def test_idle_entry_is_dropped() -> None:
+    aggregator = LineAggregator()
+    add(aggregator, LINE, 0.0)
+    aggregator.take(0.0)
+    aggregator.take(1.0)
+    assert len(aggregator) == 0
+    assert add(aggregator, LINE, 1.0) is True
 
 
-def test_lines_of_another_process_verdict_or_wording_are_told_apart_and_other_numbers_are_not() -> None:
+def test_key_ignores_only_numbers_in_text() -> None:
     failed = replace(LINE, xid=64, text="Row Remapper: Failed to remap row 0x12ab")
     pending = replace(LINE, xid=64, text="Row Remapper: (0x05) - a row that is already pending")
     verdict = replace(LINE, xid=154, action=(0, 4))
@@ -51,63 +51,63 @@ def test_lines_of_another_process_verdict_or_wording_are_told_apart_and_other_nu
     assert key_of(failed) == key_of(replace(failed, text="Row Remapper: Failed to remap row 0x77cd"))
 
 
-def test_of_changing_verdicts_the_last_one_said_is_the_last_one_told() -> None:
-    tally = LineAggregator()
+def test_latest_recovery_action_wins() -> None:
+    aggregator = LineAggregator()
     bad = replace(LINE, xid=154, action=(0, 1))
     good = replace(LINE, xid=154, action=(1, 0))
-    add(tally, bad, 0.00, 1)
-    tally.take(0.00)
-    add(tally, good, 0.10, 2)
-    tally.take(0.10)
-    add(tally, good, 0.11, 3)
-    add(tally, bad, 0.12, 4)  # due first, said last
-    told = lines(tally.take(EVERY)) + lines(tally.take(1.0))
-    assert told[-1].line.action == (0, 1)
-    assert sum(e.count for e in told) == 2
+    add(aggregator, bad, 0.00, 1)
+    aggregator.take(0.00)
+    add(aggregator, good, 0.10, 2)
+    aggregator.take(0.10)
+    add(aggregator, good, 0.11, 3)
+    add(aggregator, bad, 0.12, 4)  # due first, said last
+    delivered = lines(aggregator.take(REPEAT_SECONDS)) + lines(aggregator.take(1.0))
+    assert delivered[-1].line.action == (0, 1)
+    assert sum(e.count for e in delivered) == 2
 
 
-def test_a_flood_of_processes_is_summed_without_them_and_no_xid_of_a_gpu_is_missed() -> None:
-    tally = LineAggregator()
+def test_pid_flood_hides_no_xid() -> None:
+    aggregator = LineAggregator()
     for seq in range(20_000):
-        add(tally, replace(LINE, pid=seq), 0.0, seq)
+        add(aggregator, replace(LINE, pid=seq), 0.0, seq)
     others = [(f"00000000:{gpu:02x}:00", number) for gpu in range(8) for number in range(100, 150)]
     for pci, number in others:
-        add(tally, replace(LINE, pci=pci, xid=number), 0.0)
-    assert KEYS < len(tally) <= LIMIT
-    told = lines(tally.take(0.0))
-    assert {(e.line.pci, e.line.xid) for e in told} >= set(others)
-    assert sum(e.count for e in told) == 20_000 + len(others)
+        add(aggregator, replace(LINE, pci=pci, xid=number), 0.0)
+    assert MAX_FULL_KEYS < len(aggregator) <= MAX_ENTRIES
+    delivered = lines(aggregator.take(0.0))
+    assert {(e.line.pci, e.line.xid) for e in delivered} >= set(others)
+    assert sum(e.count for e in delivered) == 20_000 + len(others)
 
 
-def test_what_finds_no_room_at_all_is_told_as_lost() -> None:
-    tally = LineAggregator()
-    for number in range(LIMIT + 500):
-        add(tally, replace(LINE, xid=number), 0.0)
-    events = tally.take(0.0)
-    assert len(tally) <= LIMIT
+def test_overflow_counts_as_lost() -> None:
+    aggregator = LineAggregator()
+    for number in range(MAX_ENTRIES + 500):
+        add(aggregator, replace(LINE, xid=number), 0.0)
+    events = aggregator.take(0.0)
+    assert len(aggregator) <= MAX_ENTRIES
     assert [e for e in events if isinstance(e, RecordsLost)] == [RecordsLost(500)]
 
 
 def test_replayed_lines_are_not_mixed_with_news() -> None:
-    tally = LineAggregator()
-    add(tally, LINE, 0.0, 1, replayed=True)
-    assert add(tally, LINE, 0.0, 2) is True
-    assert [(e.replayed, e.count) for e in lines(tally.take(0.0))] == [(True, 1), (False, 1)]
+    aggregator = LineAggregator()
+    add(aggregator, LINE, 0.0, 1, replayed=True)
+    assert add(aggregator, LINE, 0.0, 2) is True
+    assert [(e.replayed, e.count) for e in lines(aggregator.take(0.0))] == [(True, 1), (False, 1)]
 
 
-def test_lost_records_are_told_at_once_and_then_at_most_every_quarter_second() -> None:
-    tally = LineAggregator()
-    assert tally.lose(3, 0.0) is True
-    assert tally.take(0.0) == [RecordsLost(3)]
-    assert [tally.lose(1, 0.1), tally.lose(1, 0.1)] == [False, False]
-    assert tally.take(0.2) == []
-    assert tally.take(tally.due()) == [RecordsLost(2)]
+def test_lost_reports_are_rate_limited() -> None:
+    aggregator = LineAggregator()
+    assert aggregator.lose(3, 0.0) is True
+    assert aggregator.take(0.0) == [RecordsLost(3)]
+    assert [aggregator.lose(1, 0.1), aggregator.lose(1, 0.1)] == [False, False]
+    assert aggregator.take(0.2) == []
+    assert aggregator.take(aggregator.due()) == [RecordsLost(2)]
 
 
-def test_changes_that_nobody_takes_do_not_pile_up_and_the_last_one_stays() -> None:
-    tally = LineAggregator()
+def test_reader_changes_are_bounded() -> None:
+    aggregator = LineAggregator()
     for number in range(1000):
-        tally.change(ReaderChanged(False, str(number)))
-    events = tally.take(0.0)
+        aggregator.change(ReaderChanged(False, str(number)))
+    events = aggregator.take(0.0)
     assert len(events) < 10
     assert events[-1] == ReaderChanged(False, "999")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from infctl_daemon.gpu.nvml.device import RECHECK, GpuReader
+from infctl_daemon.gpu.nvml.device import RECHECK_SECONDS, GpuReader
 from infctl_daemon.gpu.nvml.probes import NvmlCallError, code_name, field_value
 
 
@@ -34,7 +34,7 @@ class Binding:
 
     def nvmlDeviceGetFieldValues(self, handle: Any, ids: list[int]) -> list[Any]:
         self._enter("fields")
-        answers = [self.fields.get(one, (3, 0)) for one in ids]
+        answers = [self.fields.get(field_id, (3, 0)) for field_id in ids]
         return [SimpleNamespace(nvmlReturn=ret, valueType=1, value=SimpleNamespace(uiVal=n)) for ret, n in answers]
 
     def nvmlDeviceGetRemappedRows(self, handle: Any) -> tuple[int, int, int, int]:
@@ -64,13 +64,13 @@ def gpu(nv: Binding) -> GpuReader:
     return GpuReader(nv, None, 0, "00000000:10:00")
 
 
-def test_an_answer_a_refusal_and_a_missing_call_are_three_different_things(nv: Binding, gpu: GpuReader) -> None:
+def test_failed_and_missing_calls_are_named(nv: Binding, gpu: GpuReader) -> None:
     nv.codes["power"] = 4
-    seen = gpu.sample(1.0)
-    assert (seen.rows_corrected, seen.rows_pending, seen.rows_failed) == (1, True, False)
-    assert seen.power is None and seen.missing["power"] == "NO_PERMISSION"
-    assert seen.fabric_state is None and seen.missing["fabric_state"] == "FUNCTION_NOT_FOUND"
-    assert seen.error == 0
+    sample = gpu.sample(1.0)
+    assert (sample.rows_corrected, sample.rows_pending, sample.rows_failed) == (1, True, False)
+    assert sample.power is None and sample.missing["power"] == "NO_PERMISSION"
+    assert sample.fabric_state is None and sample.missing["fabric_state"] == "FUNCTION_NOT_FOUND"
+    assert sample.error == 0
 
 
 def test_the_recovery_action_is_asked_before_anything_else_and_every_time(nv: Binding, gpu: GpuReader) -> None:
@@ -83,27 +83,27 @@ def test_the_recovery_action_is_asked_before_anything_else_and_every_time(nv: Bi
 
 def test_an_old_driver_without_the_recovery_action_says_unknown_and_not_none(nv: Binding, gpu: GpuReader) -> None:
     nv.fields[230] = (2, 0)
-    seen = gpu.sample(1.0)
-    assert seen.recovery_action is None and seen.missing["recovery_action"] == "INVALID_ARGUMENT"
+    sample = gpu.sample(1.0)
+    assert sample.recovery_action is None and sample.missing["recovery_action"] == "INVALID_ARGUMENT"
 
 
-def test_what_is_not_supported_is_asked_again_only_after_ten_minutes(nv: Binding, gpu: GpuReader) -> None:
+def test_unsupported_field_is_retried_later(nv: Binding, gpu: GpuReader) -> None:
     nv.codes["rows"] = 3
     gpu.sample(1.0)
     del nv.codes["rows"]
     assert gpu.sample(2.0, full=True).missing["rows_failed"] == "NOT_SUPPORTED"
     assert nv.calls.count("rows") == 1
-    seen = gpu.sample(1.0 + RECHECK)
-    assert seen.rows_corrected == 1 and "rows_failed" not in seen.missing
+    sample = gpu.sample(1.0 + RECHECK_SECONDS)
+    assert sample.rows_corrected == 1 and "rows_failed" not in sample.missing
 
 
 @pytest.mark.parametrize("code", [15, 16])
-def test_lost_and_reset_required_end_the_look_and_keep_the_name(nv: Binding, gpu: GpuReader, code: int) -> None:
+def test_fatal_code_ends_sample(nv: Binding, gpu: GpuReader, code: int) -> None:
     gpu.read_uuid()
     nv.codes["rows"] = code
     nv.calls.clear()
-    seen = gpu.sample(1.0)
-    assert (seen.error, seen.pci, seen.uuid) == (code, "00000000:10:00", "GPU-a")
+    sample = gpu.sample(1.0)
+    assert (sample.error, sample.pci, sample.uuid) == (code, "00000000:10:00", "GPU-a")
     assert nv.calls == ["fields", "rows"]
 
 
@@ -112,12 +112,12 @@ def test_a_single_field_that_says_lost_stands_for_the_gpu(nv: Binding, gpu: GpuR
     assert gpu.sample(1.0).error == 15
 
 
-def test_memory_is_asked_in_the_old_way_where_the_new_one_is_not_there(nv: Binding, gpu: GpuReader) -> None:
+def test_memory_falls_back_to_v1(nv: Binding, gpu: GpuReader) -> None:
     nv.codes["memory2"] = 13
     assert gpu.sample(1.0).memory_used == 3
 
 
-def test_slow_answers_hold_for_a_minute_unless_the_gpu_is_named(nv: Binding, gpu: GpuReader) -> None:
+def test_slow_fields_are_cached(nv: Binding, gpu: GpuReader) -> None:
     nv.fields |= {5: (0, 1), 29: (0, 2), 30: (0, 3)}
     assert gpu.sample(1.0).retired_pages == 5
     nv.fields[29] = (0, 10)

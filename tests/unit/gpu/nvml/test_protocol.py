@@ -34,7 +34,7 @@ GPU = GpuSample(0, "00000000:10:00", owners=(Owner(7, None),), missing={"power":
         EventsLine(False, "TIMEOUT"),
     ],
 )
-def test_every_line_comes_back_as_it_was(line: Line) -> None:
+def test_line_round_trip(line: Line) -> None:
     raw = encode(line)
     assert raw.endswith(b"\n") and raw.count(b"\n") == 1
     assert decode(raw) == line
@@ -43,13 +43,13 @@ def test_every_line_comes_back_as_it_was(line: Line) -> None:
 @pytest.mark.parametrize(
     "raw", [b"", b"{}", b"NVRM: hello", b'{"kind":"sample"}', b'{"kind":"kind"}', b"\xff\xfe", b"[" * 5000, b"null"]
 )
-def test_what_is_no_line_is_refused_and_shown_in_short(raw: bytes) -> None:
+def test_bad_line_is_refused(raw: bytes) -> None:
     with pytest.raises(BadLine) as caught:
         decode(raw)
     assert len(str(caught.value)) < 600
 
 
-def test_commands_are_read_as_they_are_written_and_anything_else_is_none() -> None:
+def test_command_round_trip() -> None:
     assert command(sample_request_line(["00000000:10:00", "0000:11:00.0"]).strip()) == SampleCommand(
         ("00000000:10:00", "00000000:11:00")
     )

@@ -13,7 +13,7 @@ from typing import Any
 from infctl_daemon.engine.sim.api.images import with_images
 from infctl_daemon.engine.sim.api.validation import Generate, Limits, Refused, admit
 
-_LISTS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "lora_path")
+_PER_PROMPT_FIELDS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "lora_path")
 _SEED_STRIDE = 0x9E3779B97F4A7C15
 
 
@@ -34,7 +34,7 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
     """Raises `Refused` or `Crashed`."""
     text = body.get("text")
     ids = body.get("input_ids")
-    given = body.get("sampling_params")
+    sampling = body.get("sampling_params")
     if text is None and ids is None:
         raise Refused("Either text, input_ids or input_embeds should be provided.")
     if ids is not None and not ids:
@@ -46,39 +46,42 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
     else:
         single = isinstance(text, str)
         prompts = [{"text": t} for t in ([text] if isinstance(text, str) else text or [])]
-    samples = _samples(given)
+    samples = _count_samples(sampling)
     if single and samples == 1:
         if isinstance(body.get("rid"), list):
             raise Refused("rid should be a string for a single request.")
-        if isinstance(given, list):
+        if isinstance(sampling, list):
             raise Crashed
         return Plan([admit(with_images(body, limits), limits)], True, [])
-    if isinstance(given, list) and len(given) != len(prompts):
+    if isinstance(sampling, list) and len(sampling) != len(prompts):
         raise Crashed
-    rids = _rids(body.get("rid"), len(prompts)) if samples == 1 else None
+    rids = _make_rids(body.get("rid"), len(prompts)) if samples == 1 else None
     requests: list[Generate] = []
-    first: list[Generate] = []
+    priming: list[Generate] = []
     for number, prompt in enumerate(prompts):
-        params = given[number] if isinstance(given, list) else given or {}
-        one = {**body, "text": None, "input_ids": None, **prompt, "sampling_params": params, "rid": None}
-        for name in _LISTS:
+        params = sampling[number] if isinstance(sampling, list) else sampling or {}
+        request_body = {**body, "text": None, "input_ids": None, **prompt, "sampling_params": params, "rid": None}
+        for name in _PER_PROMPT_FIELDS:
             if isinstance(body.get(name), list):
-                one[name] = _of(body[name], number)
+                request_body[name] = _value_for_prompt(body[name], number)
         if samples > 1:
-            prime = {**one, "sampling_params": {**params, "max_new_tokens": 0, "min_new_tokens": 0}}
-            first.append(admit({**prime, "stream": False, "return_logprob": False}, limits))
+            prime = {**request_body, "sampling_params": {**params, "max_new_tokens": 0, "min_new_tokens": 0}}
+            priming.append(admit({**prime, "stream": False, "return_logprob": False}, limits))
         for sample in range(samples):
             if sample and params.get("sampling_seed") is not None:  # each sample has a seed of its own
-                one["sampling_params"] = {**params, "sampling_seed": params["sampling_seed"] + sample * _SEED_STRIDE}
-            own = {"rid": rids[number] if rids else None, "index": len(requests) if body["stream"] else None}
-            requests.append(admit({**one, **own}, limits))
-    return Plan(requests, False, first)
+                request_body["sampling_params"] = {
+                    **params,
+                    "sampling_seed": params["sampling_seed"] + sample * _SEED_STRIDE,
+                }
+            id_fields = {"rid": rids[number] if rids else None, "index": len(requests) if body["stream"] else None}
+            requests.append(admit({**request_body, **id_fields}, limits))
+    return Plan(requests, False, priming)
 
 
-def _samples(given: Any) -> int:
+def _count_samples(sampling: Any) -> int:
     """Return how many samples each prompt gets."""
-    several = given if isinstance(given, list) else [given or {}]
-    counts = {1 if params.get("n") is None else params["n"] for params in several} or {1}
+    all_params = sampling if isinstance(sampling, list) else [sampling or {}]
+    counts = {1 if params.get("n") is None else params["n"] for params in all_params} or {1}
     if len(counts) > 1:
         raise Refused("The parallel_sample_num should be the same for all samples in sample params.")
     count = int(counts.pop())
@@ -87,7 +90,7 @@ def _samples(given: Any) -> int:
     return count
 
 
-def _rids(rid: Any, count: int) -> list[str]:
+def _make_rids(rid: Any, count: int) -> list[str]:
     if rid is None:
         return [uuid.uuid4().hex for _ in range(count)]
     if isinstance(rid, str):
@@ -97,7 +100,7 @@ def _rids(rid: Any, count: int) -> list[str]:
     return list(rid)
 
 
-def _of(values: list[Any], number: int) -> Any:
+def _value_for_prompt(values: list[Any], number: int) -> Any:
     if number >= len(values):
         raise Crashed
     return values[number]

@@ -19,8 +19,8 @@ from infctl_daemon.engine.sim.api.schema import Malformed, flag, parse_json
 from infctl_daemon.engine.sim.lora import Adapters, LoraError
 
 _MODES = ("abort", "retract", "in_place")
-_LOOK_AGAIN = 1.0
-_IN_USE = 0.05
+_PAUSE_POLL_SECONDS = 1.0
+_ADAPTER_POLL_SECONDS = 0.05
 
 
 class Gate:
@@ -41,21 +41,21 @@ class Gate:
         else:
             self._open.set()
 
-    async def passed(self) -> None:
+    async def wait_open(self) -> None:
         """Waits for as long as the pause lasts."""
         await self._open.wait()
 
 
-def _instance(kind: str, type_: str, where: str, message: str, got: object, body: object) -> Malformed:
+def _field_error(kind: str, type_: str, field: str, message: str, value: object, body: object) -> Malformed:
     return Malformed(
         f"'type': 'is_instance_of', 'loc': ('body', 'is-instance[{kind}]'), "
         f"'msg': 'Input should be an instance of {kind}', 'input': {body!r}, 'ctx': {{'class': '{kind}'}}\n"
-        f"'type': '{type_}', 'loc': ('body', 'function-after[build_struct(), {kind}]', '{where}'), "
-        f"'msg': {message!r}, 'input': {got!r}"
+        f"'type': '{type_}', 'loc': ('body', 'function-after[build_struct(), {kind}]', '{field}'), "
+        f"'msg': {message!r}, 'input': {value!r}"
     )
 
 
-async def _dictionary(request: web.Request) -> dict[str, Any]:
+async def _read_object(request: web.Request) -> dict[str, Any]:
     raw = await request.read()
     if not raw:
         raise Malformed("'type': 'missing', 'loc': ('body',), 'msg': 'Field required', 'input': None")
@@ -76,7 +76,7 @@ class Control:
     def routes(self, router: web.UrlDispatcher) -> None:
         router.add_post("/abort_request", self.abort)
         router.add_post("/pause_generation", self.pause)
-        router.add_post("/continue_generation", self.go_on)
+        router.add_post("/continue_generation", self.continue_generation)
         router.add_post("/update_weight_version", self.label)
         router.add_post("/load_lora_adapter", self.load_adapter)
         router.add_post("/unload_lora_adapter", self.unload_adapter)
@@ -99,11 +99,11 @@ class Control:
         return web.Response(text=text, status=200 if idle else 400)
 
     async def pause(self, request: web.Request) -> web.Response:
-        body = await _dictionary(request)
+        body = await _read_object(request)
         mode = body.get("mode", "abort")
         if mode not in _MODES:
             message = "Input should be 'abort', 'retract' or 'in_place'"
-            raise _instance("PauseGenerationReqInput", "literal_error", "mode", message, mode, body)
+            raise _field_error("PauseGenerationReqInput", "literal_error", "mode", message, mode, body)
         async with self._gate.lock:
             self._gate.set(shut=True)
             if mode != "abort":
@@ -111,25 +111,25 @@ class Control:
             else:
                 self._engine.abort_all()
                 while self._engine.dispatched:
-                    await asyncio.sleep(_LOOK_AGAIN)
+                    await asyncio.sleep(_PAUSE_POLL_SECONDS)
                     self._engine.abort_all()
         return json_reply(encode({"message": "Generation paused successfully.", "status": "ok"}))
 
-    async def go_on(self, request: web.Request) -> web.Response:
-        await _dictionary(request)
+    async def continue_generation(self, request: web.Request) -> web.Response:
+        await _read_object(request)
         async with self._gate.lock:
             self._engine.send(("continue",))
             self._gate.set(shut=False)
         return json_reply(encode({"message": "Generation continued successfully.", "status": "ok"}))
 
     async def label(self, request: web.Request) -> web.Response:
-        body = await _dictionary(request)
+        body = await _read_object(request)
         kind = "UpdateWeightVersionReqInput"
         version = body.get("new_version")
         if "new_version" not in body:
-            raise _instance(kind, "missing", "new_version", "Field required", body, body)
+            raise _field_error(kind, "missing", "new_version", "Field required", body, body)
         if not isinstance(version, str):
-            raise _instance(kind, "string_type", "new_version", "Input should be a valid string", version, body)
+            raise _field_error(kind, "string_type", "new_version", "Input should be a valid string", version, body)
         if flag("abort_all_requests", body.get("abort_all_requests", True)):
             self._engine.abort_all()
         self._engine.label(version)
@@ -137,9 +137,9 @@ class Control:
         return json_reply(encode(answer))
 
     async def load_adapter(self, request: web.Request) -> web.Response:
-        body = await _dictionary(request)
-        name = _text(body, "LoadLoRAAdapterReqInput", "lora_name")
-        path = _text(body, "LoadLoRAAdapterReqInput", "lora_path")
+        body = await _read_object(request)
+        name = _require_string(body, "LoadLoRAAdapterReqInput", "lora_name")
+        path = _require_string(body, "LoadLoRAAdapterReqInput", "lora_path")
         try:
             self._adapters.load(name, path)
         except LoraError as error:
@@ -147,25 +147,25 @@ class Control:
         return _adapters_reply("", self._adapters.loaded)
 
     async def unload_adapter(self, request: web.Request) -> web.Response:
-        name = _text(await _dictionary(request), "UnloadLoRAAdapterReqInput", "lora_name")
+        name = _require_string(await _read_object(request), "UnloadLoRAAdapterReqInput", "lora_name")
         try:
             self._adapters.unload(name)
         except LoraError as error:
             return _adapters_reply(str(error), error.loaded)
         while self._engine.uses(name):  # noqa: ASYNC110
-            await asyncio.sleep(_IN_USE)
+            await asyncio.sleep(_ADAPTER_POLL_SECONDS)
         return _adapters_reply("", self._adapters.loaded)
 
 
 def _adapters_reply(problem: str, loaded: dict[str, str] | None) -> web.Response:
-    said = {"rid": None, "http_worker_ipc": None, "success": not problem, "error_message": problem}
-    return json_reply(encode({**said, "loaded_adapters": loaded}), 400 if problem else 200)
+    reply = {"rid": None, "http_worker_ipc": None, "success": not problem, "error_message": problem}
+    return json_reply(encode({**reply, "loaded_adapters": loaded}), 400 if problem else 200)
 
 
-def _text(body: dict[str, Any], kind: str, field: str) -> str:
+def _require_string(body: dict[str, Any], kind: str, field: str) -> str:
     value = body.get(field)
     if field not in body:
-        raise _instance(kind, "missing", field, "Field required", body, body)
+        raise _field_error(kind, "missing", field, "Field required", body, body)
     if not isinstance(value, str):
-        raise _instance(kind, "string_type", field, "Input should be a valid string", value, body)
+        raise _field_error(kind, "string_type", field, "Input should be a valid string", value, body)
     return value

@@ -56,8 +56,8 @@ class Engine:
         self._on_tokens = on_tokens
         self._live: dict[str, Live] = {}
         self._writer: asyncio.StreamWriter | None = None
-        self._asked: dict[int, asyncio.Future[Any]] = {}
-        self._number = 0
+        self._queries: dict[int, asyncio.Future[Any]] = {}
+        self._last_query_id = 0
         self.sent = 0  # requests handed to the scheduler since the start
         self.last_output = 0.0
         self.ready = asyncio.Event()
@@ -99,7 +99,7 @@ class Engine:
                 case ("ready",):
                     self.ready.set()
                 case (_, number, value):
-                    future = self._asked.pop(number, None)
+                    future = self._queries.pop(number, None)
                     if future is not None and not future.done():
                         future.set_result(value)
 
@@ -107,7 +107,7 @@ class Engine:
         longest = 0
         touched: dict[Sink, None] = {}
         lives = self._live
-        for rid, new, added, finish, base, logs in batch:
+        for rid, new_ids, new_text, finish, base, logprobs in batch:
             live = lives.get(rid)
             if live is None:
                 continue
@@ -115,9 +115,9 @@ class Engine:
                 del lives[rid]
             answer = live.answer
             sink = live.sink
-            answer.take(new, added, finish, base)
-            if logs is not None and answer.logs is not None:
-                answer.logs.take(*logs)
+            answer.take(new_ids, new_text, finish, base)
+            if logprobs is not None and answer.logs is not None:
+                answer.logs.take(*logprobs)
             if answer.completion > longest:
                 longest = answer.completion
             sink.feed(answer)
@@ -134,10 +134,10 @@ class Engine:
 
     async def query_rank_0(self, kind: str) -> Any:
         """Asks rank 0 and waits for its answer, for as long as it takes (SGLang sets no limit either)."""
-        self._number += 1
+        self._last_query_id += 1
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._asked[self._number] = future
-        self.send((kind, self._number))
+        self._queries[self._last_query_id] = future
+        self.send((kind, self._last_query_id))
         return await future
 
     # -- requests -------------------------------------------------------------------------------------------
@@ -145,38 +145,38 @@ class Engine:
     def enter(self, requests: Iterable[Generate], sink: Sink) -> list[Live]:
         """Makes requests live, all or none; raises `Refused` when an id is live already."""
         entered: list[Live] = []
-        wanted = list(requests)
-        seen: set[str] = set()
-        for request in wanted:
-            if request.rid in seen and len(wanted) > 1:
+        new_requests = list(requests)
+        rids: set[str] = set()
+        for request in new_requests:
+            if request.rid in rids and len(new_requests) > 1:
                 raise Refused(f"Duplicate request IDs detected within the request: {[request.rid]}")
             if request.rid in self._live:
                 raise Refused(f"Duplicate request ID detected: {request.rid}")
-            seen.add(request.rid)
-        for request in wanted:
-            logs = LogprobLists(request.logs, self.decode) if request.logs is not None else None
-            live = Live(request, Answer(request.rid, self.version, logs, request.tail, request.receipt), sink)
+            rids.add(request.rid)
+        for request in new_requests:
+            logprobs = LogprobLists(request.logs, self.decode) if request.logs is not None else None
+            live = Live(request, Answer(request.rid, self.version, logprobs, request.tail, request.receipt), sink)
             self._live[request.rid] = live
             entered.append(live)
         return entered
 
     def dispatch(self, *lives: Live) -> None:
         """Hands live requests to the scheduler, all in one write: a burst is there before any of it runs."""
-        fits = [live for live in lives if live.request.too_long is None]
+        accepted = [live for live in lives if live.request.too_long is None]
         for live in lives:
             live.dispatched = True
-        if fits:
-            self.sent += len(fits)
-            self.send(*(("add", live.request.rid, live.request.ids, live.request.params) for live in fits))
+        if accepted:
+            self.sent += len(accepted)
+            self.send(*(("add", live.request.rid, live.request.ids, live.request.params) for live in accepted))
         for live in lives:
             if live.request.too_long is not None:
                 self.fail(live, live.request.too_long, 400)
 
-    def fail(self, live: Live, why: str | None, status: int) -> None:
+    def fail(self, live: Live, message: str | None, status: int) -> None:
         """Ends a request that the scheduler would not take, or that never reached it."""
         self.forget(live)
         kind = "BadRequestError" if status == 400 else "InternalServerError"
-        finish = {"type": "abort", "message": why, "status_code": status, "err_type": kind}
+        finish = {"type": "abort", "message": message, "status_code": status, "err_type": kind}
         live.answer.take([0], "", finish, (1, 0, 0))
         live.sink.feed(live.answer)
         live.sink.flush()

@@ -33,7 +33,7 @@ from typing import Any
 
 from aiohttp import web
 
-from infctl_daemon.engine.sim.api.wire_faults import KINDS as WOUNDS
+from infctl_daemon.engine.sim.api.wire_faults import KINDS as WIRE_FAULT_KINDS
 from infctl_daemon.engine.sim.api.wire_faults import Call, WireFaults
 from infctl_daemon.engine.sim.argv import PLUGIN_MODES
 from infctl_daemon.engine.sim.sampling.token_fault import TOKEN_FAULT_MODES
@@ -72,11 +72,11 @@ class Switches:
 def parse(text: str) -> dict[str, Any]:
     """`kind:key=value,key=value` of the command line as the JSON of the admin port."""
     kind, _, rest = text.partition(":")
-    out: dict[str, Any] = {"kind": kind}
+    fault: dict[str, Any] = {"kind": kind}
     for pair in filter(None, rest.split(",")):
         key, _, value = pair.partition("=")
-        out[key] = {"true": True, "false": False}.get(value, value)
-    return out
+        fault[key] = {"true": True, "false": False}.get(value, value)
+    return fault
 
 
 @dataclass(frozen=True)
@@ -101,8 +101,8 @@ class Faults:
     listen: Callable[[bool], Awaitable[None]]
     switches: Switches = field(default_factory=Switches)
     wire_faults: WireFaults = field(default_factory=WireFaults)
-    _waiting: list[Wait] = field(default_factory=list)
-    _expecting: list[Wait] = field(default_factory=list)  # a call that has not come yet
+    _awaiting_tokens: list[Wait] = field(default_factory=list)
+    _awaiting_call: list[Wait] = field(default_factory=list)  # a call that has not come yet
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -110,49 +110,49 @@ class Faults:
 
     def on_tokens(self, longest: int) -> None:
         """Starts the faults that waited for this many tokens."""
-        if not self._waiting:
+        if not self._awaiting_tokens:
             return
-        due = [wait for wait in self._waiting if wait.due(longest)]
-        self._waiting = [wait for wait in self._waiting if wait not in due]
+        due = [wait for wait in self._awaiting_tokens if wait.due(longest)]
+        self._awaiting_tokens = [wait for wait in self._awaiting_tokens if wait not in due]
         for wait in due:
             self._start(wait.fault, wait.after)
 
     def _on_call(self, call: Call) -> None:
-        expecting = self._expecting
-        self._expecting = []
+        expecting = self._awaiting_call
+        self._awaiting_call = []
         for wait in expecting:
             self._begin(replace(wait, call=call))
 
     def _begin(self, wait: Wait) -> None:
         if wait.tokens:
-            self._waiting.append(wait)
+            self._awaiting_tokens.append(wait)
         else:
             self._start(wait.fault, wait.after)
 
     def request(self, fault: Mapping[str, Any]) -> None:
         """Takes a fault in; raises `BadFault`."""
-        wanted = dict(fault)
-        kind = wanted.get("kind")
+        fields = dict(fault)
+        kind = fields.get("kind")
         if kind not in KINDS:
             raise BadFault(f"unknown kind {kind!r}, expected one of {', '.join(KINDS)}")
-        if kind in SIGNALS and str(wanted.get("rank", "0")) not in self.pids:
-            raise BadFault(f"no such process {wanted.get('rank')!r}, expected one of {', '.join(self.pids)}")
-        if kind == "wire" and wanted.get("do") not in WOUNDS:
-            raise BadFault(f"unknown wound {wanted.get('do')!r}, expected one of {', '.join(WOUNDS)}")
-        if kind == "plugin" and wanted.get("mode") not in PLUGIN_MODES:
-            raise BadFault(f"unknown mode {wanted.get('mode')!r}, expected one of {', '.join(PLUGIN_MODES)}")
-        if kind == "wrong_token" and wanted.setdefault("mode", "weights") not in TOKEN_FAULT_MODES:
-            raise BadFault(f"unknown mode {wanted['mode']!r}, expected one of {', '.join(TOKEN_FAULT_MODES)}")
+        if kind in SIGNALS and str(fields.get("rank", "0")) not in self.pids:
+            raise BadFault(f"no such process {fields.get('rank')!r}, expected one of {', '.join(self.pids)}")
+        if kind == "wire" and fields.get("do") not in WIRE_FAULT_KINDS:
+            raise BadFault(f"unknown wound {fields.get('do')!r}, expected one of {', '.join(WIRE_FAULT_KINDS)}")
+        if kind == "plugin" and fields.get("mode") not in PLUGIN_MODES:
+            raise BadFault(f"unknown mode {fields.get('mode')!r}, expected one of {', '.join(PLUGIN_MODES)}")
+        if kind == "wrong_token" and fields.setdefault("mode", "weights") not in TOKEN_FAULT_MODES:
+            raise BadFault(f"unknown mode {fields['mode']!r}, expected one of {', '.join(TOKEN_FAULT_MODES)}")
         try:
-            if "dp_rank" in wanted:
-                wanted["dp_rank"] = int(wanted["dp_rank"])
-            wait = Wait(wanted, int(wanted.pop("tokens", 0)), float(wanted.pop("after", 0.0)))
-            float(wanted.get("factor", 1.0)), float(wanted.get("seconds", 0.0))
-            int(wanted.get("count", 1)), int(wanted.get("at", 0))
+            if "dp_rank" in fields:
+                fields["dp_rank"] = int(fields["dp_rank"])
+            wait = Wait(fields, int(fields.pop("tokens", 0)), float(fields.pop("after", 0.0)))
+            float(fields.get("factor", 1.0)), float(fields.get("seconds", 0.0))
+            int(fields.get("count", 1)), int(fields.get("at", 0))
         except (TypeError, ValueError) as error:
             raise BadFault(str(error)) from error
-        if wanted.pop("call", False):
-            self._expecting.append(wait)
+        if fields.pop("call", False):
+            self._awaiting_call.append(wait)
         else:
             self._begin(wait)
 
@@ -188,8 +188,8 @@ class Faults:
             self.switches.diagnostics_freeze = on
         else:
             self.switches = Switches()
-            self._waiting.clear()
-            self._expecting.clear()
+            self._awaiting_tokens.clear()
+            self._awaiting_call.clear()
             self.wire_faults.clear()
             self.notify(("wrong", "", None))
             self.notify(("slow", 1.0))

@@ -45,8 +45,21 @@ class Answer:
     """A request's output so far. `receipt` ends its meta_info; `tail` follows (a batch index, the prompt's ids)."""
 
     __slots__ = (
-        "_base", "_head", "_ids", "_middle", "_sent_first", "_spans", "_started", "_text", "_version",
-        "completion", "finish", "logs", "receipt", "rid", "tail",
+        "_base",
+        "_constant_parts",
+        "_head",
+        "_ids",
+        "_sent_first",
+        "_spans",
+        "_started",
+        "_text",
+        "_version",
+        "completion",
+        "finish",
+        "logs",
+        "receipt",
+        "rid",
+        "tail",
     )  # fmt: skip
 
     def __init__(
@@ -66,26 +79,26 @@ class Answer:
         self._ids = bytearray()
         self._sent_first = False
         self._started = time.perf_counter()
-        self._middle: tuple[bytes, bytes, int] | None = None
+        self._constant_parts: tuple[bytes, bytes, int] | None = None
 
-    def take(self, new: list[int], added: str, finish: dict[str, Any] | None, base: Base) -> None:
-        if len(new) == 1:
-            self._ids += b",%d" % new[0] if self._ids else b"%d" % new[0]
+    def take(self, new_ids: list[int], new_text: str, finish: dict[str, Any] | None, base: Base) -> None:
+        if len(new_ids) == 1:
+            self._ids += b",%d" % new_ids[0] if self._ids else b"%d" % new_ids[0]
             self.completion += 1
-        elif new:
-            self._ids += (b"," if self._ids else b"") + ",".join(map(str, new)).encode()
-            self.completion += len(new)
-        if added:
-            self._text += _ESCAPED.get(added) or _escape(added)
+        elif new_ids:
+            self._ids += (b"," if self._ids else b"") + ",".join(map(str, new_ids)).encode()
+            self.completion += len(new_ids)
+        if new_text:
+            self._text += _ESCAPED.get(new_text) or _escape(new_text)
         if base != self._base:
             self._base = base
-            self._middle = None
+            self._constant_parts = None
         self.finish = finish
 
     def ids(self) -> list[int]:
         """All that it has said."""
-        said: list[int] = msgspec.json.decode(b"[" + self._ids + b"]")
-        return said
+        ids: list[int] = msgspec.json.decode(b"[" + self._ids + b"]")
+        return ids
 
     def new_ids(self) -> list[int]:
         """Return the ids since the last call, and forget them and their text."""
@@ -97,7 +110,7 @@ class Answer:
     def label(self, weight_version: str) -> None:
         """From the next token on the weights have this name."""
         self._version = encode(weight_version)
-        self._middle = None
+        self._constant_parts = None
         if self._spans[-1][1] == self.completion:
             self._spans.pop()
         self._spans.append((self._version, self.completion))
@@ -110,7 +123,7 @@ class Answer:
         ]
         return b'"weight_versions":[' + b",".join(spans) + b"],"
 
-    def _fixed(self) -> tuple[bytes, bytes, int]:
+    def _encode_constant_parts(self) -> tuple[bytes, bytes, int]:
         """What stands before and behind completion_tokens in a frame that is neither the first nor the last."""
         prompt, cached, retractions = self._base
         detail = b'{"device":%d,"host":0}' % cached if cached else b"null"
@@ -127,9 +140,9 @@ class Answer:
     def chunk(self) -> bytes:
         """The next stream frame as a chunk of an HTTP body. One copy of text and ids: they are most of a frame."""
         if self.finish is None and self._sent_first and self.logs is None:
-            if self._middle is None:
-                self._middle = self._fixed()
-            before, after, size = self._middle
+            if self._constant_parts is None:
+                self._constant_parts = self._encode_constant_parts()
+            before, after, size = self._constant_parts
             text = self._text
             ids = self._ids
             count = b"%d" % self.completion
@@ -145,12 +158,12 @@ class Answer:
         logs = b"" if self.logs is None else self.logs.body()
         count = b"%d" % self.completion
         finish = b"null" if self.finish is None else encode(self.finish)
-        last = self.finish is not None
-        spans = self._weight_versions() if last else b""
-        latency = b',"e2e_latency":' + repr(time.perf_counter() - self._started).encode() if last else b""
+        is_last = self.finish is not None
+        spans = self._weight_versions() if is_last else b""
+        latency = b',"e2e_latency":' + repr(time.perf_counter() - self._started).encode() if is_last else b""
         sent = b',"response_sent_to_client_ts":' + repr(time.time()).encode() if stamp else b""
         parts: list[bytes | bytearray] = [b'{"text":"', self._text, _IDS, self._ids, self._head, finish]
-        if last and prompt == 0:
+        if is_last and prompt == 0:
             parts += [
                 b',"weight_version":', self._version, latency, b",", spans, logs, b'"completion_tokens":', count,
             ]  # fmt: skip

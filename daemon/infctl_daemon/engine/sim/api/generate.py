@@ -29,18 +29,18 @@ from infctl_engine.features import note_features
 from infctl_engine.frames import error_event
 from infctl_engine.token_feed import ParsedDifferently
 
-_LATE_ABORT = 2.0
-_NOTICE = 4.0
+_LATE_ABORT_SECONDS = 2.0
+_DISCONNECT_DELAY_SECONDS = 4.0
 
 
 class Generation:
     """The handler and what it needs."""
 
     def __init__(
-        self, engine: Engine, limits: Limits, gate: Gate, wire_faults: WireFaults, half: KvTransfer | None
+        self, engine: Engine, limits: Limits, gate: Gate, wire_faults: WireFaults, kv_transfer: KvTransfer | None
     ) -> None:
         self._engine = engine
-        self._half = half
+        self._kv_transfer = kv_transfer
         self._wire_faults = wire_faults
         self._limits = limits
         self._gate = gate
@@ -52,63 +52,63 @@ class Generation:
             return refusal
         return await (self._stream(request, body, plugin) if body["stream"] else self.answer(body))
 
-    async def _dispatch(self, wanted: Plan, lives: list[Live], body: dict[str, Any]) -> None:
+    async def _dispatch(self, call_plan: Plan, lives: list[Live], body: dict[str, Any]) -> None:
         """Lets requests pass once nothing is paused; those that prime the cache go before the others."""
-        await self._gate.passed()
-        if wanted.first:
-            primed = Whole(len(wanted.first))
-            for request in wanted.first:
+        await self._gate.wait_open()
+        if call_plan.first:
+            primed = Whole(len(call_plan.first))
+            for request in call_plan.first:
                 self._engine.submit(request, primed)
             await primed.done.wait()
-        if self._half is not None:
-            await self._half.run(body, lives)
+        if self._kv_transfer is not None:
+            await self._kv_transfer.run(body, lives)
         else:
             self._engine.dispatch(*lives)
 
     async def _stream(
         self, request: web.Request, body: dict[str, Any], plugin: PluginRoutes | None
     ) -> web.StreamResponse:
-        out = EventStream(request)
+        stream = EventStream(request)
         lives: list[Live] = []
         rids = [body["rid"]] if isinstance(body.get("rid"), str) else []
         try:
-            out.start()
-            wanted = plan(body, self._limits)
+            stream.start()
+            call_plan = plan(body, self._limits)
             if plugin is not None:
                 note_features(body)
-                out.encode_frame = await plugin.frame_encoder(body)
-            out.expect(len(wanted.requests))
-            rids = [r.rid for r in wanted.requests]
-            lives = self._engine.enter(wanted.requests, out)
-            self._wire_faults.opened(out, body, lives)
-            await self._dispatch(wanted, lives, body)
-            out.flush()
-            await out.run()
+                stream.encode_frame = await plugin.frame_encoder(body)
+            stream.expect(len(call_plan.requests))
+            rids = [r.rid for r in call_plan.requests]
+            lives = self._engine.enter(call_plan.requests, stream)
+            self._wire_faults.opened(stream, body, lives)
+            await self._dispatch(call_plan, lives, body)
+            stream.flush()
+            await stream.run()
         except (Refused, ParsedDifferently) as error:
             if plugin is None:
-                out.end_with(frames.refusal_frame(str(error)))
+                stream.end_with(frames.refusal_frame(str(error)))
             else:
-                out.end_with(error_event(body["rid"], error))
+                stream.end_with(error_event(body["rid"], error))
         except Crashed:
-            out.break_off()
+            stream.break_off()
         except ConnectionError:
             pass
         finally:
-            self._wire_faults.closed(out)
+            self._wire_faults.closed(stream)
             self._engine.leave(lives)
             for rid in rids:
                 self._abort_later(rid)
-        return out
+        return stream
 
     async def answer(self, body: dict[str, Any]) -> web.Response:
         lives: list[Live] = []
         try:
-            wanted = plan(body, self._limits)
-            if not wanted.requests:
+            call_plan = plan(body, self._limits)
+            if not call_plan.requests:
                 return json_reply(b"[]")
-            whole = Whole(len(wanted.requests))
-            lives = self._engine.enter(wanted.requests, whole)
-            await self._dispatch(wanted, lives, body)
+            whole = Whole(len(call_plan.requests))
+            lives = self._engine.enter(call_plan.requests, whole)
+            await self._dispatch(call_plan, lives, body)
             await whole.done.wait()
         except Refused as error:
             self._engine.leave(lives)
@@ -118,19 +118,19 @@ class Generation:
             response.force_close()
             return response
         except asyncio.CancelledError:
-            asyncio.get_running_loop().call_later(_NOTICE, self._engine.leave, lives)
+            asyncio.get_running_loop().call_later(_DISCONNECT_DELAY_SECONDS, self._engine.leave, lives)
             raise
-        return _whole(lives, wanted.single)
+        return _whole_response(lives, call_plan.single)
 
     def _abort_later(self, rid: str) -> None:
-        def late() -> None:
+        def abort() -> None:
             with contextlib.suppress(PeerGone):
                 self._engine.abort(rid)
 
-        asyncio.get_running_loop().call_later(_LATE_ABORT, late)
+        asyncio.get_running_loop().call_later(_LATE_ABORT_SECONDS, abort)
 
 
-def _whole(lives: list[Live], single: bool) -> web.Response:
+def _whole_response(lives: list[Live], single: bool) -> web.Response:
     for live in lives:
         finish = live.answer.finish or {}
         status = finish.get("status_code")

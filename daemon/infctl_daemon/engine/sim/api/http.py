@@ -61,7 +61,7 @@ class Status:
         return self.serving and self.healthy
 
 
-def _denied(request: web.Request, options: Options) -> bool:
+def _is_unauthorized(request: web.Request, options: Options) -> bool:
     path = request.path
     if request.method == "OPTIONS" or path.startswith(("/health", "/ready", "/metrics")):
         return False
@@ -78,22 +78,22 @@ class HttpApi:
         self,
         options: Options,
         engine: Engine,
-        board: LoadSnapshot,
+        load_snapshot: LoadSnapshot,
         status: Status,
         vocab: Vocabulary,
         tokenizer: Any,
         switches: Callable[[], Switches],
         wire_faults: WireFaults,
-        half: KvTransfer | None,
+        kv_transfer: KvTransfer | None,
     ) -> None:
         self._options = options
         self._engine = engine
-        self._board = board
+        self._load_snapshot = load_snapshot
         self._status = status
         self._vocab = vocab
         self._tokenizer = tokenizer
         self._switches = switches
-        self._half = half
+        self._kv_transfer = kv_transfer
         engine.decode = self._decode_one
         self._name = options.served_model_name or options.model_path
         self._context = options.context_length or vocab.context
@@ -115,7 +115,7 @@ class HttpApi:
         )
         self._gate = Gate()
         self._control = Control(engine, self._gate, self._adapters)
-        self._generation = Generation(engine, self._limits, self._gate, wire_faults, half)
+        self._generation = Generation(engine, self._limits, self._gate, wire_faults, kv_transfer)
 
     def _encode(self, text: str) -> list[int]:
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
@@ -130,7 +130,7 @@ class HttpApi:
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
             if self._switches().refuse_503:
                 return json_reply(frames.openai_error("Service Unavailable", 503), 503)
-            if _denied(request, self._options):
+            if _is_unauthorized(request, self._options):
                 return json_reply(b'{"error":"Unauthorized"}', 401)
             try:
                 return await handler(request)
@@ -208,13 +208,13 @@ class HttpApi:
         if not self._gate.shut:
             probe = self._engine.submit(one_token(HEALTH_PREFIX + uuid.uuid4().hex), NullSink())
         try:
-            self._status.healthy = await self._answers(began)
+            self._status.healthy = await self._wait_for_output(began)
         finally:
             if probe is not None:
                 self._engine.forget(probe)
         return web.Response(status=200 if self._status.healthy else 503)
 
-    async def _answers(self, began: float) -> bool:
+    async def _wait_for_output(self, began: float) -> bool:
         while time.monotonic() - began < float(os.environ.get("SGLANG_HEALTH_CHECK_TIMEOUT") or 20):
             await asyncio.sleep(1.0)
             if self._engine.last_output > began:
@@ -224,8 +224,10 @@ class HttpApi:
     # -- what it tells about itself -------------------------------------------------------------------------
 
     async def loads(self, _: web.Request) -> web.Response:
-        queues = self._half.queues() if self._half is not None else ()
-        return json_reply(frames.encode(info.loads(self._options, self._board.read(), self._engine.sent, *queues)))
+        queues = self._kv_transfer.queues() if self._kv_transfer is not None else ()
+        return json_reply(
+            frames.encode(info.loads(self._options, self._load_snapshot.read(), self._engine.sent, *queues))
+        )
 
     async def model_info(self, _: web.Request) -> web.Response:
         return json_reply(frames.encode(info.model_info(self._options, self._name, self._vocab, self._engine.version)))

@@ -18,18 +18,18 @@ MAX_ASPECT = 200
 
 def with_images(body: dict[str, Any], limits: Limits) -> dict[str, Any]:
     """Return the body with ids that depend on its images. A text-only model ignores them. Raises `Refused`."""
-    given = body.get("image_data")
-    if not given or len(placeholder := limits.encode(IMAGE)) != 1:
+    image_data = body.get("image_data")
+    if not image_data or len(placeholder := limits.encode(IMAGE)) != 1:
         return body
-    images = given if isinstance(given, list) else [given]
+    images = image_data if isinstance(image_data, list) else [image_data]
     ids = body.get("input_ids") or limits.encode(body["text"])
-    if (found := ids.count(placeholder[0])) != len(images):
-        raise Refused(f"Prompt has {found} image placeholders but {len(images)} image inputs were provided")
-    expanded = (_tokens(image, limits) for image in images)
+    if (placeholders := ids.count(placeholder[0])) != len(images):
+        raise Refused(f"Prompt has {placeholders} image placeholders but {len(images)} image inputs were provided")
+    expanded = (_image_tokens(image, limits) for image in images)
     return {**body, "input_ids": [new for old in ids for new in (next(expanded) if old in placeholder else [old])]}
 
 
-def _tokens(url: Any, limits: Limits) -> list[int]:
+def _image_tokens(url: Any, limits: Limits) -> list[int]:
     import PIL.Image  # late: it would slow down every start
 
     try:

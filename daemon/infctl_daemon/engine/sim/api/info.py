@@ -21,51 +21,51 @@ _STARTED = round(time.time(), 2)
 
 
 def loads(
-    options: Options, now: Loads, sent: int, before: int = 0, after: int = 0, unplaced: int = 0
+    options: Options, snapshot: Loads, sent: int, unscheduled: int = 0, unfetched: int = 0, unplaced: int = 0
 ) -> dict[str, Any]:
     """GET /v1/loads. The outer time is that of the call, the inner one that of the scheduler's last turn.
 
     `sent` requests were handed to the scheduler since the start.
-    `before` requests of a pair have not reached the scheduler, `after` wait for their other half to fetch them, and
+    `unscheduled` requests of a pair have not reached the scheduler, `unfetched` ones wait for their other half, and
     `unplaced` tokens of prompts find no memory.
     """
     prefill = options.mode == "prefill"
     decode = options.mode == "decode"
     total = options.max_total_tokens
     load = {
-        "timestamp": now.timestamp,
+        "timestamp": snapshot.timestamp,
         "dp_rank": 0,
-        "num_running_reqs": now.running,
-        "num_waiting_reqs": now.waiting + before,
-        "num_waiting_uncached_tokens": 0 if decode else now.pending_tokens,
-        "num_unreceived_reqs": max(0, sent - now.received),
-        "num_used_tokens": now.used_tokens,
-        "num_total_tokens": now.used_tokens + now.pending_tokens,
-        "num_active_tokens": now.used_tokens + now.pending_tokens,
+        "num_running_reqs": snapshot.running,
+        "num_waiting_reqs": snapshot.waiting + unscheduled,
+        "num_waiting_uncached_tokens": 0 if decode else snapshot.pending_tokens,
+        "num_unreceived_reqs": max(0, sent - snapshot.received),
+        "num_used_tokens": snapshot.used_tokens,
+        "num_total_tokens": snapshot.used_tokens + snapshot.pending_tokens,
+        "num_active_tokens": snapshot.used_tokens + snapshot.pending_tokens,
         "num_prealloc_ready_tokens": unplaced,
         "max_total_num_tokens": total,
         "max_running_requests": options.max_running_requests,
-        "token_usage": round(now.used_tokens / total, 4),
+        "token_usage": round(snapshot.used_tokens / total, 4),
         "gen_throughput": 0.0,
         "cache_hit_rate": 0.0,
         "utilization": 0.0,
-        "total_prefill_uncached_tokens": now.prefilled,
-        "total_prefill_busy_us": int(now.prefilled / options.prefill_rate * 1e6),
-        "total_received_reqs": now.received,
-        "total_prefill_steps": now.prefill_steps,
-        "decode_moments": list(now.decode_moments) if now.decode_moments[0] else None,
+        "total_prefill_uncached_tokens": snapshot.prefilled,
+        "total_prefill_busy_us": int(snapshot.prefilled / options.prefill_rate * 1e6),
+        "total_received_reqs": snapshot.received,
+        "total_prefill_steps": snapshot.prefill_steps,
+        "decode_moments": list(snapshot.decode_moments) if snapshot.decode_moments[0] else None,
         "memory": {"weight_gb": 0.0, "kv_cache_gb": 0.0, "graph_gb": 0.0, "token_capacity": total},
         "disaggregation": {
             "mode": options.mode,
-            "prefill_bootstrap_queue_reqs": before if prefill else 0,
-            "prefill_inflight_queue_reqs": after,
+            "prefill_bootstrap_queue_reqs": unscheduled if prefill else 0,
+            "prefill_inflight_queue_reqs": unfetched,
             "decode_prealloc_queue_reqs": 0,
-            "decode_transfer_queue_reqs": before if decode else 0,
+            "decode_transfer_queue_reqs": unscheduled if decode else 0,
             "decode_retracted_queue_reqs": 0,
             "kv_transfer_speed_gb_s": 0.0,
             "kv_transfer_latency_ms": 0.0,
         },
-        "queues": {"waiting": now.waiting, "grammar": 0, "paused": 0, "retracted": 0, "prealloc_ready": 0},
+        "queues": {"waiting": snapshot.waiting, "grammar": 0, "paused": 0, "retracted": 0, "prealloc_ready": 0},
     }
     # rank 0 reports all the work
     idle = load | {name: 0 for name in load if name.startswith(("num_", "total_"))} | {"decode_moments": None}
@@ -74,9 +74,9 @@ def loads(
         "timestamp": datetime.now(UTC).isoformat(timespec="microseconds"),
         "version": VERSION,
         "accelerator": None,
-        "num_accelerators": options.world,
+        "num_accelerators": options.world_size,
         "process_start_time": _STARTED,
-        "loads": [load, *other_ranks] if now.timestamp else [],
+        "loads": [load, *other_ranks] if snapshot.timestamp else [],
     }
 
 
@@ -90,8 +90,8 @@ def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> 
         "preferred_sampling_params": None,
         "weight_version": version,
         "load_format": "auto",
-        "reasoning_parser": _found(options.reasoning_parser, "qwen3"),
-        "tool_call_parser": _found(options.tool_call_parser, "qwen"),
+        "reasoning_parser": _resolve_parser(options.reasoning_parser, "qwen3"),
+        "tool_call_parser": _resolve_parser(options.tool_call_parser, "qwen"),
         "disaggregation_mode": options.mode,
         "has_image_understanding": VISION_MODEL in vocab.architectures,
         "has_audio_understanding": False,
@@ -100,7 +100,7 @@ def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> 
     }
 
 
-def _found(parser: str | None, suggested: str) -> str | None:
+def _resolve_parser(parser: str | None, suggested: str) -> str | None:
     """SGLang looks for marks in the model's template where it is told `auto`."""
     return suggested if parser == "auto" else parser
 
@@ -115,7 +115,7 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "weight_version": options.weight_version,
         "host": options.host,
         "port": options.port,
-        "tp_size": options.world,
+        "tp_size": options.world_size,
         "nnodes": options.nnodes,
         "node_rank": options.node_rank,
         "dist_init_addr": options.dist_init_addr,

@@ -28,9 +28,9 @@ from infctl_daemon.engine.sim.ranks.request import by_length
 
 _ROOM = struct.Struct("!Q")
 _DIGEST = struct.Struct("!I")
-_TAKEN = b"k"
+_ACK = b"k"
 _JUNK = 0xBAD
-_LOOK = 0.02
+_POLL_SECONDS = 0.02
 
 
 def _timeout(stage: str) -> asyncio.Timeout:
@@ -42,8 +42,8 @@ class Bootstrap:
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.asked: asyncio.Future[asyncio.StreamWriter] = loop.create_future()
-        self.taken: asyncio.Future[None] = loop.create_future()
+        self.decode_writer: asyncio.Future[asyncio.StreamWriter] = loop.create_future()
+        self.acknowledged: asyncio.Future[None] = loop.create_future()
 
 
 class KvTransfer:
@@ -53,7 +53,7 @@ class KvTransfer:
         self._options = options
         self._engine = engine
         self._rooms: WeakValueDictionary[int, Bootstrap] = WeakValueDictionary()
-        self._under_way: dict[str, tuple[asyncio.Task[str], Live]] = {}
+        self._transfers: dict[str, tuple[asyncio.Task[str], Live]] = {}
         self._placed: dict[str, int] = {}  # tokens of those on their way to the scheduler
         self._unplaced: dict[str, int] = {}
         engine.on_abort = self._abort
@@ -67,10 +67,10 @@ class KvTransfer:
         """Requests that have not reached the scheduler, those that it has done with and nobody has fetched, and prompt
         tokens that there is no memory for.
         """
-        lives = [live for _, live in self._under_way.values()]
-        before = sum(not live.dispatched for live in lives)
-        after = sum(live.answer.finish is not None for live in lives)
-        return before, after, sum(self._unplaced.values())
+        lives = [live for _, live in self._transfers.values()]
+        unscheduled = sum(not live.dispatched for live in lives)
+        unfetched = sum(live.answer.finish is not None for live in lives)
+        return unscheduled, unfetched, sum(self._unplaced.values())
 
     async def run(self, body: dict[str, Any], lives: list[Live]) -> None:
         """Returns when the scheduler has the requests of a call (decode), or their answers are out (prefill)."""
@@ -79,20 +79,24 @@ class KvTransfer:
         port = body.get("bootstrap_port") or self._options.bootstrap_port
         if not isinstance(room, int):
             for live in lives:
-                why = f"Disaggregated request received without bootstrap room id. req.rid={live.request.rid!r}"
-                self._engine.fail(live, f"Invalid request: {why}", 400)
+                problem = f"Disaggregated request received without bootstrap room id. req.rid={live.request.rid!r}"
+                self._engine.fail(live, f"Invalid request: {problem}", 400)
             return
-        await asyncio.gather(*(self._one(live, host, port, room + i) for i, live in enumerate(lives)))
+        await asyncio.gather(*(self._run_request(live, host, port, room + i) for i, live in enumerate(lives)))
 
-    async def _one(self, live: Live, host: str, port: int, room: int) -> None:
+    async def _run_request(self, live: Live, host: str, port: int, room: int) -> None:
         rid = live.request.rid
-        work = self._give(live, host, room) if self._options.mode == "prefill" else self._fetch(live, host, port, room)
+        work = (
+            self._run_prefill(live, host, room)
+            if self._options.mode == "prefill"
+            else self._run_decode(live, host, port, room)
+        )
         task = asyncio.get_running_loop().create_task(work)
-        self._under_way[rid] = task, live
+        self._transfers[rid] = task, live
         try:
             await asyncio.wait({task})
         finally:
-            del self._under_way[rid]
+            del self._transfers[rid]
             self._placed.pop(rid, None)
             self._unplaced.pop(rid, None)
             task.cancel()
@@ -100,7 +104,7 @@ class KvTransfer:
             self._engine.fail(live, problem, 500)
 
     def _abort(self, prefix: str) -> None:
-        for rid, (task, _) in self._under_way.items():
+        for rid, (task, _) in self._transfers.items():
             if rid.startswith(prefix):
                 task.cancel()
 
@@ -110,62 +114,62 @@ class KvTransfer:
         """A decode engine wants what was, or will be, computed for a room."""
         with contextlib.suppress(EOFError, OSError):
             (room,) = _ROOM.unpack(await reader.readexactly(_ROOM.size))
-            meeting = self._rooms.setdefault(room, Bootstrap())
-            if not meeting.asked.done():
-                meeting.asked.set_result(writer)
-                await reader.readexactly(len(_TAKEN))
-                meeting.taken.set_result(None)
+            bootstrap = self._rooms.setdefault(room, Bootstrap())
+            if not bootstrap.decode_writer.done():
+                bootstrap.decode_writer.set_result(writer)
+                await reader.readexactly(len(_ACK))
+                bootstrap.acknowledged.set_result(None)
         writer.close()
 
-    async def _give(self, live: Live, host: str, room: int) -> str:
+    async def _run_prefill(self, live: Live, host: str, room: int) -> str:
         """What went wrong, or "" when the answer is out."""
-        out = live.sink
-        live.sink = (held := Whole(1))
+        client_sink = live.sink
+        live.sink = (prefill_sink := Whole(1))
         live.request.params.update(
             max_new=min(1, live.request.params["max_new"]), min_new=0, stops=[], ignore_eos=True, every=1
         )
-        meeting = self._rooms.setdefault(room, Bootstrap())
+        bootstrap = self._rooms.setdefault(room, Bootstrap())
         try:
             if host != FAKE_HOST:
                 async with _timeout("BOOTSTRAP"):
-                    partner = await meeting.asked
+                    partner = await bootstrap.decode_writer
             self._engine.dispatch(live)
-            await held.done.wait()
+            await prefill_sink.done.wait()
             if (live.answer.finish or {}).get("type") != "abort":
                 if host != FAKE_HOST:
                     await asyncio.sleep(self._options.transfer_seconds)
                     if not await _send(partner, _DIGEST.pack(_digest(live))):
                         return f"Prefill transfer failed for request rank=0 req.rid={live.request.rid!r}"
                     async with _timeout("WAITING"):
-                        await meeting.taken
+                        await bootstrap.acknowledged
                 live.answer.finish = by_length(0)
         except TimeoutError:
             return f"Prefill bootstrap failed for request rank=0 req.rid={live.request.rid!r} req.bootstrap_room={room}"
         finally:
-            live.sink = out
-        out.feed(live.answer)
-        out.flush()
+            live.sink = client_sink
+        client_sink.feed(live.answer)
+        client_sink.flush()
         return ""
 
     # -- decode ---------------------------------------------------------------------------------------------
 
-    async def _fetch(self, live: Live, host: str, port: int, room: int) -> str:
+    async def _run_decode(self, live: Live, host: str, port: int, room: int) -> str:
         """What went wrong, or "" when the scheduler has the request."""
-        await self._place(live)
+        await self._reserve_memory(live)
         if host == FAKE_HOST:
             live.request.params["salt"] ^= _JUNK
-        elif why := await self._transfer(live, host, port, room):
-            return f"Decode transfer failed for request rank=0 req.rid={live.request.rid!r}: {why}"
+        elif problem := await self._transfer(live, host, port, room):
+            return f"Decode transfer failed for request rank=0 req.rid={live.request.rid!r}: {problem}"
         self._engine.dispatch(live)
         return ""
 
-    async def _place(self, live: Live) -> None:
+    async def _reserve_memory(self, live: Live) -> None:
         """Until there is memory for the prompt: SGLang waits for that without a limit."""
         rid = live.request.rid
         size = len(live.request.ids)
         while self._engine.held + sum(self._placed.values()) + size > self._options.max_total_tokens:
             self._unplaced[rid] = size
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_SECONDS)
         self._unplaced.pop(rid, None)
         self._placed[rid] = size
 
@@ -178,7 +182,7 @@ class KvTransfer:
                 (digest,) = _DIGEST.unpack(await reader.readexactly(_DIGEST.size))
             if digest != _digest(live):
                 live.request.params["salt"] ^= _JUNK  # SGLang does not check the bytes
-            writer.write(_TAKEN)
+            writer.write(_ACK)
             return ""
         except TimeoutError:
             return "no KV cache came in time"
@@ -190,7 +194,7 @@ class KvTransfer:
                 writer.close()
 
 
-def _fault(*, count: bool = False) -> str:
+def _read_fault(*, count: bool = False) -> str:
     """Return the group's current transfer fault, or ""."""
     group = os.environ.get("INFCTL_LAUNCH", "").rpartition("-")[0]
     with contextlib.suppress(KeyError, OSError), Path(os.environ["KV_TRANSFER_FAULTS"], group).open("r+") as file:
@@ -204,10 +208,10 @@ async def _send(partner: asyncio.StreamWriter, kv: bytes) -> bool:
     """Send the KV cache in two halves, and return whether both went out."""
     half = len(kv) // 2
     partner.write(kv[:half])
-    fault = _fault(count=True)
+    fault = _read_fault(count=True)
     while fault == "freeze":
-        await asyncio.sleep(_LOOK)
-        fault = _fault()
+        await asyncio.sleep(_POLL_SECONDS)
+        fault = _read_fault()
     if fault == "reset":
         partner.close()
         return False

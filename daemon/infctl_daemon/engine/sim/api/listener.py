@@ -10,8 +10,8 @@ from aiohttp import web
 
 from infctl_daemon.engine.sim.argv import Options
 
-_KEEP_ALIVE = 5.0
-_REFRESH = 0.5
+_KEEP_ALIVE_SECONDS = 5.0
+_TLS_REFRESH_SECONDS = 0.5
 
 
 class Listener:
@@ -26,26 +26,26 @@ class Listener:
 
     async def start(self, app: web.Application) -> None:
         self._runner = web.AppRunner(
-            app, access_log=None, keepalive_timeout=_KEEP_ALIVE, handle_signals=False, handler_cancellation=True
+            app, access_log=None, keepalive_timeout=_KEEP_ALIVE_SECONDS, handle_signals=False, handler_cancellation=True
         )
         await self._runner.setup()
         if self._options.ssl_certfile:
             self._tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-            self._load()
+            self._load_certificate()
             if self._options.ssl_refresh:
                 self._refreshing = asyncio.get_running_loop().create_task(self._refresh())
         await self.listen(True)
 
-    def _load(self) -> None:
+    def _load_certificate(self) -> None:
         assert self._tls is not None and self._options.ssl_certfile
         self._tls.load_cert_chain(self._options.ssl_certfile, self._options.ssl_keyfile)
 
     async def _refresh(self) -> None:
         """SGLang looks when the files change (0.5.23), which for a client is the same."""
         while True:
-            await asyncio.sleep(_REFRESH)
+            await asyncio.sleep(_TLS_REFRESH_SECONDS)
             with contextlib.suppress(OSError):  # half of a pair: the other one is about to come
-                self._load()
+                self._load_certificate()
 
     async def listen(self, on: bool) -> None:
         if self._runner is None:

@@ -27,10 +27,10 @@ class LogprobLists:
 
     __slots__ = ("_decode", "_ids", "_input", "_output", "_top", "count")
 
-    def __init__(self, wanted: LogprobOptions, decode: Callable[[int], str]) -> None:
-        self._decode = decode if wanted.text else None
-        self._top = wanted.top > 0
-        self._ids = bool(wanted.ids)
+    def __init__(self, options: LogprobOptions, decode: Callable[[int], str]) -> None:
+        self._decode = decode if options.text else None
+        self._top = options.top > 0
+        self._ids = bool(options.ids)
         self._input = (bytearray(), bytearray(), bytearray())
         self._output = (bytearray(), bytearray(), bytearray())
         self.count = 0
@@ -45,19 +45,23 @@ class LogprobLists:
 
     def _append(self, lists: tuple[bytearray, bytearray, bytearray], entry: Any) -> None:
         value, token, top, ids = entry
-        rows = (self._one(value, token), self._row(top) if self._top else b"", self._row(ids) if self._ids else b"")
-        for kept, row in zip(lists, rows, strict=True):
+        rows = (
+            self._encode_entry(value, token),
+            self._encode_row(top) if self._top else b"",
+            self._encode_row(ids) if self._ids else b"",
+        )
+        for encoded, row in zip(lists, rows, strict=True):
             if row:
-                kept += b"," + row if kept else row
+                encoded += b"," + row if encoded else row
 
-    def _one(self, value: float | None, token: int) -> bytes:
+    def _encode_entry(self, value: float | None, token: int) -> bytes:
         text = "null" if self._decode is None else json.dumps(self._decode(token), ensure_ascii=False)
         return f"[{'null' if value is None else repr(value)},{token},{text}]".encode()
 
-    def _row(self, entries: Iterable[tuple[float, int]] | None) -> bytes:
+    def _encode_row(self, entries: Iterable[tuple[float, int]] | None) -> bytes:
         if entries is None:
             return b"null"
-        return b"[" + b",".join(self._one(*entry) for entry in entries) + b"]"
+        return b"[" + b",".join(self._encode_entry(*entry) for entry in entries) + b"]"
 
     def clear(self) -> None:
         """Forget the entries that an incremental frame has carried."""
@@ -66,14 +70,14 @@ class LogprobLists:
 
     def body(self) -> bytes:
         """The keys of meta_info, each with a comma behind it."""
-        own, top, ids = self._input
-        said, said_top, said_ids = self._output
+        input_tokens, input_top, input_ids = self._input
+        output_tokens, output_top, output_ids = self._output
         parts: list[bytes | bytearray] = [
-            b'"input_token_logprobs":[', own, b'],"output_token_logprobs":[', said,
+            b'"input_token_logprobs":[', input_tokens, b'],"output_token_logprobs":[', output_tokens,
             b'],"output_token_logprobs_length":%d,' % self.count,
         ]  # fmt: skip
         if self._top:
-            parts += [b'"input_top_logprobs":[', top, b'],"output_top_logprobs":[', said_top, b"],"]
+            parts += [b'"input_top_logprobs":[', input_top, b'],"output_top_logprobs":[', output_top, b"],"]
         if self._ids:
-            parts += [b'"input_token_ids_logprobs":[', ids, b'],"output_token_ids_logprobs":[', said_ids, b"],"]
+            parts += [b'"input_token_ids_logprobs":[', input_ids, b'],"output_token_ids_logprobs":[', output_ids, b"],"]
         return b"".join(parts)

@@ -23,7 +23,7 @@ class RemovedParser(Exception):
 
 def parse_function_call(body: Any) -> dict[str, Any]:
     """Raises `Malformed` or `RemovedParser`."""
-    text = _text(body)
+    text = _require_text(body)
     parser = body.get("tool_call_parser")
     if isinstance(parser, str) and current_name(parser) != parser:
         raise RemovedParser(f"{parser} was removed in SGLang 1.0; use {current_name(parser)}")
@@ -32,19 +32,19 @@ def parse_function_call(body: Any) -> dict[str, Any]:
     calls = []
     if tools and parser == "qwen" and "<tool_call>\n" in text:
         content = text.partition("<tool_call>\n")[0].strip()
-        calls = _tagged(text, [tool["name"] for tool in tools])
+        calls = _parse_qwen_calls(text, [tool["name"] for tool in tools])
     if tools and parser == "qwen3_coder" and "<tool_call>" in text:
         content = text.partition("<tool_call>")[0]
-        calls = _functions(text, {tool["name"]: tool for tool in tools})
+        calls = _parse_qwen_coder_calls(text, {tool["name"]: tool for tool in tools})
     return {"normal_text": content, "calls": calls}
 
 
-def _tagged(text: str, names: list[str]) -> list[dict[str, Any]]:
+def _parse_qwen_calls(text: str, names: list[str]) -> list[dict[str, Any]]:
     """What is no JSON, and what nobody offered, is left out."""
     calls = []
-    for found in _TAGGED.findall(text):
+    for call_json in _TAGGED.findall(text):
         try:
-            call = json.loads(found)
+            call = json.loads(call_json)
         except ValueError:
             continue
         if call.get("name") in names:
@@ -53,13 +53,13 @@ def _tagged(text: str, names: list[str]) -> list[dict[str, Any]]:
     return calls
 
 
-def _functions(text: str, tools: dict[str, Any]) -> list[dict[str, Any]]:
+def _parse_qwen_coder_calls(text: str, tools: dict[str, Any]) -> list[dict[str, Any]]:
     """Values are text; the tool's schema says what they mean."""
     calls = []
     for number, (name, inside) in enumerate(_FUNCTION.findall(text)):
-        known = ((tools.get(name) or {}).get("parameters") or {}).get("properties") or {}
+        properties = ((tools.get(name) or {}).get("parameters") or {}).get("properties") or {}
         values = {
-            key: value if (known.get(key) or {}).get("type", "string") == "string" else json.loads(value)
+            key: value if (properties.get(key) or {}).get("type", "string") == "string" else json.loads(value)
             for key, value in _PARAMETER.findall(inside)
         }
         calls.append(_call(number, name, values))
@@ -72,7 +72,7 @@ def _call(index: int, name: str, arguments: Any) -> dict[str, Any]:
 
 def separate_reasoning(body: Any) -> dict[str, Any]:
     """Raises `Malformed`."""
-    text = _text(body)
+    text = _require_text(body)
     parser = body.get("reasoning_parser")
     if parser == "deepseek-r1" or (parser == "qwen3" and "<think>" in text):
         thought, _, answer = text.removeprefix("<think>").partition("</think>")
@@ -82,7 +82,7 @@ def separate_reasoning(body: Any) -> dict[str, Any]:
     return {"reasoning_text": "", "text": text}
 
 
-def _text(body: Any) -> str:
+def _require_text(body: Any) -> str:
     text = body.get("text") if isinstance(body, dict) else None
     if not isinstance(text, str):
         raise Malformed("'type': 'missing', 'loc': ('body', 'text'), 'msg': 'Field required'")

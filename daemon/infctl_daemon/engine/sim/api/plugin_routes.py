@@ -144,8 +144,8 @@ class _Parser:
         stop = finish.get("matched")
         keeps_stop = self._sampling.get("no_stop_trim")
         if isinstance(stop, str) and isinstance(output, str):
-            before, found, _ = output.partition(stop)
-            return before + found if keeps_stop else before
+            before, matched_stop, _ = output.partition(stop)
+            return before + matched_stop if keeps_stop else before
         return output[:-1] if isinstance(stop, int) and isinstance(output, list) and not keeps_stop else output
 
     def parse(self, ids: list[int], text: str, finish: Finish | None) -> list[Delta]:

@@ -16,12 +16,12 @@ _FIELD_NAMES = (
     "watermark choice"
 )
 _FIELDS = _FIELD_NAMES.split()
-_WHOLE = ("max_new_tokens", "min_new_tokens", "n", "top_k", "sampling_seed", "stream_interval")
-_REAL = ("temperature", "top_p", "min_p", "frequency_penalty", "presence_penalty", "repetition_penalty")
-_FLAGS = ("ignore_eos", "no_stop_trim", "skip_special_tokens")
+_INT_FIELDS = ("max_new_tokens", "min_new_tokens", "n", "top_k", "sampling_seed", "stream_interval")
+_FLOAT_FIELDS = ("temperature", "top_p", "min_p", "frequency_penalty", "presence_penalty", "repetition_penalty")
+_BOOL_FIELDS = ("ignore_eos", "no_stop_trim", "skip_special_tokens")
 _TRUE = ("yes", "true", "on", "1", "y", "t")
 _FALSE = ("no", "false", "off", "0", "n", "f")
-_EITHER = {
+_VALUE_OR_LIST_FIELDS = {
     "return_logprob": ("bool", "list[bool]", "BoolOrList"),
     "logprob_start_len": ("int", "list[int]", "Int64OrList"),
     "top_logprobs_num": ("int", "list[int]", "Int64OrList"),
@@ -49,12 +49,14 @@ def parse_json(raw: bytes) -> Any:
     try:
         return json.loads(raw, parse_constant=_reject_constant)
     except ValueError as error:
-        at = getattr(error, "pos", 0)
-        raise Malformed(f"'type': 'json_invalid', 'loc': ('body', {at}), 'msg': 'JSON decode error'") from error
+        position = getattr(error, "pos", 0)
+        raise Malformed(f"'type': 'json_invalid', 'loc': ('body', {position}), 'msg': 'JSON decode error'") from error
 
 
-def wrong(field: str, kind: str, want: str, got: object) -> NoReturn:
-    raise Malformed(f"'type': '{kind}', 'loc': ('body', '{field}'), 'msg': 'Input should be {want}', 'input': {got!r}")
+def wrong(field: str, kind: str, expected: str, value: object) -> NoReturn:
+    raise Malformed(
+        f"'type': '{kind}', 'loc': ('body', '{field}'), 'msg': 'Input should be {expected}', 'input': {value!r}"
+    )
 
 
 def flag(field: str, value: object) -> bool:
@@ -72,7 +74,7 @@ def flag(field: str, value: object) -> bool:
     wrong(field, "bool_type", "a valid boolean", value)
 
 
-def _lax(kind: str, value: object) -> str | None:
+def _coercion_problem(kind: str, value: object) -> str | None:
     """What pydantic has against `value` as a scalar: kind and message of its problem."""
     if kind == "str":
         return None if isinstance(value, str) else "string_type: Input should be a valid string"
@@ -93,7 +95,7 @@ def _lax(kind: str, value: object) -> str | None:
     return "int_type: Input should be a valid integer"
 
 
-def _strict(kind: str, value: object) -> bool:
+def _has_exact_type(kind: str, value: object) -> bool:
     if kind == "bool":
         return isinstance(value, bool)
     if kind == "int":
@@ -103,25 +105,27 @@ def _strict(kind: str, value: object) -> bool:
 
 def check_either(body: dict[str, Any]) -> None:
     """The fields that are one value or a list of them; raises `Malformed` or `Contract`."""
-    strict: list[str] = []
-    for field, (kind, many, contract) in _EITHER.items():
+    strict_problems: list[str] = []
+    for field, (kind, list_type, contract) in _VALUE_OR_LIST_FIELDS.items():
         value = body.get(field)
         if value is None:
             continue
         if isinstance(value, list):
-            if not all(v is None or _strict(kind, v) for v in value):
+            if not all(v is None or _has_exact_type(kind, v) for v in value):
                 wrong(field, f"{kind}_type", f"a valid {kind}", value)
             continue
-        problem = _lax(kind, value)
+        problem = _coercion_problem(kind, value)
         if problem:
             type_, _, message = problem.partition(": ")
             raise Malformed(
-                f"'type': 'list_type', 'loc': ('body', '{field}', '{many}'), "
+                f"'type': 'list_type', 'loc': ('body', '{field}', '{list_type}'), "
                 f"'msg': 'Input should be a valid list', 'input': {value!r}\n"
                 f"'type': '{type_}', 'loc': ('body', '{field}', '{kind}'), 'msg': '{message}', 'input': {value!r}"
             )
-        if not _strict(kind, value):
-            strict.append(f"invalid type: {_kind(value)}, expected a value or an array of values for {contract}")
+        if not _has_exact_type(kind, value):
+            strict_problems.append(
+                f"invalid type: {_describe_value(value)}, expected a value or an array of values for {contract}"
+            )
     ids = body.get("token_ids_logprob")
     if ids is not None and not isinstance(ids, list):
         problem = f"'msg': 'Input should be a valid list', 'input': {ids!r}"
@@ -129,8 +133,8 @@ def check_either(body: dict[str, Any]) -> None:
         raise Malformed(
             "\n".join(f"'type': 'list_type', 'loc': ('body', 'token_ids_logprob', '{k}'), {problem}" for k in kinds)
         )
-    if strict:
-        raise Contract(strict[0])
+    if strict_problems:
+        raise Contract(strict_problems[0])
 
 
 def read_body(raw: bytes) -> dict[str, Any]:
@@ -158,18 +162,18 @@ def read_body(raw: bytes) -> dict[str, Any]:
     body["stream"] = flag("stream", body.get("stream", False))
     for name in ("return_text_in_logprobs", "return_prompt_token_ids"):
         body[name] = flag(name, body.get(name, False))
-    given = body.get("sampling_params")
-    if given is not None and not isinstance(given, dict | list):
-        wrong("sampling_params", "dict_type", "a valid dictionary", given)
+    sampling = body.get("sampling_params")
+    if sampling is not None and not isinstance(sampling, dict | list):
+        wrong("sampling_params", "dict_type", "a valid dictionary", sampling)
     check_either(body)
-    for params in given if isinstance(given, list) else [given or {}]:
+    for params in sampling if isinstance(sampling, list) else [sampling or {}]:
         if not isinstance(params, dict):
             wrong("sampling_params", "dict_type", "a valid dictionary", params)
         check_contract(params)
     return body
 
 
-def _kind(value: object) -> str:
+def _describe_value(value: object) -> str:
     if isinstance(value, bool):
         return f"boolean `{str(value).lower()}`"
     if isinstance(value, int):
@@ -189,16 +193,18 @@ def check_contract(params: dict[str, Any]) -> None:
             raise Contract(f"unknown field `{name}`, expected one of {known}")
         if value is None:
             continue
-        whole = isinstance(value, int) and not isinstance(value, bool)
-        if name in _WHOLE and not whole:
-            raise Contract(f"invalid type: {_kind(value)}, expected i64")
-        if name in _REAL and not (whole or isinstance(value, float)):
-            raise Contract(f"invalid type: {_kind(value)}, expected f64")
+        is_int = isinstance(value, int) and not isinstance(value, bool)
+        if name in _INT_FIELDS and not is_int:
+            raise Contract(f"invalid type: {_describe_value(value)}, expected i64")
+        if name in _FLOAT_FIELDS and not (is_int or isinstance(value, float)):
+            raise Contract(f"invalid type: {_describe_value(value)}, expected f64")
         if name == "stop" and not isinstance(value, str | list):
-            raise Contract(f"invalid type: {_kind(value)}, expected a value or an array of values for StringOrList")
+            raise Contract(
+                f"invalid type: {_describe_value(value)}, expected a value or an array of values for StringOrList"
+            )
         if name == "stop_token_ids" and not isinstance(value, list):
-            raise Contract(f"invalid type: {_kind(value)}, expected a sequence")
+            raise Contract(f"invalid type: {_describe_value(value)}, expected a sequence")
         if name == "logit_bias" and not isinstance(value, dict):
-            raise Contract(f"invalid type: {_kind(value)}, expected a map")
-        if name in _FLAGS and not isinstance(value, bool):
-            raise Contract(f"invalid type: {_kind(value)}, expected a boolean")
+            raise Contract(f"invalid type: {_describe_value(value)}, expected a map")
+        if name in _BOOL_FIELDS and not isinstance(value, bool):
+            raise Contract(f"invalid type: {_describe_value(value)}, expected a boolean")

@@ -24,14 +24,14 @@ class EventStream(web.StreamResponse):
     def __init__(self, request: web.Request) -> None:
         super().__init__()
         self.encode_frame: Callable[[Answer], bytes] = Answer.chunk
-        self._call = request
-        self._left = 0
+        self._http_request = request
+        self._unfinished = 0
         self._pending: list[bytes] = []
-        self._behind: dict[Answer, None] = {}
+        self._delayed_answers: dict[Answer, None] = {}
         self._blocked = False
-        self._over = False
+        self._is_finished = False
         self._wake = asyncio.Event()
-        self._out = request.transport
+        self._transport = request.transport
         self._protocol = request.protocol
         self._cut = False
         self.open = False
@@ -40,7 +40,7 @@ class EventStream(web.StreamResponse):
 
     @property
     def keep_alive(self) -> bool | None:
-        return self.open and self._over and not self._cut and self._call.keep_alive
+        return self.open and self._is_finished and not self._cut and self._http_request.keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
         """Nothing is left to send when the handler returns."""
@@ -62,60 +62,60 @@ class EventStream(web.StreamResponse):
 
     def expect(self, answers: int) -> None:
         """So many answers make the body complete."""
-        self._left = answers
+        self._unfinished = answers
 
     def _write(self, data: bytes) -> None:
-        if self._out is not None and not self._out.is_closing():
-            self._out.write(data)
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
     def end_with(self, frame: bytes) -> None:
         """One frame that is no answer, and the end."""
         self._write(as_chunk(frame) + _END)
-        self._over = True
+        self._is_finished = True
         self._wake.set()
 
     def break_off(self) -> None:
         """Ends the connection in the middle of the body."""
-        self._cut = self._over = True
+        self._cut = self._is_finished = True
         self._wake.set()
-        if self._out is not None:
-            self._out.close()
+        if self._transport is not None:
+            self._transport.close()
 
     def feed(self, answer: Answer) -> None:
-        if self._over:
+        if self._is_finished:
             return
         if answer.finish is not None:
-            self._left -= 1
+            self._unfinished -= 1
         if self._blocked:
-            self._behind[answer] = None
+            self._delayed_answers[answer] = None
         else:
             self._pending.append(self.encode_frame(answer))
 
     def flush(self) -> None:
-        if self._blocked or self._over:
+        if self._blocked or self._is_finished:
             return
-        if not self._left:
+        if not self._unfinished:
             self._pending.append(_END)
-            self._over = True
+            self._is_finished = True
             self._wake.set()
         if self._pending:
             self._write(self._pending[0] if len(self._pending) == 1 else b"".join(self._pending))
             self._pending.clear()
-        if self._protocol.writing_paused and not self._over:
+        if self._protocol.writing_paused and not self._is_finished:
             self._blocked = True
             self._wake.set()
 
     async def run(self) -> None:
         """Until the body is complete; raises ConnectionError when the reader is gone."""
-        while not self._over:
+        while not self._is_finished:
             await self._wake.wait()
             self._wake.clear()
             while self._blocked:
-                await self._call.writer.drain()
+                await self._http_request.writer.drain()
                 self._blocked = False
-                for answer in self._behind:
+                for answer in self._delayed_answers:
                     self._pending.append(self.encode_frame(answer))
-                self._behind.clear()
+                self._delayed_answers.clear()
                 self.flush()
 
 
@@ -123,13 +123,13 @@ class Whole:
     """Waits for the last frame of each of `expected` answers."""
 
     def __init__(self, expected: int) -> None:
-        self._left = expected
+        self._unfinished = expected
         self.done = asyncio.Event()
 
     def feed(self, answer: Answer) -> None:
         if answer.finish is not None:
-            self._left -= 1
-            if not self._left:
+            self._unfinished -= 1
+            if not self._unfinished:
                 self.done.set()
 
     def flush(self) -> None: ...

@@ -34,7 +34,7 @@ def tokenize(body: Any, encode: Callable[[str], list[int]], context: int) -> dic
         count = len(tokens)
     elif isinstance(prompt, list) and all(isinstance(p, str) for p in prompt):
         tokens = [encode(p) for p in prompt]
-        count = [len(each) for each in tokens] or 0
+        count = [len(ids) for ids in tokens] or 0
     else:
         raise Malformed(
             f"'type': 'string_type', 'loc': ('body', 'prompt', 'str'), "
@@ -60,16 +60,20 @@ def chat_ids(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[i
         tools = None
     elif isinstance(choice, dict):
         tools = [tool for tool in tools or () if tool["function"]["name"] == choice["function"]["name"]]
-    given = body.get("add_generation_prompt")
-    going_on = bool(body.get("continue_final_message"))
-    if going_on and given is False:
+    add_generation_prompt = body.get("add_generation_prompt")
+    continues = bool(body.get("continue_final_message"))
+    if continues and add_generation_prompt is False:
         raise BadRequest("continue_final_message needs add_generation_prompt to open the assistant turn.")
     prefix = ""
     last = messages[-1]
-    if (given is None or going_on) and last["role"] == "assistant" and isinstance(last.get("content"), str):
-        prefix = last["content"] if going_on else ""
-        messages = messages[:-1] if going_on else [*messages[:-1], {**last, "role": "user"}]
-    return encode(render_chat(messages, tools, given is not False)) + (encode(prefix) if prefix else [])
+    if (
+        (add_generation_prompt is None or continues)
+        and last["role"] == "assistant"
+        and isinstance(last.get("content"), str)
+    ):
+        prefix = last["content"] if continues else ""
+        messages = messages[:-1] if continues else [*messages[:-1], {**last, "role": "user"}]
+    return encode(render_chat(messages, tools, add_generation_prompt is not False)) + (encode(prefix) if prefix else [])
 
 
 def _check_message(number: int, message: Any) -> None:

@@ -19,7 +19,7 @@ def refusal(tools: list[Any]) -> str:
         if parameters is None:
             continue
         try:
-            problem = _problem(parameters)
+            problem = _schema_problem(parameters)
         except RecursionError:
             return f"Tool {number} function 'parameters' schema is too deeply nested or contains a cycle."
         if problem:
@@ -27,26 +27,30 @@ def refusal(tools: list[Any]) -> str:
     return ""
 
 
-def _problem(schema: Any) -> str:
+def _schema_problem(schema: Any) -> str:
     if isinstance(schema, bool):
         return ""
     if not isinstance(schema, dict):
         return f"{schema!r} is not of type 'object', 'boolean'"
-    return _type(schema.get("type")) or _lists(schema) or next(filter(None, map(_problem, subschemas(schema))), "")
+    return (
+        _type_problem(schema.get("type"))
+        or _container_problem(schema)
+        or next(filter(None, map(_schema_problem, subschemas(schema))), "")
+    )
 
 
-def _type(given: Any) -> str:
-    names = given if isinstance(given, list) else [given]
+def _type_problem(declared: Any) -> str:
+    names = declared if isinstance(declared, list) else [declared]
     known = all(name is None or standard_type(name) for name in names)
-    return "" if known and given != [] else f"{given!r} is not valid under any of the given schemas"
+    return "" if known and declared != [] else f"{declared!r} is not valid under any of the given schemas"
 
 
-def _lists(schema: dict[str, Any]) -> str:
+def _container_problem(schema: dict[str, Any]) -> str:
     for key in ("required", "enum", *SCHEMA_LISTS):
         if key in schema and not isinstance(schema[key], list):
             return f"{schema[key]!r} is not of type 'array'"
     for key in SCHEMAS_BY_NAME:
         if key in schema and not isinstance(schema[key], dict):
             return f"{schema[key]!r} is not of type 'object'"
-    wrong = next((name for name in schema.get("required", []) if not isinstance(name, str)), None)
-    return f"{wrong!r} is not of type 'string'" if wrong is not None else ""
+    bad_name = next((name for name in schema.get("required", []) if not isinstance(name, str)), None)
+    return f"{bad_name!r} is not of type 'string'" if bad_name is not None else ""

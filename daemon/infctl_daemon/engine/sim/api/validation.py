@@ -99,35 +99,35 @@ def admit(body: dict[str, Any], limits: Limits) -> Generate:
     text = body.get("text")
     params = body.get("sampling_params") or {}
     prompt: list[int] = ids if ids is not None else limits.encode(text or "")
-    name: str = body["rid"] if isinstance(body.get("rid"), str) else uuid.uuid4().hex
+    rid: str = body["rid"] if isinstance(body.get("rid"), str) else uuid.uuid4().hex
     tail = b""
     if body["return_prompt_token_ids"]:
         tail += b',"prompt_token_ids":' + json.dumps(prompt, separators=(",", ":")).encode()
     if body.get("index") is not None:
         tail += b',"index":%d' % body["index"]
-    made = _admit(name, body["stream"], prompt, params, limits, _logs(body, limits))
+    request = _admit(rid, body["stream"], prompt, params, limits, _logprob_options(body, limits))
     adapter = body.get("lora_path")
     if adapter:
         try:
             limits.adapters.resolve(adapter)
         except LoraError as error:
             raise Refused(str(error)) from error
-    made.params["adapter"] = adapter or None
-    made.params["cache_salt"] = body.get("cache_salt")
-    made.params["cacheable"] = body.get("bootstrap_host") != FAKE_HOST
-    made.params["dp_rank"] = dp_rank = body.get("routed_dp_rank") or 0
+    request.params["adapter"] = adapter or None
+    request.params["cache_salt"] = body.get("cache_salt")
+    request.params["cacheable"] = body.get("bootstrap_host") != FAKE_HOST
+    request.params["dp_rank"] = dp_rank = body.get("routed_dp_rank") or 0
     if dp_rank not in range(limits.dp_ranks):
         raise Refused(f"routed_dp_rank={dp_rank} out of range [0, {limits.dp_ranks})")
     space = [body.get("extra_key"), body.get("cache_salt")]
-    made.params["space"] = zlib.crc32(repr(space).encode()) if any(space) else 0
-    made.params["budget"] = budget = body.get("max_thinking_tokens")
+    request.params["space"] = zlib.crc32(repr(space).encode()) if any(space) else 0
+    request.params["budget"] = budget = body.get("max_thinking_tokens")
     if budget is not None and not limits.strict_thinking:
         raise Refused("max_thinking_tokens requires the server to be launched with --enable-strict-thinking")
     if budget is not None and type(budget) is not int:
         raise Refused("max_thinking_tokens must be an integer.")
     with contextlib.suppress(ValueError):
-        made.params["pattern"] = pattern_of(params)
-    return _carry(replace(made, tail=tail), params.get("custom_params"), limits.plugin())
+        request.params["pattern"] = pattern_of(params)
+    return _carry(replace(request, tail=tail), params.get("custom_params"), limits.plugin())
 
 
 def _carry(request: Generate, custom: Any, mode: str) -> Generate:
@@ -142,15 +142,15 @@ def _carry(request: Generate, custom: Any, mode: str) -> Generate:
     return replace(request, receipt=b',"infctl_ack":[%d]' % count)
 
 
-def _stop_patterns(given: Any) -> list[str]:
-    patterns = given if isinstance(given, list) else [given]
+def _stop_patterns(stop_regex: Any) -> list[str]:
+    patterns = stop_regex if isinstance(stop_regex, list) else [stop_regex]
     try:
         return [re.compile(pattern).pattern for pattern in patterns if pattern]
     except (re.error, TypeError) as error:
         raise Refused(f"invalid stop_regex: {error}") from error
 
 
-def _logs(body: dict[str, Any], limits: Limits) -> LogprobOptions | None:
+def _logprob_options(body: dict[str, Any], limits: Limits) -> LogprobOptions | None:
     """What is asked for of log probabilities; the rest means nothing without return_logprob."""
     ids = body.get("token_ids_logprob") or []
     if not all(isinstance(t, int) and not isinstance(t, bool) for t in ids):
@@ -173,7 +173,7 @@ def _logs(body: dict[str, Any], limits: Limits) -> LogprobOptions | None:
     return LogprobOptions(-1 if start is None else start, top, tuple(ids), body["return_text_in_logprobs"])
 
 
-def _value(params: dict[str, Any], name: str, default: Any) -> Any:
+def _get_or_default(params: dict[str, Any], name: str, default: Any) -> Any:
     value = params.get(name)
     return default if value is None else value
 
@@ -181,19 +181,19 @@ def _value(params: dict[str, Any], name: str, default: Any) -> Any:
 def _admit(
     rid: str, stream: bool, ids: list[int], params: dict[str, Any], limits: Limits, logs: LogprobOptions | None
 ) -> Generate:
-    longest = min(limits.room, limits.memory - 2) - len(ids)
+    max_output = min(limits.room, limits.memory - 2) - len(ids)
     max_new = params.get("max_new_tokens", 128)
-    min_new = _value(params, "min_new_tokens", 0)
-    temperature = _value(params, "temperature", 1.0)
-    top_p = _value(params, "top_p", 1.0)
-    top_k = _value(params, "top_k", -1)
+    min_new = _get_or_default(params, "min_new_tokens", 0)
+    temperature = _get_or_default(params, "temperature", 1.0)
+    top_p = _get_or_default(params, "top_p", 1.0)
+    top_k = _get_or_default(params, "top_k", -1)
     if not (math.isfinite(temperature) and temperature >= 0):
         raise Refused(f"temperature must be a non-negative finite number, got {temperature}.")
     if not 0 < top_p <= 1:
         raise Refused(f"top_p must be in (0, 1], got {top_p}.")
     if top_k < 1 and top_k != -1:
         raise Refused(f"top_k must be -1 (disable) or at least 1, got {top_k}.")
-    min_p = _value(params, "min_p", 0.0)
+    min_p = _get_or_default(params, "min_p", 0.0)
     if not 0 <= min_p <= 1:
         raise Refused(f"min_p must be in [0, 1], got {min_p}.")
     if max_new is not None and max_new < 0:
@@ -207,9 +207,9 @@ def _admit(
             f"req.logprob_start_len={logs.start} is higher than the number of input tokens "
             f"len(req.origin_input_ids)={len(ids)}. Please use a smaller logprob_start_len."
         )
-    stop = _value(params, "stop", [])
-    adjust = _adjust(params, limits)
-    every = _value(params, "stream_interval", limits.stream_interval) if stream else 50
+    stop = _get_or_default(params, "stop", [])
+    adjust = _read_adjustments(params, limits)
+    stream_interval = _get_or_default(params, "stream_interval", limits.stream_interval) if stream else 50
     return Generate(
         rid=rid,
         stream=stream,
@@ -217,15 +217,15 @@ def _admit(
         too_long=too_long,
         logs=logs,
         params={
-            "max_new": longest if max_new is None else min(max_new, longest),
+            "max_new": max_output if max_new is None else min(max_new, max_output),
             "min_new": min_new,
-            "stop_ids": list(_value(params, "stop_token_ids", [])),
+            "stop_ids": list(_get_or_default(params, "stop_token_ids", [])),
             "stops": [stop] if isinstance(stop, str) else list(stop),
             "stop_patterns": _stop_patterns(params.get("stop_regex")),
-            "ignore_eos": _value(params, "ignore_eos", False),
-            "no_stop_trim": _value(params, "no_stop_trim", False),
-            "skip_special": _value(params, "skip_special_tokens", True),
-            "every": max(1, every),
+            "ignore_eos": _get_or_default(params, "ignore_eos", False),
+            "no_stop_trim": _get_or_default(params, "no_stop_trim", False),
+            "skip_special": _get_or_default(params, "skip_special_tokens", True),
+            "every": max(1, stream_interval),
             "salt": _salt(temperature, top_k, params.get("sampling_seed"), limits),
             "top_k": top_k if temperature > 0 and top_k > 1 else 0,
             "temperature": temperature,
@@ -248,17 +248,17 @@ def _features(params: dict[str, Any], sampled: bool, penalised: bool, logprobs: 
     return [name for name, on in used.items() if on]
 
 
-def _adjust(params: dict[str, Any], limits: Limits) -> tuple[float, float, float, dict[int, float]]:
+def _read_adjustments(params: dict[str, Any], limits: Limits) -> tuple[float, float, float, dict[int, float]]:
     """Penalties and biases; raises `Refused`."""
     for name in ("frequency_penalty", "presence_penalty"):
-        value = _value(params, name, 0.0)
+        value = _get_or_default(params, name, 0.0)
         if not -2 <= value <= 2:
             raise Refused(f"{name} must be in [-2, 2], got {value}.")
-    repetition = _value(params, "repetition_penalty", 1.0)
+    repetition = _get_or_default(params, "repetition_penalty", 1.0)
     if not 0 < repetition <= 2:
         raise Refused(f"repetition_penalty must be in (0, 2] (1.0 = no penalty), got {repetition}.")
     bias: dict[int, float] = {}
-    for key, value in _value(params, "logit_bias", {}).items():
+    for key, value in _get_or_default(params, "logit_bias", {}).items():
         try:
             token = int(key)
         except ValueError as error:
@@ -266,26 +266,27 @@ def _adjust(params: dict[str, Any], limits: Limits) -> tuple[float, float, float
         if not 0 <= token < limits.vocab:
             raise Refused(f"logit_bias must has keys in [0, {limits.vocab - 1}], got {token}.")
         bias[token] = float(value)
-    frequency = _value(params, "frequency_penalty", 0.0)
-    presence = _value(params, "presence_penalty", 0.0)
+    frequency = _get_or_default(params, "frequency_penalty", 0.0)
+    presence = _get_or_default(params, "presence_penalty", 0.0)
     return frequency, presence, repetition, bias
 
 
-def _check_length(prompt: int, max_new: int | None, limits: Limits) -> None:
+def _check_length(prompt_tokens: int, max_new: int | None, limits: Limits) -> None:
     """Refuse a request that does not fit the context or the KV pool, in SGLang's words."""
     maximum = "This model's maximum context length is {} tokens on this server."
-    if prompt > limits.longest_prompt:
+    if prompt_tokens > limits.longest_prompt:
         raise Refused(
-            f"Input length ({prompt} tokens) exceeds the maximum allowed length ({limits.longest_prompt} tokens). "
+            f"Input length ({prompt_tokens} tokens) exceeds the maximum allowed length "
+            f"({limits.longest_prompt} tokens). "
             f"{maximum.format(limits.longest_prompt)} Use a shorter input or enable --allow-auto-truncate."
         )
-    prompt += limits.reserved
-    if max_new is not None and prompt + max_new > limits.room:
+    prompt_tokens += limits.reserved
+    if max_new is not None and prompt_tokens + max_new > limits.room:
         raise Refused(
             f"Requested token count exceeds the model's maximum context length. {maximum.format(limits.room)} "
-            f"You requested a total of {prompt + max_new} tokens: {prompt} tokens from the input messages and "
-            f"{max_new} tokens for the completion. Please reduce the number of tokens in the input messages or the "
-            "completion to fit within the limit."
+            f"You requested a total of {prompt_tokens + max_new} tokens: {prompt_tokens} tokens from the input "
+            f"messages and {max_new} tokens for the completion. Please reduce the number of tokens in the input "
+            "messages or the completion to fit within the limit."
         )
 
 

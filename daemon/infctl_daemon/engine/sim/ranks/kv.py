@@ -28,11 +28,11 @@ class Memory:
         self.events = events or [KvEvents(None)]  # by attention rank
         self._capacity = capacity
         self._origin = origin
-        self._keep = keep
-        self._kept: OrderedDict[int, int] = OrderedDict()  # the attention rank of each key
+        self._is_caching = keep
+        self._cache: OrderedDict[int, int] = OrderedDict()  # the attention rank of each key
 
     def clear(self) -> None:
-        self._kept.clear()
+        self._cache.clear()
         for events in self.events:
             events.cleared()
 
@@ -46,22 +46,22 @@ class Memory:
         """Walks the prompt: sets the state after it, and how much of it was cached; returns what must be computed."""
         if request.out:
             return self._enter_again(request)
-        asked = request.asked
-        last = len(request.ids) - 1
-        if asked is not None and asked.start >= 0:
-            last = min(last, asked.start)
+        logprob_request = request.logprob_request
+        max_cached = len(request.ids) - 1
+        if logprob_request is not None and logprob_request.start >= 0:
+            max_cached = min(max_cached, logprob_request.start)
         state = self.start(request)
         cached = 0
-        seen = self._keep
-        kept = self._kept
+        is_matching = self._is_caching
+        cache = self._cache
         space = request.space
         for position, token in enumerate(request.ids):
             state = fold(state, token)
-            if seen and position < last and state ^ space in kept:
+            if is_matching and position < max_cached and state ^ space in cache:
                 cached = position + 1
             else:
-                seen = False
-        if self._shared and (loaded := self._shared.load(self._keys(request, request.ids[:last]), cached)):
+                is_matching = False
+        if self._shared and (loaded := self._shared.load(self._keys(request, request.ids[:max_cached]), cached)):
             cached, state = loaded
             state = reduce(fold, request.ids[cached:], state)
         request.state = state
@@ -74,22 +74,22 @@ class Memory:
         cached = 0
         for token in (*request.ids, *request.out):
             state = fold(state, token)
-            if not self._keep or state ^ request.space not in self._kept:
+            if not self._is_caching or state ^ request.space not in self._cache:
                 break
             cached += 1
         return request.held_tokens - cached
 
     def remember(self, request: Request) -> None:
         """Keeps what was computed for a request so far."""
-        if not self._keep or not request.cacheable:
+        if not self._is_caching or not request.cacheable:
             return
-        kept = self._kept
+        cache = self._cache
         ids = (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]
         keys = self._keys(request, ids)
-        known = bisect_left(keys, True, key=lambda key: key not in kept)
+        known = bisect_left(keys, True, key=lambda key: key not in cache)
         for key in reversed(keys):
-            kept[key] = request.dp_rank
-            kept.move_to_end(key)
+            cache[key] = request.dp_rank
+            cache.move_to_end(key)
         if known < len(keys):
             parent = keys[known - 1] if known else None
             self.events[request.dp_rank].stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
@@ -115,20 +115,20 @@ class Memory:
 
     def trim(self, used: int) -> None:
         """Evict prefixes until they fit beside `used` tokens that are not among them."""
-        kept = self._kept
-        evicted = [kept.popitem(last=False) for _ in range(min(len(kept), len(kept) + used - self._capacity))]
+        cache = self._cache
+        evicted = [cache.popitem(last=False) for _ in range(min(len(cache), len(cache) + used - self._capacity))]
         for rank, events in enumerate(self.events):
             if keys := [key for key, owner in evicted if owner == rank]:
                 events.removed(keys)
 
 
-def to_retract(running: list[Request], more: int, memory: Memory) -> list[Request]:
-    """Who must leave the batch before `more` tokens of each are said: the shortest outputs first, never the last."""
+def to_retract(running: list[Request], new_tokens: int, memory: Memory) -> list[Request]:
+    """Choose whom to retract so that `new_tokens` more of each fit: the shortest outputs first, never the last."""
     order = sorted(running, key=lambda r: (len(r.out), -len(r.ids)), reverse=True)
-    gone: list[Request] = []
-    need = memory.used(order) + more * len(order)
-    while len(order) > 1 and not memory.fits(need):
+    retracted: list[Request] = []
+    needed_tokens = memory.used(order) + new_tokens * len(order)
+    while len(order) > 1 and not memory.fits(needed_tokens):
         request = order.pop()
-        need -= request.held_tokens + more
-        gone.append(request)
-    return gone
+        needed_tokens -= request.held_tokens + new_tokens
+        retracted.append(request)
+    return retracted

@@ -22,13 +22,13 @@ class KvEvents:
         self._events: list[dict[str, Any]] = []
         self._sequence = count()
         self._socket: Any = None
-        given = json.loads(config or "{}")
-        self._topic = given.get("topic", "").encode()
-        if given.get("publisher") == "zmq":
+        settings = json.loads(config or "{}")
+        self._topic = settings.get("topic", "").encode()
+        if settings.get("publisher") == "zmq":
             import zmq
 
-            endpoint = given.get("endpoint", "tcp://*:5557")
-            bind = given.get("bind")
+            endpoint = settings.get("endpoint", "tcp://*:5557")
+            bind = settings.get("bind")
             if dp_rank and endpoint.startswith("tcp://"):
                 address, _, port = endpoint.rpartition(":")
                 endpoint = f"{address}:{int(port) + dp_rank}"
@@ -37,7 +37,7 @@ class KvEvents:
             if bind is None:
                 bind = any(mark in endpoint for mark in ("*", "::", "0.0.0.0", "ipc://"))
             self._socket = zmq.Context.instance().socket(zmq.PUB)
-            self._socket.hwm = given.get("hwm", 100_000)
+            self._socket.hwm = settings.get("hwm", 100_000)
             self._socket.linger = 0
             (self._socket.bind if bind else self._socket.connect)(endpoint)
         self.cleared()

@@ -11,8 +11,8 @@ from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from infctl_engine.kv_running import PROTECT_EVERY
 from infctl_engine.kv_tier import Settings, Tier
 
-_BYTES = 4096
-_SHORTEST = 256  # tokens; SGLang computes a shorter prefix
+_BLOCK_BYTES = 4096
+_MIN_LOAD_TOKENS = 256  # tokens; SGLang computes a shorter prefix
 
 
 class SharedKv:
@@ -33,23 +33,27 @@ class SharedKv:
         """Return the length and state of a prefix longer than `cached`, if the store has one."""
         first = cached // PAGE_TOKENS
         pages = _pages(keys)[first:]
-        pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _SHORTEST else []
+        pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS else []
         states: list[int] = []
-        if len(pages) * PAGE_TOKENS >= _SHORTEST:
-            self._tier.load(pages, _BYTES, PAGE_TOKENS, lambda _, data: states.append(int.from_bytes(data[-8:])))
+        if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS:
+            self._tier.load(pages, _BLOCK_BYTES, PAGE_TOKENS, lambda _, data: states.append(int.from_bytes(data[-8:])))
         return ((first + len(states)) * PAGE_TOKENS, states[-1]) if states else None
 
     def save(self, keys: Sequence[int], space: int, known: int, rid: str) -> None:
         """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
         first = known // PAGE_TOKENS
         pages = _pages(keys)
-        new = pages[first:]
-        after = pages[first - 1] if first else None
-        if new:
+        new_pages = pages[first:]
+        parent = pages[first - 1] if first else None
+        if new_pages:
             if rid:
-                self._tier.times.prefilled(rid, new[-1])
+                self._tier.times.prefilled(rid, new_pages[-1])
             self._writer.submit(
-                self._tier.save, new, after, PAGE_TOKENS, lambda at: memoryview((int(new[at]) ^ space).to_bytes(_BYTES))
+                self._tier.save,
+                new_pages,
+                parent,
+                PAGE_TOKENS,
+                lambda at: memoryview((int(new_pages[at]) ^ space).to_bytes(_BLOCK_BYTES)),
             )
 
 

@@ -25,10 +25,10 @@ class RefusedByLeader(Exception):
     """Rank 0 will not have this rank, and says why."""
 
 
-def group(options: Options) -> dict[str, Any]:
+def group_settings(options: Options) -> dict[str, Any]:
     """What the members of one group have in common."""
     return {
-        "world size": options.world,
+        "world size": options.world_size,
         "nodes": options.nnodes,
         "model": options.served_model_name or options.model_path,
         "weight version": options.weight_version,
@@ -49,12 +49,12 @@ def join(options: Options, rank: int) -> Pipe:
             break
         except OSError as error:
             if time.monotonic() > deadline:
-                where = options.dist_init_addr
-                raise TimeoutError(f"no rank 0 at {where} after {options.join_seconds:g} s: {error}") from error
+                address = options.dist_init_addr
+                raise TimeoutError(f"no rank 0 at {address} after {options.join_seconds:g} s: {error}") from error
             time.sleep(_RETRY_SECONDS)
-    pipe = _connected(sock)
-    pipe.send((rank, options.node_rank, group(options)))
-    answer = _within(pipe, deadline, f"rank 0 has not started the group after {options.join_seconds:g} s")
+    pipe = _make_pipe(sock)
+    pipe.send((rank, options.node_rank, group_settings(options)))
+    answer = _receive_by(pipe, deadline, f"rank 0 has not started the group after {options.join_seconds:g} s")
     if answer != "start":
         raise RefusedByLeader(answer)
     return pipe
@@ -62,30 +62,30 @@ def join(options: Options, rank: int) -> Pipe:
 
 def gather(options: Options) -> list[Pipe]:
     """Rank 0's side: one pipe for each rank of the other nodes, by rank; raises TimeoutError."""
-    expected = set(range(options.world)) - set(options.ranks)
+    expected = set(range(options.world_size)) - set(options.ranks)
     if not expected:
         return []
     deadline = time.monotonic() + options.join_seconds
-    found: dict[int, Pipe] = {}
+    joined: dict[int, Pipe] = {}
     family = socket.AF_INET6 if ":" in _address(options)[0] else socket.AF_INET
     with socket.create_server(_address(options), family=family) as listener, selectors.DefaultSelector() as selector:
         selector.register(listener, selectors.EVENT_READ)
-        while found.keys() != expected:
-            left = deadline - time.monotonic()
-            if left <= 0:
-                missing = ", ".join(map(str, sorted(expected - found.keys())))
+        while joined.keys() != expected:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                missing = ", ".join(map(str, sorted(expected - joined.keys())))
                 raise TimeoutError(f"ranks {missing} did not join within {options.join_seconds:g} s")
-            for key, _ in selector.select(left):
+            for key, _ in selector.select(remaining):
                 if key.fileobj is listener:
-                    pipe = _connected(listener.accept()[0])
+                    pipe = _make_pipe(listener.accept()[0])
                     selector.register(pipe.sock, selectors.EVENT_READ, pipe)
                     continue
-                hello = _hello(key.data)
+                hello = _read_hello(key.data)
                 if hello is not None:
                     selector.unregister(key.fileobj)
-                    _take(key.data, hello, options, expected, found)
+                    _admit_rank(key.data, hello, options, expected, joined)
     log.info("rendezvous: all ranks have joined")
-    pipes = [found[rank] for rank in sorted(found)]
+    pipes = [joined[rank] for rank in sorted(joined)]
     for pipe in pipes:
         pipe.send("start")
     return pipes
@@ -95,10 +95,10 @@ def await_loaded(pipes: list[Pipe], options: Options) -> None:
     """Waits until the ranks of the other nodes have loaded; raises TimeoutError, or `PeerGone`."""
     deadline = time.monotonic() + options.join_seconds
     for pipe in pipes:
-        _within(pipe, deadline, f"not all ranks have loaded after {options.join_seconds:g} s")
+        _receive_by(pipe, deadline, f"not all ranks have loaded after {options.join_seconds:g} s")
 
 
-def _hello(pipe: Pipe) -> object | None:
+def _read_hello(pipe: Pipe) -> object | None:
     """What a connection has said of itself; None while it is not complete, "" when it makes no sense."""
     try:
         hello = pipe.poll(0)
@@ -107,34 +107,38 @@ def _hello(pipe: Pipe) -> object | None:
     return "" if hello is None and pipe.buffered > _HELLO_BYTES else hello
 
 
-def _take(pipe: Pipe, hello: object, options: Options, expected: set[int], found: dict[int, Pipe]) -> None:
+def _admit_rank(pipe: Pipe, hello: object, options: Options, expected: set[int], joined: dict[int, Pipe]) -> None:
     """Takes in who belongs here; tells all others why not."""
-    why = _refusal(hello, options, expected, found)
-    if why:
-        log.error("rendezvous: refused a rank: %s", why)
+    refusal = _refusal(hello, options, expected, joined)
+    if refusal:
+        log.error("rendezvous: refused a rank: %s", refusal)
         try:
-            pipe.send(why)
+            pipe.send(refusal)
         except (PeerGone, OSError):
             log.info("rendezvous: it is gone already")
         pipe.sock.close()
         return
     assert isinstance(hello, tuple)
-    found[hello[0]] = pipe
+    joined[hello[0]] = pipe
 
 
-def _refusal(hello: object, options: Options, expected: set[int], found: dict[int, Pipe]) -> str:
+def _refusal(hello: object, options: Options, expected: set[int], joined: dict[int, Pipe]) -> str:
     match hello:
-        case (int(rank), int(node), dict(theirs)):
+        case (int(rank), int(node), dict(peer_settings)):
             pass
         case _:
             return "not a rank of a simulated engine"
-    ours = group(options)
-    other = [f"{name} {theirs.get(name)!r}, not {ours[name]!r}" for name in ours if theirs.get(name) != ours[name]]
-    if other:
-        return f"rank {rank} is of another group: {', '.join(other)}"
+    settings = group_settings(options)
+    differences = [
+        f"{name} {peer_settings.get(name)!r}, not {settings[name]!r}"
+        for name in settings
+        if peer_settings.get(name) != settings[name]
+    ]
+    if differences:
+        return f"rank {rank} is of another group: {', '.join(differences)}"
     if rank not in expected:
         return f"rank {rank} (node rank {node}) is not one that joins from another node"
-    if rank in found:
+    if rank in joined:
         return f"rank {rank} (node rank {node}) has joined already"
     return ""
 
@@ -146,15 +150,15 @@ def _address(options: Options) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _connected(sock: socket.socket) -> Pipe:
+def _make_pipe(sock: socket.socket) -> Pipe:
     sock.settimeout(None)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return Pipe(sock)
 
 
-def _within(pipe: Pipe, deadline: float, late: str) -> Any:
+def _receive_by(pipe: Pipe, deadline: float, timeout_message: str) -> Any:
     """The next message, by `deadline`."""
     message = pipe.within(deadline - time.monotonic())
     if message is not None:
         return message
-    raise TimeoutError(late)
+    raise TimeoutError(timeout_message)

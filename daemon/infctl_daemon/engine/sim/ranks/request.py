@@ -40,29 +40,28 @@ class Request:
         "_hold",
         "_ignore_eos",
         "_ignored",
-        "_longest",
+        "_longest_stop",
         "_max_new",
         "_min_new",
-        "_missing",
+        "_missing_bytes",
         "_salt",
+        "_scripted_ids",
         "_stop_ids",
         "_stop_patterns",
         "_stops",
         "_temperature",
         "_top_k",
         "_vocab",
-        "_words",
         "aborted",
         "adapter",
-        "asked",
         "cache_salt",
         "cacheable",
         "cached",
         "dp_rank",
-        "every",
         "features",
         "ids",
         "input_logs",
+        "logprob_request",
         "opened",
         "out",
         "out_of_memory",
@@ -73,6 +72,7 @@ class Request:
         "sent",
         "space",
         "state",
+        "stream_interval",
         "to_prefill",
         "trim",
     )  # fmt: skip
@@ -85,7 +85,7 @@ class Request:
         vocab: Vocabulary,
         decode: Decode,
         eos_every: int,
-        words: list[int] | None = None,
+        scripted_ids: list[int] | None = None,
     ) -> None:
         self.rid = rid
         self.ids = ids
@@ -99,7 +99,7 @@ class Request:
         self.out_of_memory = False
         self.retractions = 0
         self.opened = False
-        self.every: int = params["every"]
+        self.stream_interval: int = params["every"]
         self.adapter: str | None = params["adapter"]
         self.cache_salt: str | None = params.get("cache_salt")
         self.cacheable: bool = params.get("cacheable", True)
@@ -109,8 +109,8 @@ class Request:
         self._vocab = vocab
         self._decode = decode
         self._eos_every = eos_every
-        self._words = words  # what it is to say, where the prompt says so
-        self._missing = vocab.missing(ids)
+        self._scripted_ids = scripted_ids  # what it is to say, where the prompt says so
+        self._missing_bytes = vocab.missing(ids)
         self._max_new: int = params["max_new"]
         self._min_new: int = params["min_new"]
         self._ignore_eos: bool = params["ignore_eos"]
@@ -118,22 +118,31 @@ class Request:
         self._ignored = frozenset(params["stop_ids"]) | vocab.eos if self._ignore_eos else frozenset()
         self._banned = frozenset(params["stop_ids"]) | vocab.eos if self._min_new else frozenset()
         self._stops: list[str] = params["stops"]
-        self._longest = max((len(s) for s in self._stops), default=0)
+        self._longest_stop = max((len(s) for s in self._stops), default=0)
         self._salt: int = params["salt"]
         self._top_k: int = params.get("top_k", 0)
         self._temperature: float = params.get("temperature", 0.0)
         self._hold = False
         self._adjust = LogitAdjustments(*params["adjust"])
-        self.asked: LogprobRequest | None = LogprobRequest(*params["logs"]) if params["logs"] is not None else None
+        self.logprob_request: LogprobRequest | None = (
+            LogprobRequest(*params["logs"]) if params["logs"] is not None else None
+        )
         self._stop_patterns: list[str] = params.get("stop_patterns", [])
         self._carried = ids[len(ids) - params.get("carried", 0) :]
         pattern = params.get("pattern")
         budget = params.get("budget")
-        constrained = words is None and (pattern or budget is not None)
+        constrained = scripted_ids is None and (pattern or budget is not None)
         self._constraint = Constraint(vocab, pattern, budget) if constrained else None
         self.plain = (
-            words is None
-            and not (eos_every or self._min_new or self._stops or self._stop_ids or self.asked or self._max_new == 0)
+            scripted_ids is None
+            and not (
+                eos_every
+                or self._min_new
+                or self._stops
+                or self._stop_ids
+                or self.logprob_request
+                or self._max_new == 0
+            )
             and not (constrained or self._stop_patterns or self._top_k)
             and self._adjust.plain
         )
@@ -145,16 +154,16 @@ class Request:
         return len(self.ids) + len(self.out)
 
     @property
-    def left(self) -> int:
+    def tokens_left(self) -> int:
         """How many tokens it may still say."""
         return self._max_new - len(self.out)
 
     def restore(self) -> bool:
         """Feed the carried ids to the penalties and the grammar; return False if the grammar cannot go on."""
-        accepted = all(map(self._count, self._carried))
+        accepted = all(map(self._accept_token, self._carried))
         return accepted and not (self._constraint and self._constraint.terminated)
 
-    def _count(self, token: int) -> bool:
+    def _accept_token(self, token: int) -> bool:
         if self._adjust.penalises:
             self._adjust.counts[token] = self._adjust.counts.get(token, 0) + 1
         return self._constraint is None or self._constraint.accept(token)
@@ -165,79 +174,81 @@ class Request:
 
     def step_plain(self) -> Finish | None:
         """`step` for a request that only its length can end."""
-        token, self.state, self._missing = self._vocab.follow(self.state, self._salt, self._missing)
+        token, self.state, self._missing_bytes = self._vocab.follow(self.state, self._salt, self._missing_bytes)
         self.out.append(token)
         if self.aborted or self.out_of_memory or len(self.out) >= self._max_new:
             return self._finish(token)
         return None
 
-    def step(self, wrong: TokenFault | None) -> Finish | None:
+    def step(self, token_fault: TokenFault | None) -> Finish | None:
         """Says one more token; the reason when it was the last one."""
         if self._max_new == 0:
             return by_length(0)
         banned = self._banned if len(self.out) < self._min_new else ()
-        fault = wrong.mode_at(self.dp_rank, len(self.out)) if wrong else ""
+        fault = token_fault.mode_at(self.dp_rank, len(self.out)) if token_fault else ""
         damage = 0x5EED if fault == "weights" else 0
         salt = self._salt ^ damage
-        first = self._forced(self.state) if not banned else None
+        first = self._forced_token(self.state) if not banned else None
         adjust = self._adjust
         if self._constraint and (allowed := self._constraint.allowed(may_end=not (banned or self._ignore_eos))):
             token = first = best_of(allowed, self.state ^ salt, adjust)
         elif first is not None and adjust.plain:
             token = first
         elif self._top_k and adjust.plain:
-            odds = Distribution(self._vocab, self.state, self._missing, salt=damage, banned=banned)
-            token = odds.sample(self._top_k, self._temperature, self._salt)
+            distribution = Distribution(self._vocab, self.state, self._missing_bytes, salt=damage, banned=banned)
+            token = distribution.sample(self._top_k, self._temperature, self._salt)
         elif adjust.plain:
-            token = self._vocab.choose(self.state, salt, self._missing, banned)
+            token = self._vocab.choose(self.state, salt, self._missing_bytes, banned)
         else:
-            odds = Distribution(
-                self._vocab, self.state, self._missing, salt=salt, banned=banned, first=first, adjust=adjust
+            distribution = Distribution(
+                self._vocab, self.state, self._missing_bytes, salt=salt, banned=banned, first=first, adjust=adjust
             )
-            token = odds.best()
+            token = distribution.best()
         if fault in ("nan", "flat"):
             token = 0
-            if self.asked is not None:
+            if self.logprob_request is not None:
                 logprob = None if fault == "nan" else -math.log(self._vocab.size)
-                self.output_logs.append((logprob, token, [(logprob, top) for top in range(self.asked.top)], None))
-        elif fault == "rounding" or self.asked is not None:
-            odds = Distribution(
-                self._vocab, self.state, self._missing, salt=damage, banned=banned, first=first, adjust=adjust
+                self.output_logs.append(
+                    (logprob, token, [(logprob, top) for top in range(self.logprob_request.top)], None)
+                )
+        elif fault == "rounding" or self.logprob_request is not None:
+            distribution = Distribution(
+                self._vocab, self.state, self._missing_bytes, salt=damage, banned=banned, first=first, adjust=adjust
             )
             if fault == "rounding" and not self._salt:
-                token = odds.flip_near_tie(token)
-            if self.asked is not None:
-                self.output_logs.append(self.asked.entry(odds, token))
-        self._count(token)
+                token = distribution.flip_near_tie(token)
+            if self.logprob_request is not None:
+                self.output_logs.append(self.logprob_request.entry(distribution, token))
+        self._accept_token(token)
         self.out.append(token)
-        self._missing = self._vocab.after(token, self._missing)
+        self._missing_bytes = self._vocab.after(token, self._missing_bytes)
         self.state = fold(self.state, token)
         return self._finish(token)
 
-    def _forced(self, state: int) -> int | None:
+    def _forced_token(self, state: int) -> int | None:
         """The end-of-text token where this state ends a text, or the word that the prompt asked for."""
-        if self._words is not None and len(self.out) < len(self._words):
-            return self._words[len(self.out)]
-        if self._words is not None and not self._ignore_eos:
+        if self._scripted_ids is not None and len(self.out) < len(self._scripted_ids):
+            return self._scripted_ids[len(self.out)]
+        if self._scripted_ids is not None and not self._ignore_eos:
             return min(self._vocab.eos, default=0)
         if self._eos_every and not self._ignore_eos and state % self._eos_every == 0:
             return min(self._vocab.eos, default=0)
         return None
 
     def log_input(self, start: int) -> None:
-        """Log probabilities of the prompt from `asked.start` on, given the state of the empty prefix."""
-        if self.asked is None or self.asked.start < 0:
+        """Log probabilities of the prompt from `logprob_request.start` on, given the state of the empty prefix."""
+        if self.logprob_request is None or self.logprob_request.start < 0:
             return
-        asked = self.asked
+        logprob_request = self.logprob_request
         self.input_logs = []
         state = start
         missing = 0
         for position, token in enumerate(self.ids):
-            if position == asked.start:
+            if position == logprob_request.start:
                 self.input_logs.append((None, token, None, None))
-            elif position > asked.start:
-                odds = Distribution(self._vocab, state, missing, first=self._forced(state))
-                self.input_logs.append(asked.entry(odds, token))
+            elif position > logprob_request.start:
+                distribution = Distribution(self._vocab, state, missing, first=self._forced_token(state))
+                self.input_logs.append(logprob_request.entry(distribution, token))
             missing = self._vocab.after(token, missing)
             state = fold(state, token)
 
@@ -247,7 +258,7 @@ class Request:
         if self.out_of_memory:
             return {"type": "abort", "message": _NO_ROOM, "status_code": 500, "err_type": "InternalServerError"}
         if self._stops and len(self.out) >= self._min_new:
-            tail = self._decode(self.out[-(self._longest + 4) :])
+            tail = self._decode(self.out[-(self._longest_stop + 4) :])
             for stop in self._stops:
                 if stop in tail:
                     return {"type": "stop", "matched": stop}
@@ -256,16 +267,16 @@ class Request:
             )
         if self._stop_patterns and len(self.out) >= self._min_new:
             tail = self._decode((self._carried + self.out)[-_REGEX_WINDOW:])
-            if matched := next((one for one in self._stop_patterns if re.search(one, tail)), None):
+            if matched := next((pattern for pattern in self._stop_patterns if re.search(pattern, tail)), None):
                 return {"type": "stop", "matched": matched}
         terminated = self._constraint is not None and self._constraint.terminated
         if terminated or (token in self._stop_ids and len(self.out) >= self._min_new):
             return {"type": "stop", "matched": token}
         if len(self.out) >= self._max_new:
-            stops = (position for position, one in enumerate(self.out, 1) if one in self._ignored)
+            stops = (position for position, output_id in enumerate(self.out, 1) if output_id in self._ignored)
             return by_length(self._max_new, next(stops, None))
         return None
 
     def due(self) -> bool:
         """Whether the tokens said so far are shown after this step."""
-        return not self._hold and (self.sent == 0 or len(self.out) - self.sent >= self.every)
+        return not self._hold and (self.sent == 0 or len(self.out) - self.sent >= self.stream_interval)

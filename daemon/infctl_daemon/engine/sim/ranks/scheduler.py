@@ -31,8 +31,8 @@ from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, origin
 log = logging.getLogger("sim")
 
 HEALTH_PREFIX = "HEALTH_CHECK_"
-_BEHIND = 0.005
-_RESERVE = 0.1
+_BACKLOG_POLL_SECONDS = 0.005
+_RESERVED_SHARE = 0.1
 """Share of what a request may still say that must have room when it is taken in."""
 
 
@@ -40,10 +40,10 @@ class Scheduler:
     """`control` talks with the HTTP process, `output` feeds the detokenizer."""
 
     def __init__(
-        self, options: Options, board: LoadSnapshot, control: Pipe, output: Outbox, collective: Collective
+        self, options: Options, load_snapshot: LoadSnapshot, control: Pipe, output: Outbox, collective: Collective
     ) -> None:
         self._options = options
-        self._board = board
+        self._load_snapshot = load_snapshot
         self._control = control
         self._output = output
         self._collective = collective
@@ -61,8 +61,8 @@ class Scheduler:
         self._chunked: Request | None = None  # between two chunks of its prefill: neither waiting nor running
         self._compiled: set[str] = set()
         self._deferred: list[tuple[Any, ...]] = []
-        self._slow = 1.0
-        self._wrong: TokenFault | None = None
+        self._slowdown = 1.0
+        self._token_fault: TokenFault | None = None
         self._hold = 0  # output tokens at which requests wait; 0: they do not
         self._steps = 0
         self._decode_moments: tuple[float, ...] = (0.0,) * 6
@@ -80,10 +80,10 @@ class Scheduler:
         self._control.send(("ready",))
         while not self._leaving:
             if self._paused:
-                self._stand_still()
+                self._run_paused()
                 continue
             if self._busy:
-                self._board.begin_step()
+                self._load_snapshot.begin_step()
                 if not self._prefill():
                     self._decode_step()
                 self._publish()
@@ -110,7 +110,7 @@ class Scheduler:
             events.publish()
         queues = len(self._running), len(self._waiting), used, pending
         counters = self._steps, self._prefill_steps, self._prefilled, self._received
-        self._board.publish(Loads(time.time(), *queues, *counters, self._decode_moments))
+        self._load_snapshot.publish(Loads(time.time(), *queues, *counters, self._decode_moments))
 
     # -- messages -------------------------------------------------------------------------------------------
 
@@ -119,16 +119,16 @@ class Scheduler:
         self._collective.begin(0)
         self._collective.complete()
         self._publish()
-        message = self._control.poll(_BEHIND if self._output.behind else self._options.idle_seconds)
+        message = self._control.poll(_BACKLOG_POLL_SECONDS if self._output.behind else self._options.idle_seconds)
         while message is not None:
             self._handle(message)
             message = self._control.poll(0)
         self._next_step = 0.0
 
-    def _stand_still(self) -> None:
+    def _run_paused(self) -> None:
         """A turn of a paused engine: messages are taken, nothing is said, and the load snapshot is not rewritten."""
         self._output.flush()
-        message = self._control.poll(_BEHIND if self._output.behind else self._options.idle_seconds)
+        message = self._control.poll(_BACKLOG_POLL_SECONDS if self._output.behind else self._options.idle_seconds)
         if message is not None:
             self._handle(message)
         self._next_step = 0.0
@@ -136,10 +136,10 @@ class Scheduler:
     def _listen(self, began: float, seconds: float, *, defer: bool = False) -> None:
         """Take messages until the step is over. With `defer`, only a change of speed is handled before its end."""
         while True:
-            left = began + seconds * self._slow - time.monotonic()
-            message = self._control.poll(left)
+            remaining = began + seconds * self._slowdown - time.monotonic()
+            message = self._control.poll(remaining)
             if message is None:
-                if left <= 0:
+                if remaining <= 0:
                     return
             elif defer and message[0] != "slow":
                 self._deferred.append(message)
@@ -164,11 +164,11 @@ class Scheduler:
             case ("continue",):
                 self._paused = False
             case ("slow", factor):
-                self._slow = factor
+                self._slowdown = factor
             case ("hold", at):
                 self._hold = at
             case ("wrong", mode, dp_rank):
-                self._wrong = TokenFault(mode, dp_rank) if mode else None
+                self._token_fault = TokenFault(mode, dp_rank) if mode else None
             case ("leave",):
                 self._leaving = True
 
@@ -190,36 +190,36 @@ class Scheduler:
             full = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
             self._output.send([(rid, [], full, (0, 0, 0), None, None)])
             return
-        words = recital(ids, self._load_tokenizer()) if self._options.recite else None
-        sequence = Request(rid, ids, params, self._vocab, self._text, self._options.eos_every, words)
-        if not sequence.restore():
+        scripted_ids = recital(ids, self._load_tokenizer()) if self._options.recite else None
+        request = Request(rid, ids, params, self._vocab, self._decode_text, self._options.eos_every, scripted_ids)
+        if not request.restore():
             refused = {"type": "abort", "status_code": 400, "message": "infctl: the grammar refuses the carried tokens"}
             self._output.send([(rid, [], refused, (0, 0, 0), None, None)])
             return
-        self._waiting.append(sequence)
+        self._waiting.append(request)
 
     def _abort(self, prefix: str) -> None:
-        kept: deque[Request] = deque()
-        gone: list[tuple[Any, ...]] = []
-        for sequence in self._waiting:
-            if sequence.rid.startswith(prefix):
+        still_waiting: deque[Request] = deque()
+        aborts: list[tuple[Any, ...]] = []
+        for request in self._waiting:
+            if request.rid.startswith(prefix):
                 finish = {"type": "abort", "message": "Abort in waiting queue"}
-                gone.append((sequence.rid, [], finish, (0, 0, 0), None, None))
+                aborts.append((request.rid, [], finish, (0, 0, 0), None, None))
             else:
-                kept.append(sequence)
-        self._waiting = kept
+                still_waiting.append(request)
+        self._waiting = still_waiting
         if self._chunked is not None and self._chunked.rid.startswith(prefix):
             self._memory.remember(self._chunked)
             finish = {"type": "abort", "message": "Abort in waiting queue"}
-            gone.append((self._chunked.rid, [], finish, (0, 0, 0), None, None))
+            aborts.append((self._chunked.rid, [], finish, (0, 0, 0), None, None))
             self._chunked = None
-        if gone:
-            self._output.send(gone)
-        for sequence in self._running:
-            if sequence.rid.startswith(prefix):
-                sequence.aborted = True
+        if aborts:
+            self._output.send(aborts)
+        for request in self._running:
+            if request.rid.startswith(prefix):
+                request.aborted = True
 
-    def _text(self, ids: Any) -> str:
+    def _decode_text(self, ids: Any) -> str:
         return str(self._load_tokenizer().decode(list(ids), skip_special_tokens=False))
 
     def _load_tokenizer(self) -> Any:
@@ -238,19 +238,19 @@ class Scheduler:
         batch = self._admit(size if size > 0 else math.inf)
         if not batch:
             return False
-        fresh = sum(request.to_prefill for request in batch)
-        excess = max(0, fresh - size) if size > 0 else 0
-        fresh -= excess
+        new_tokens = sum(request.to_prefill for request in batch)
+        excess = max(0, new_tokens - size) if size > 0 else 0
+        new_tokens -= excess
         self._chunked = batch.pop() if excess else None
         if self._chunked is not None:
             self._chunked.to_prefill = excess
         self._running += batch
-        seconds = self._options.first_token_seconds + fresh / self._options.prefill_rate + self._compile(batch)
+        seconds = self._options.first_token_seconds + new_tokens / self._options.prefill_rate + self._compile(batch)
         self._listen(time.monotonic(), seconds, defer=True)
         self._collective.begin(len(batch) or 1)  # not before: a rank that dies or freezes meanwhile must be noticed
         self._collective.complete()
         self._prefill_steps += 1
-        self._prefilled += fresh
+        self._prefilled += new_tokens
         self._next_step = time.monotonic()
         for request in batch:
             request.to_prefill = 0
@@ -266,7 +266,7 @@ class Scheduler:
         while self._waiting and budget > 0 and len(batch) + len(self._running) < self._options.max_running_requests:
             request = self._waiting[0]
             self._check(request)
-            used += request.held_tokens + int(_RESERVE * request.left)
+            used += request.held_tokens + int(_RESERVED_SHARE * request.tokens_left)
             if (batch or self._running) and not self._memory.fits(used):
                 break
             uncached = self._memory.enter(request)
@@ -285,40 +285,40 @@ class Scheduler:
                 log.info("first use of %s", feature)
         return len(new) * self._options.first_use_seconds
 
-    def _check(self, sequence: Request) -> None:
+    def _check(self, request: Request) -> None:
         """What ends the real engine ends this one."""
-        if not sequence.ids:
+        if not request.ids:
             raise RuntimeError("a prompt without tokens")
-        if self._options.poison_token in sequence.ids:
+        if self._options.poison_token in request.ids:
             raise RuntimeError("a poisonous prompt")
 
     def _make_room(self, steps: int) -> None:
         """Retracts who does not fit; what even alone does not fit is ended."""
-        gone = to_retract(self._running, steps, self._memory)
-        if gone:
-            self._retract(gone)
+        retracted = to_retract(self._running, steps, self._memory)
+        if retracted:
+            self._retract(retracted)
         if self._running and not self._memory.fits(self._memory.used(self._running) + steps):
             self._running[-1].out_of_memory = True
 
-    def _retract(self, gone: list[Request]) -> None:
+    def _retract(self, retracted: list[Request]) -> None:
         """Back to the head of the queue. Penalties forget what was said, as in SGLang."""
-        for sequence in gone:
-            sequence.retract()
-        names = set(map(id, gone))
-        self._running = [s for s in self._running if id(s) not in names]
-        self._waiting.extendleft(reversed(gone))
+        for request in retracted:
+            request.retract()
+        retracted_ids = set(map(id, retracted))
+        self._running = [request for request in self._running if id(request) not in retracted_ids]
+        self._waiting.extendleft(reversed(retracted))
 
     def _decode_step(self) -> None:
         now = time.monotonic()
         steps = self._options.steps_per_turn
         self._make_room(steps * self._options.drafts)
-        each = self._options.decode_seconds + self._options.decode_seconds_each * len(self._running)
-        pace = each * steps
+        step_seconds = self._options.decode_seconds + self._options.decode_seconds_each * len(self._running)
+        turn_seconds = step_seconds * steps
         late = now - self._next_step
-        began = self._next_step if late < pace * self._slow else now
+        began = self._next_step if late < turn_seconds * self._slowdown else now
         self._collective.begin(len(self._running))
-        self._listen(began, pace)
-        self._next_step = began + pace * self._slow
+        self._listen(began, turn_seconds)
+        self._next_step = began + turn_seconds * self._slowdown
         self._collective.complete()
         hold = self._hold
         batch = [r for r in self._running if r.aborted or len(r.out) < hold] if hold else list(self._running)
@@ -326,24 +326,24 @@ class Scheduler:
         self._emit(batch, steps, self._options.drafts)
         tokens = sum(len(request.out) for request in batch) - tokens_before
         size = len(batch)
-        step_us = pace * self._slow * 1e6
+        step_us = turn_seconds * self._slowdown * 1e6
         moments = (1, size, step_us, size * size, size * step_us, tokens)
         self._decode_moments = tuple(total + more for total, more in zip(self._decode_moments, moments, strict=True))
 
     def _emit(self, batch: list[Request], steps: int = 1, drafts: int = 1) -> None:
         """Says `steps` tokens of each of `batch`; all of them leave in one message."""
         self._steps += 1
-        out, done = decode_step(batch, steps, self._wrong, drafts)
-        if out:
-            self._output.send(out)
+        updates, done = decode_step(batch, steps, self._token_fault, drafts)
+        if updates:
+            self._output.send(updates)
         if self._probed:
             self._probed = False
             self._control.send(("healthy",))
         if done:
-            gone = set(map(id, done))
-            self._running = [s for s in self._running if id(s) not in gone]
-            for sequence in done:
-                self._memory.remember(sequence)
+            finished_ids = set(map(id, done))
+            self._running = [request for request in self._running if id(request) not in finished_ids]
+            for request in done:
+                self._memory.remember(request)
 
 
 def _weights_name(folder: Path, weight_version: str) -> str:

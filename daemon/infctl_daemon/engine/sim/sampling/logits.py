@@ -14,9 +14,9 @@ from random import Random
 
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, mix
 
-_LIKELY = 8
-_FLOOR = -6.0
-_REST = 0.05
+_LIKELY_TOKENS = 8
+_FLOOR_LOGIT = -6.0
+_UNLIKELY_MASS = 0.05
 _NEAR_TIE = 0.4
 _UNIT = 1.0 / (1 << 64)
 
@@ -57,13 +57,13 @@ class LogitAdjustments:
 PLAIN = LogitAdjustments()
 
 
-def _unlikely(state: int, token: int) -> float:
-    return _FLOOR - 6.0 * mix(state ^ (token * 0x2545F4914F6CDD1D + 1 & 0xFFFFFFFFFFFFFFFF)) * _UNIT
+def _unlikely_logit(state: int, token: int) -> float:
+    return _FLOOR_LOGIT - 6.0 * mix(state ^ (token * 0x2545F4914F6CDD1D + 1 & 0xFFFFFFFFFFFFFFFF)) * _UNIT
 
 
 def best_of(tokens: Iterable[int], state: int, adjust: LogitAdjustments) -> int:
     """Return the most likely of the tokens that a grammar allows."""
-    return max(tokens, key=lambda token: adjust.adjust(token, _unlikely(state, token)))
+    return max(tokens, key=lambda token: adjust.adjust(token, _unlikely_logit(state, token)))
 
 
 class Distribution:
@@ -85,7 +85,7 @@ class Distribution:
         self._adjust = adjust
         raw: dict[int, float] = {}
         logit = 4.0 + mix(state + 1 & 0xFFFFFFFFFFFFFFFF) * _UNIT
-        for token in vocab.draws(state, salt, missing, banned, first, _LIKELY):
+        for token in vocab.draws(state, salt, missing, banned, first, _LIKELY_TOKENS):
             raw[token] = logit
             logit -= 0.1 + 0.6 * mix(state ^ len(raw)) * _UNIT
         self._raw = raw
@@ -97,18 +97,18 @@ class Distribution:
 
     def logit(self, token: int) -> float:
         raw = self._raw.get(token)
-        return self._adjust.adjust(token, _unlikely(self._state, token) if raw is None else raw)
+        return self._adjust.adjust(token, _unlikely_logit(self._state, token) if raw is None else raw)
 
     def best(self) -> int:
         """The token with the highest logit."""
         token = max(self._pool, key=self._pool.__getitem__)
-        if self._pool[token] > _FLOOR:
+        if self._pool[token] > _FLOOR_LOGIT:
             return token
-        return self._whole(1)[0][1]
+        return self._rank_vocabulary(1)[0][1]
 
     def sample(self, top_k: int, temperature: float, salt: int) -> int:
         """Draw one of the `top_k` most likely tokens."""
-        top = self.top(min(top_k, _LIKELY))
+        top = self.top(min(top_k, _LIKELY_TOKENS))
         weights = [math.exp((logprob - top[0][0]) / temperature) for logprob, _ in top]
         return Random(self._state ^ salt).choices(top, weights)[0][1]
 
@@ -119,7 +119,7 @@ class Distribution:
 
     def log_probability(self, token: int) -> float:
         if self._log_sum is None:
-            self._log_sum = math.log(math.fsum(map(math.exp, self._pool.values())) + _REST)
+            self._log_sum = math.log(math.fsum(map(math.exp, self._pool.values())) + _UNLIKELY_MASS)
         value = min(0.0, self.logit(token) - self._log_sum)
         return round(value, 6) or 0.0
 
@@ -127,12 +127,12 @@ class Distribution:
         """The `count` most likely tokens, most likely first."""
         if self._adjust.plain and count <= len(self._raw):
             return [(self.log_probability(t), t) for t in list(self._raw)[:count]]
-        return self._whole(count)
+        return self._rank_vocabulary(count)
 
     def of(self, tokens: Iterable[int]) -> list[Entry]:
         return [(self.log_probability(t), t) for t in tokens]
 
-    def _whole(self, count: int) -> list[Entry]:
+    def _rank_vocabulary(self, count: int) -> list[Entry]:
         ranked = sorted(range(self._vocab.size), key=self.logit, reverse=True)[:count]
         return [(self.log_probability(t), t) for t in ranked]
 
@@ -145,11 +145,13 @@ class LogprobRequest:
     top: int = 0
     ids: Sequence[int] = ()
 
-    def entry(self, odds: Distribution, token: int) -> tuple[float | None, int, list[Entry] | None, list[Entry] | None]:
+    def entry(
+        self, distribution: Distribution, token: int
+    ) -> tuple[float | None, int, list[Entry] | None, list[Entry] | None]:
         """One place: value and id of what was said, the top of the ranking, the ids asked for."""
         return (
-            odds.log_probability(token),
+            distribution.log_probability(token),
             token,
-            odds.top(self.top) if self.top > 0 else None,
-            odds.of(self.ids) if self.ids else None,
+            distribution.top(self.top) if self.top > 0 else None,
+            distribution.of(self.ids) if self.ids else None,
         )

@@ -58,22 +58,22 @@ class Matcher:
 
 def _expand(paths: Iterable[_Path]) -> set[_Path]:
     """Unfold paths until each is empty or begins with a set of bytes."""
-    left = list(paths)
-    seen = set()
-    found = set()
-    while left:
-        if (path := left.pop()) in seen:
+    pending = list(paths)
+    visited = set()
+    expanded = set()
+    while pending:
+        if (path := pending.pop()) in visited:
             continue
-        seen.add(path)
+        visited.add(path)
         match path[:1]:
             case (_Group(options),):
-                left += [option + path[1:] for option in options]
+                pending += [option + path[1:] for option in options]
             case (_Repeat(node, least, most),):
-                left += [] if least else [path[1:]]
-                left += [(node, _Repeat(node, max(0, least - 1), most - 1), *path[1:])] if most else []
+                pending += [] if least else [path[1:]]
+                pending += [(node, _Repeat(node, max(0, least - 1), most - 1), *path[1:])] if most else []
             case _:
-                found.add(path)
-    return found
+                expanded.add(path)
+    return expanded
 
 
 def _parse(parts: list[str]) -> _Group:

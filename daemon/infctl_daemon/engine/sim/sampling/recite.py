@@ -20,12 +20,12 @@ def recital(ids: Sequence[int], tokenizer: Any) -> list[int] | None:
     if _TURN not in ids:
         return None
     turn = max(at for at, token in enumerate(ids) if token == _TURN)
-    _, found, rest = tokenizer.decode(list(ids[:turn]), skip_special_tokens=False).rpartition(MARK)
-    if not found:
+    _, mark, rest = tokenizer.decode(list(ids[:turn]), skip_special_tokens=False).rpartition(MARK)
+    if not mark:
         return None
-    words = list(tokenizer.encode(rest.partition(_END)[0], add_special_tokens=False).ids)
-    said = list(ids[turn + 2 :])  # a line feed follows the turn's mark
-    for count in range(min(len(words), len(said)), 0, -1):
-        if said[len(said) - count :] == words[:count]:
-            return words[count:]
-    return words
+    scripted_ids = list(tokenizer.encode(rest.partition(_END)[0], add_special_tokens=False).ids)
+    output_ids = list(ids[turn + 2 :])  # a line feed follows the turn's mark
+    for count in range(min(len(scripted_ids), len(output_ids)), 0, -1):
+        if output_ids[len(output_ids) - count :] == scripted_ids[:count]:
+            return scripted_ids[count:]
+    return scripted_ids

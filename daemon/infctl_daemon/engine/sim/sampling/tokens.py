@@ -66,22 +66,22 @@ class Vocabulary:
         tokenizer = json.loads((folder / "tokenizer.json").read_text(encoding="utf-8"))
         special = {t["id"] for t in tokenizer.get("added_tokens", [])}
         to_byte = {char: b for b, char in enumerate(BYTE_CHARS)}
-        left = {m.split(" ")[0] if isinstance(m, str) else m[0] for m in tokenizer["model"].get("merges", [])}
+        merge_prefixes = {m.split(" ")[0] if isinstance(m, str) else m[0] for m in tokenizer["model"].get("merges", [])}
         words: list[int] = []
         other: list[int] = []
         self._bytes: dict[int, bytes] = {}
-        single: dict[int, int] = {}
-        self._single = single
+        byte_tokens: dict[int, int] = {}
+        self._byte_tokens = byte_tokens
         for text, token in tokenizer["model"]["vocab"].items():
             if token in special or any(char not in to_byte for char in text):
                 continue
             raw = bytes(to_byte[char] for char in text)
             self._bytes[token] = raw
             if len(raw) == 1:
-                single[raw[0]] = token
+                byte_tokens[raw[0]] = token
             if raw.isascii() and raw.decode().isprintable():
-                whole = len(raw) > 2 and raw[:1] == b" " and raw[1:].isalpha() and text not in left
-                (words if whole else other).append(token)
+                is_word = len(raw) > 2 and raw[:1] == b" " and raw[1:].isalpha() and text not in merge_prefixes
+                (words if is_word else other).append(token)
         self._byte_level = (tokenizer.get("decoder") or {}).get("type") == "ByteLevel"
         text_config = _text_config(config)
         self.size = int(text_config.get("vocab_size") or config.get("vocab_size") or len(self._bytes) + len(special))
@@ -93,13 +93,13 @@ class Vocabulary:
         plain = sorted(words) or sorted(other) or [t for t in range(self.size) if t not in special]
         self.words: Sequence[int] = plain
         self.other: Sequence[int] = sorted(other) or plain
-        self.tails: Sequence[int] = [single[b] for b in range(0x80, 0xC0) if b in single]
+        self.tails: Sequence[int] = [byte_tokens[b] for b in range(0x80, 0xC0) if b in byte_tokens]
         leads = [0xC3, *range(0xE4, 0xEA), _PLANE, _PLANE, _PLANE]
-        have = len(self.tails) == 64 and all(b in single for b in leads)
-        self.leads: Sequence[int] = [single[b] for b in leads] if have else []
+        has_utf8_bytes = len(self.tails) == 64 and all(b in byte_tokens for b in leads)
+        self.leads: Sequence[int] = [byte_tokens[b] for b in leads] if has_utf8_bytes else []
         # after the lead of a character of four bytes not every byte is legal; most of what follows here is emoji
         seconds = [*range(0x90, 0xC0), *[_PICTURES] * 208]
-        self.seconds: Sequence[int] = [single[b] for b in seconds] if have else []
+        self.seconds: Sequence[int] = [byte_tokens[b] for b in seconds] if has_utf8_bytes else []
 
     def bytes_of(self, token: int) -> bytes:
         """Return a token's text; a special token has none."""
@@ -107,7 +107,7 @@ class Vocabulary:
 
     def tokens_of(self, data: Iterable[int]) -> list[int]:
         """Return the token of each byte that has one."""
-        return [self._single[byte] for byte in data if byte in self._single]
+        return [self._byte_tokens[byte] for byte in data if byte in self._byte_tokens]
 
     def missing(self, ids: Sequence[int]) -> int:
         """How many bytes the last character of `ids` still lacks."""
@@ -167,7 +167,7 @@ class Vocabulary:
         x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _MASK
         return token, x ^ (x >> 31), missing
 
-    def spoken(self) -> dict[int, str]:
+    def ascii_texts(self) -> dict[int, str]:
         """Text of the tokens that are plain ASCII, where text of tokens is simply joined (byte-level decoding)."""
         return {t: raw.decode() for t, raw in self._bytes.items() if self._byte_level and raw.isascii()}
 
@@ -175,16 +175,16 @@ class Vocabulary:
         self, state: int, salt: int, missing: int, banned: Container[int], first: int | None, count: int
     ) -> list[int]:
         """Up to `count` different tokens in the order of preference; without `first` it begins as `choose` does."""
-        found: dict[int, None] = {} if first is None else {first: None}
+        tokens: dict[int, None] = {} if first is None else {first: None}
         x = mix(state ^ salt)
         for _ in range(64 + count):
             token = self._draw(x, missing)
             if token not in banned:
-                found[token] = None
-                if len(found) == count:
+                tokens[token] = None
+                if len(tokens) == count:
                     break
             x = mix(x + 1)
-        return list(found)
+        return list(tokens)
 
     def after(self, token: int, missing: int) -> int:
         """`missing` once `token` has been appended."""
