@@ -23,11 +23,11 @@ from typing import Any
 from bench import MODULES
 from bench.harness.report import make_report
 
-SECONDS = 90.0
-AT_ONCE = 3
+BUDGET_SECONDS = 90.0
+MAX_PARALLEL = 3
 TAIL = 2000  # characters of stderr to report
 # shortest first, so that most of them run even on a slow machine
-EACH = (
+BENCHMARKS = (
     "frames",
     "gateway",
     "planner",
@@ -54,14 +54,14 @@ BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "Unbou
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     """Run all benchmarks, always in quick mode."""
-    until = time.monotonic() + SECONDS
-    places = asyncio.Semaphore(AT_ONCE)
-    found = await asyncio.gather(*(_one(name, places, until) for name in EACH))
-    return make_report(dict(zip(EACH, found, strict=True)), ["infctl"])
+    until = time.monotonic() + BUDGET_SECONDS
+    slots = asyncio.Semaphore(MAX_PARALLEL)
+    outcomes = await asyncio.gather(*(_run_benchmark(name, slots, until) for name in BENCHMARKS))
+    return make_report(dict(zip(BENCHMARKS, outcomes, strict=True)), ["infctl"])
 
 
-async def _one(name: str, places: asyncio.Semaphore, until: float) -> dict[str, Any]:
-    async with places:
+async def _run_benchmark(name: str, slots: asyncio.Semaphore, until: float) -> dict[str, Any]:
+    async with slots:
         if time.monotonic() > until:
             importlib.import_module(MODULES[name.split()[0]])  # at least check that it imports
             return {"state": "no time left"}
@@ -71,11 +71,11 @@ async def _one(name: str, places: asyncio.Semaphore, until: float) -> dict[str, 
         process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, start_new_session=True)
         try:
             async with asyncio.timeout_at(asyncio.get_running_loop().time() + until - began):
-                out, told = await process.communicate()
+                stdout, stderr = await process.communicate()
         except TimeoutError:
             await _stop(process)
             return {"state": "no time left", "seconds": round(time.monotonic() - began, 1)}
-        verdict = judge(process.returncode or 0, out, told)
+        verdict = judge(process.returncode or 0, stdout, stderr)
         sys.stderr.write(f"{name}: {verdict['state']} after {time.monotonic() - began:.0f} s\n")
         return {**verdict, "seconds": round(time.monotonic() - began, 1)}
 
@@ -91,18 +91,18 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
         await process.wait()
 
 
-def judge(code: int, out: bytes, told: bytes) -> dict[str, Any]:
+def judge(code: int, stdout: bytes, stderr: bytes) -> dict[str, Any]:
     """Classify one run: `state` is "ok", "broken" or "gave up", and `why` is the tail of its stderr."""
-    if not code and out.strip():
+    if not code and stdout.strip():
         return {"state": "ok"}
-    text = told.decode(errors="replace")
-    said = [line for line in (raw.lstrip(" |") for raw in text.splitlines()) if EXCEPTION.match(line)]
-    bug = bool(said) and said[-1].startswith(BUGS) and "NoneType" not in said[-1]
+    text = stderr.decode(errors="replace")
+    exceptions = [line for line in (raw.lstrip(" |") for raw in text.splitlines()) if EXCEPTION.match(line)]
+    bug = bool(exceptions) and exceptions[-1].startswith(BUGS) and "NoneType" not in exceptions[-1]
     return {"state": "broken" if bug else "gave up", "why": text[-TAIL:]}
 
 
 def failed(report: dict[str, Any]) -> bool:
-    return any(found["state"] == "broken" for found in report["results"].values())
+    return any(outcome["state"] == "broken" for outcome in report["results"].values())
 
 
 def table(report: dict[str, Any]) -> str:
@@ -111,7 +111,7 @@ def table(report: dict[str, Any]) -> str:
 
 def _lines(results: Any) -> Sequence[str]:
     lines = []
-    for name, found in results:
-        lines.append(f"{name:24} {found['state']:14} {found.get('seconds', '')}")
-        lines += [f"  {line}" for line in found.get("why", "").splitlines()]
+    for name, outcome in results:
+        lines.append(f"{name:24} {outcome['state']:14} {outcome.get('seconds', '')}")
+        lines += [f"  {line}" for line in outcome.get("why", "").splitlines()]
     return lines

@@ -10,28 +10,27 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench.gateway import frames
-from bench.gateway import overhead as gateway
+from bench.gateway import frames, overhead
 from bench.harness import steal_time, verdict
-from bench.recovery import vs_dynamo as recovery_vs_dynamo
+from bench.recovery import vs_dynamo
 
 MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "15", "--seconds", "4", "--probing", "0"]
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
-    report = await gateway.run(args, quick=quick)
+    report = await overhead.run(args, quick=quick)
     results = report["results"] = {"gateway": report["results"]}
     if not quick:
-        many = await gateway.run(MANY, quick=False)
+        many = await overhead.run(MANY, quick=False)
         results["gateway_1000"] = many["results"]
         report["machine"]["host_1000"] = many["machine"]["host"]
         report["ratios"] |= {f"{key}.1000": ratio for key, ratio in many["ratios"].items() if "cpu" in key}
-        report["verdicts"] += [one for one in many["verdicts"] if one["what"].startswith("CPU")]
-    results["recovery"], gaps, _ = await recovery_vs_dynamo.run(quick=quick)
+        report["verdicts"] += [judged for judged in many["verdicts"] if judged["what"].startswith("CPU")]
+    results["recovery"], gaps, _ = await vs_dynamo.run(quick=quick)
     lengths = await frames.run([], quick=quick)
     results["frames"] = lengths["results"]
     report["ratios"] |= gaps | lengths["ratios"]
-    report["verdicts"] += of_recovery(results["recovery"], gaps)
+    report["verdicts"] += judge_recovery(results["recovery"], gaps)
     for key, ratio in lengths["ratios"].items():
         case, _, kind = key.partition(".")
         if kind == "by_chat":
@@ -42,27 +41,29 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     return report
 
 
-def of_recovery(results: dict[str, Any], ratios: dict[str, float]) -> list[dict[str, Any]]:
+def judge_recovery(results: dict[str, Any], ratios: dict[str, float]) -> list[dict[str, Any]]:
     """Judge the recovery results. One stream that did not resume misses the target."""
-    found = []
-    for key, ours in results.items():
+    verdicts = []
+    for key, figures in results.items():
         fault, streams, name = key.split(".")
         if name != "infctl":
             continue
-        if ours["never"] or ours["cut"]:
-            found.append(
-                verdict.judge(f"streams lost after {fault}, streams={streams}", [max(ours["never"], ours["cut"])], 0)
+        if figures["never"] or figures["cut"]:
+            verdicts.append(
+                verdict.judge(
+                    f"streams lost after {fault}, streams={streams}", [max(figures["never"], figures["cut"])], 0
+                )
             )
         elif fault == "freeze":
-            found.append(
-                verdict.judge(f"longest gap after SIGSTOP, s, streams={streams}", [ours["worst_ms"] / 1000], 3)
+            verdicts.append(
+                verdict.judge(f"longest gap after SIGSTOP, s, streams={streams}", [figures["worst_ms"] / 1000], 3)
             )
         elif (ratio := ratios.get(f"dynamo.gap.kill.{streams}")) is not None:
-            found.append(verdict.judge(f"gap after SIGKILL / Dynamo's, streams={streams}", [ratio], 1))
-    return found
+            verdicts.append(verdict.judge(f"gap after SIGKILL / Dynamo's, streams={streams}", [ratio], 1))
+    return verdicts
 
 
 def table(report: dict[str, Any]) -> str:
-    there = (f"{name} {version}" for name, version in report["versions"].items() if not version.startswith("absent"))
-    hosts = (steal_time.line(told) for key, told in report["machine"].items() if key.startswith("host"))
-    return "\n".join([*verdict.lines(report), *hosts, ", ".join(there)])
+    versions = (f"{name} {version}" for name, version in report["versions"].items() if not version.startswith("absent"))
+    hosts = (steal_time.line(summary) for key, summary in report["machine"].items() if key.startswith("host"))
+    return "\n".join([*verdict.lines(report), *hosts, ", ".join(versions)])

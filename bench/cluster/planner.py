@@ -30,13 +30,13 @@ def timed(cluster: ModelCluster) -> dict[str, float]:
     cluster.store(cluster.plan())  # a new target is stored before anything follows from it
     cluster.now += 10.0
     memory = cluster.memory
-    took = []
+    plan_ms = []
     for _ in range(5):
         began = time.thread_time()
         actions = cluster.plan().actions
-        took.append((time.thread_time() - began) * 1000.0)
+        plan_ms.append((time.thread_time() - began) * 1000.0)
         cluster.memory = memory  # or only the first plan would search for room
-    return {"p50": round(quantile(took, 0.5)), "max": round(max(took)), "actions": len(actions)}
+    return {"p50": round(quantile(plan_ms, 0.5)), "max": round(max(plan_ms)), "actions": len(actions)}
 
 
 def measure(nodes: int, pools: int, ranks: int, hosts: int) -> dict[str, dict[str, float]]:
@@ -48,30 +48,36 @@ def measure(nodes: int, pools: int, ranks: int, hosts: int) -> dict[str, dict[st
             cluster.apply(version, spec, name=f"pool{n}", max_unavailable=10, disruptions=10)
 
     apply("v1")
-    found = {"empty": timed(cluster)}
-    for new in cluster.plan().actions:
-        assert isinstance(new, Create)
-        cluster.groups[new.group] = Group(new.group, new.pool, new.hosts, new.role, "v1", ready=True, phase="ready")
+    figures = {"empty": timed(cluster)}
+    for action in cluster.plan().actions:
+        assert isinstance(action, Create)
+        cluster.groups[action.group] = Group(
+            action.group, action.pool, action.hosts, action.role, "v1", ready=True, phase="ready"
+        )
     assert len(cluster.groups) == pools * spec.replicas
     users = {gpu: [group.name] for group in cluster.groups.values() for host in group.hosts for gpu in host.gpus}
-    for one in list(cluster.nodes.values()):
-        cluster.nodes[one.name] = replace(one, gpus=[replace(gpu, groups=users[gpu.uuid]) for gpu in one.gpus])
+    for old_node in list(cluster.nodes.values()):
+        cluster.nodes[old_node.name] = replace(
+            old_node, gpus=[replace(gpu, groups=users[gpu.uuid]) for gpu in old_node.gpus]
+        )
     cluster.load = lambda group: LOAD
-    found["settled"] = timed(cluster)
+    figures["settled"] = timed(cluster)
     apply("v2")
     for name in list(cluster.groups)[::2]:
         cluster.set_group(name, template_hash="v2")
-    found["mid-rollout"] = timed(cluster)
-    return found
+    figures["mid-rollout"] = timed(cluster)
+    return figures
 
 
 def measure_relocation(nodes: int, *, fits: bool) -> dict[str, float]:
     cluster = ModelCluster(*(node(f"n{n}", GPUS, "NVIDIA H100") for n in range(nodes)))
     cluster.apply("v1", role(nodes * (GPUS - 1), gpu_model="H100", max_per_node=0 if fits else GPUS - 1))
     cluster.store(cluster.plan())
-    for new in cluster.plan().actions:
-        assert isinstance(new, Create)
-        cluster.groups[new.group] = Group(new.group, new.pool, new.hosts, new.role, "v1", ready=True, phase="ready")
+    for action in cluster.plan().actions:
+        assert isinstance(action, Create)
+        cluster.groups[action.group] = Group(
+            action.group, action.pool, action.hosts, action.role, "v1", ready=True, phase="ready"
+        )
     cluster.apply("v1", role(nodes // GPUS, GPUS), name="large")
     cluster.store(cluster.plan())
     cluster.now += 10.0
@@ -95,5 +101,5 @@ async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
         "no solution": measure_relocation(nodes, fits=False),
         "20 new pools": measure_repacking(nodes),
     }
-    slowest = max(one["p50"] for result in results.values() for one in result.values())
+    slowest = max(figures["p50"] for result in results.values() for figures in result.values())
     return make_report(results, ["infctl"], {"slowest_by_target": round(slowest / TARGET_MS, 2)})

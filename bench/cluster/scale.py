@@ -33,38 +33,40 @@ from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd
 from infctl.store.keys import Keys
 from infctl_daemon.engine.sim.model import write_model
 
-LIFE = 60.0  # seconds per stream
-STREAMS = 20  # per node
+STREAM_SECONDS = 60.0  # seconds per stream
+STREAMS_PER_NODE = 20  # per node
 TIMEOUT = 300.0
-AT_REST = 0.05  # total CPU seconds per second that count as idle
+IDLE_CPU_SHARE = 0.05  # total CPU seconds per second that count as idle
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
-    nodes = int(_given(args, "--nodes", "40" if quick else "1000"))
-    life = float(_given(args, "--life", str(LIFE)))
-    only = _given(args, "--only", "")
+    nodes = int(read_option(args, "--nodes", "40" if quick else "1000"))
+    life = float(read_option(args, "--life", str(STREAM_SECONDS)))
+    only = read_option(args, "--only", "")
     results: dict[str, Any] = {}
     version = ""
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         write_model(Path(folder) / "model")
         if only in ("", "sizes"):
-            for part in (1,) if quick else (4, 2, 1):
-                size = _size(nodes // part)
-                results[f"nodes.{size.nodes}"], version = await _cost(Path(folder), size, life)
-                _tell(results, f"nodes.{size.nodes}")
+            for divisor in (1,) if quick else (4, 2, 1):
+                size = _size(nodes // divisor)
+                results[f"nodes.{size.nodes}"], version = await _measure_cpu(Path(folder), size, life)
+                _print_progress(results, f"nodes.{size.nodes}")
         if only in ("", "traffic"):
             first: dict[str, Any] = {}
-            for part in (1,) if quick else (4, 2, 1):
-                async with _etcd(Path(folder) / f"etcd-traffic-{part}") as (running, store):
-                    found = await scale_traffic.run(running.endpoint, store, nodes // part)
+            for divisor in (1,) if quick else (4, 2, 1):
+                async with _etcd(Path(folder) / f"etcd-traffic-{divisor}") as (running, store):
+                    figures = await scale_traffic.run(running.endpoint, store, nodes // divisor)
                     version = running.version
-                first = first or found
-                growth = {f"{name}_ratio": round(found[name] / first[name], 2) for name in ("events", "bytes")}
-                results[f"traffic.{nodes // part}"] = found | growth
-                _tell(results, f"traffic.{nodes // part}")
+                first = first or figures
+                growth = {f"{name}_ratio": round(figures[name] / first[name], 2) for name in ("events", "bytes")}
+                results[f"traffic.{nodes // divisor}"] = figures | growth
+                _print_progress(results, f"traffic.{nodes // divisor}")
         if only in ("", "late"):
-            results[f"late.{nodes}"], version = await _late(Path(folder), _size(nodes), life, 3.0 if quick else 20.0)
-            _tell(results, f"late.{nodes}")
+            results[f"late.{nodes}"], version = await _measure_latency(
+                Path(folder), _size(nodes), life, 3.0 if quick else 20.0
+            )
+            _print_progress(results, f"late.{nodes}")
         if only in ("", "hour"):
             minutes = 3 if quick else 60
             results["hour"], version = await scale_hour.run(Path(folder) / "hour", _size(nodes), life, minutes)
@@ -74,14 +76,14 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
 
 def _size(nodes: int) -> Size:
-    return Size(nodes=nodes, streams=nodes * STREAMS, gateways=max(1, nodes // 100))
+    return Size(nodes=nodes, streams=nodes * STREAMS_PER_NODE, gateways=max(1, nodes // 100))
 
 
-def _tell(results: dict[str, Any], name: str) -> None:
+def _print_progress(results: dict[str, Any], name: str) -> None:
     sys.stderr.write(f"{name}: {json.dumps(results[name])}\n")
 
 
-async def _cost(folder: Path, size: Size, life: float) -> tuple[dict[str, Any], str]:
+async def _measure_cpu(folder: Path, size: Size, life: float) -> tuple[dict[str, Any], str]:
     """Measure the CPU seconds of the initial read and of one minute of changes."""
     keys = Keys()
     async with _etcd(folder / f"etcd-{size.nodes}") as (running, store):
@@ -89,41 +91,41 @@ async def _cost(folder: Path, size: Size, life: float) -> tuple[dict[str, Any], 
         await scale_hour.write(store, big_cluster.everything(keys, size), lease)
         async with _watchers(running.endpoint) as (watchers, first):
             pids = {"etcd": running.pid} | {kind: process.pid for kind, process in watchers.items()}
-            await _quiet(pids)
-            await _heard(watchers)
+            await _wait_idle(pids)
+            await _read_updates(watchers)
             before = {name: _cpu(pid) for name, pid in pids.items()}
             minute = scale_hour.minute_of(keys, size, life, 1, count(size.streams))
             puts = await scale_hour.write(store, minute, lease)
-            await _quiet(pids)
+            await _wait_idle(pids)
             after = {name: _cpu(pid) for name, pid in pids.items()}
-            heard = await _heard(watchers)
+            updates = await _read_updates(watchers)
     return {
         "streams": size.streams,
         "gateways": size.gateways,
         "puts": puts,
         "cpu_s": {name: round(after[name] - before[name], 2) for name in pids},
-        "heard_mb": {kind: round(told["bytes"] / 1e6, 2) for kind, told in heard.items()},
-        "first_cpu_s": {kind: told["first_cpu_s"] for kind, told in first.items()},
+        "heard_mb": {kind: round(report["bytes"] / 1e6, 2) for kind, report in updates.items()},
+        "first_cpu_s": {kind: report["first_cpu_s"] for kind, report in first.items()},
     }, running.version
 
 
-async def _late(folder: Path, size: Size, life: float, seconds: float) -> tuple[dict[str, Any], str]:
-    words = ["--life", str(life), "--nodes", str(size.nodes), "--streams", str(size.streams)]
-    words += ["--gateways", str(size.gateways), "--tokenizer", str(folder / "model" / "tokenizer.json")]
+async def _measure_latency(folder: Path, size: Size, life: float, seconds: float) -> tuple[dict[str, Any], str]:
+    arguments = ["--life", str(life), "--nodes", str(size.nodes), "--streams", str(size.streams)]
+    arguments += ["--gateways", str(size.gateways), "--tokenizer", str(folder / "model" / "tokenizer.json")]
     async with _etcd(folder / "etcd-late") as (running, store):
-        cluster = await _spawn("bench.cluster.scale_cluster", "--endpoint", running.endpoint, *words)
+        cluster = await _spawn("bench.cluster.scale_cluster", "--endpoint", running.endpoint, *arguments)
         try:
-            await _line(cluster)
+            await _read_line(cluster)
             async with _watchers(running.endpoint) as (watchers, _):
                 await asyncio.sleep(2.0)
-                await _heard(watchers)
+                await _read_updates(watchers)
                 revision = (await store.status()).revision
                 await asyncio.sleep(seconds)
-                heard, passed = await _heard(watchers), (await store.status()).revision - revision
+                updates, transactions = await _read_updates(watchers), (await store.status()).revision - revision
         finally:
-            await _end(cluster)
-    found: dict[str, Any] = {kind: spread(told["late_ms"]) for kind, told in heard.items()}
-    return {**found, "transactions_per_s": round(passed / seconds, 1)}, running.version
+            await _kill(cluster)
+    figures: dict[str, Any] = {kind: spread(report["late_ms"]) for kind, report in updates.items()}
+    return {**figures, "transactions_per_s": round(transactions / seconds, 1)}, running.version
 
 
 @asynccontextmanager
@@ -146,14 +148,14 @@ async def _watchers(endpoint: str) -> AsyncIterator[tuple[dict[str, asyncio.subp
         first = {}
         for kind in KINDS:
             processes[kind] = await _spawn("bench.cluster.scale_watch", kind, endpoint)
-            first[kind] = json.loads(await _line(processes[kind]))
+            first[kind] = json.loads(await _read_line(processes[kind]))
         yield processes, first
     finally:
         for process in processes.values():
-            await _end(process)
+            await _kill(process)
 
 
-async def _quiet(pids: dict[str, int]) -> None:
+async def _wait_idle(pids: dict[str, int]) -> None:
     """Wait until all the processes are idle."""
     idle = 0
     before = 0.0
@@ -161,23 +163,23 @@ async def _quiet(pids: dict[str, int]) -> None:
         while idle < 3:
             await asyncio.sleep(1.0)
             now = sum(map(_cpu, pids.values()))
-            idle = idle + 1 if now - before <= AT_REST else 0
+            idle = idle + 1 if now - before <= IDLE_CPU_SHARE else 0
             before = now
 
 
-async def _spawn(module: str, *words: str) -> asyncio.subprocess.Process:
-    command = (sys.executable, "-m", module, *words)
+async def _spawn(module: str, *arguments: str) -> asyncio.subprocess.Process:
+    command = (sys.executable, "-m", module, *arguments)
     pipe = subprocess.PIPE
     return await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, limit=2**26)
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _kill(process: asyncio.subprocess.Process) -> None:
     if process.returncode is None:
         process.kill()
     await process.wait()
 
 
-async def _line(process: asyncio.subprocess.Process) -> bytes:
+async def _read_line(process: asyncio.subprocess.Process) -> bytes:
     """Read one line. Raises TimeoutError, or RuntimeError if the process has exited."""
     assert process.stdout is not None
     async with asyncio.timeout(TIMEOUT):
@@ -187,13 +189,13 @@ async def _line(process: asyncio.subprocess.Process) -> bytes:
     return line
 
 
-async def _heard(processes: dict[str, asyncio.subprocess.Process]) -> dict[str, Any]:
+async def _read_updates(processes: dict[str, asyncio.subprocess.Process]) -> dict[str, Any]:
     """Return what each watcher received since the previous call."""
     for kind in KINDS:
         stdin = processes[kind].stdin
         assert stdin is not None
         stdin.write(b"\n")
-    return {kind: json.loads(await _line(processes[kind])) for kind in KINDS}
+    return {kind: json.loads(await _read_line(processes[kind])) for kind in KINDS}
 
 
 def _cpu(pid: int) -> float:
@@ -203,27 +205,27 @@ def _cpu(pid: int) -> float:
 
 def _growth(results: dict[str, Any]) -> dict[str, float]:
     """Divide each size's CPU time by the smallest size's. Linear scaling gives 2 and 4."""
-    sizes = {int(name.split(".")[1]): found for name, found in results.items() if name.startswith("nodes.")}
+    sizes = {int(name.split(".")[1]): figures for name, figures in results.items() if name.startswith("nodes.")}
     if len(sizes) < 2:
         return {}
-    least = min(sizes)
-    found = {}
+    smallest = min(sizes)
+    ratios = {}
     for nodes, measured in sizes.items():
-        if nodes == least:
+        if nodes == smallest:
             continue
         for name, cpu in measured["cpu_s"].items():
-            if sizes[least]["cpu_s"][name] > 0.1:  # less is noise
-                found[f"{name}.cpu.{nodes}_by_{least}"] = round(cpu / sizes[least]["cpu_s"][name], 2)
-    return found
+            if sizes[smallest]["cpu_s"][name] > 0.1:  # less is noise
+                ratios[f"{name}.cpu.{nodes}_by_{smallest}"] = round(cpu / sizes[smallest]["cpu_s"][name], 2)
+    return ratios
 
 
 def table(report: dict[str, Any]) -> str:
     """Format the report, with a chart of the database size."""
     text = []
     if points := report["results"].get("hour", {}).pop("curve", None):
-        text = ["", "etcd database size", *scale_hour.drawn(points)]
+        text = ["", "etcd database size", *scale_hour.draw_chart(points)]
     return "\n".join([plain(report), *text])
 
 
-def _given(args: list[str], name: str, otherwise: str) -> str:
+def read_option(args: list[str], name: str, otherwise: str) -> str:
     return args[args.index(name) + 1] if name in args else otherwise

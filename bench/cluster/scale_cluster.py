@@ -41,7 +41,7 @@ FIRST_TOKEN = 0.2
 STATUS_EVERY = 600.0  # seconds between two changes of a node, and of a group
 TTL = 10.0
 RESUME_WINDOW = 120.0
-TOGETHER = 50  # daemons that share a connection
+DAEMONS_PER_CONNECTION = 50  # daemons that share a connection
 
 
 class Gateway:
@@ -52,27 +52,27 @@ class Gateway:
         self._number = number
         self._size = size
         self._pace = size.streams / size.gateways / life
-        self._own = HeldLease(store, TTL)
-        self._live = HeldLease(store, RESUME_WINDOW)
-        self._fading = RotatingLease(store, ttl=RECORD_TTL, every=LEASE_ROTATION)
+        self._gateway_lease = HeldLease(store, TTL)
+        self._running_lease = HeldLease(store, RESUME_WINDOW)
+        self._finished_lease = RotatingLease(store, ttl=RECORD_TTL, every=LEASE_ROTATION)
         self._journal = JournalWriter(store)
         self._ids = count(number, size.gateways)
         self._running: deque[tuple[StreamRecord, Fence]] = deque()
 
     async def run(self, ready: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
-            for work in (self._own, self._live, self._fading, self._journal):
+            for work in (self._gateway_lease, self._running_lease, self._finished_lease, self._journal):
                 group.create_task(work.run())
             for _ in range(self._size.streams // self._size.gateways):
-                self._speak(self._begin())
+                self._record_first_token(self._begin())
             await self._journal.settled("/streams/", 120.0)
             ready.set()
             group.create_task(self._churn())
             group.create_task(self._publish())
-            group.create_task(self._tell())
+            group.create_task(self._emit_events())
 
     def _write(self, stream: StreamRecord, fence: Fence, *, last: bool = False) -> None:
-        lease = self._fading.current if last else self._live.current
+        lease = self._finished_lease.current if last else self._running_lease.current
         self._journal.put(fence.key, encode(stream), lease, fence, last=last)
 
     def _begin(self) -> tuple[StreamRecord, Fence]:
@@ -80,18 +80,18 @@ class Gateway:
         group = number % self._size.nodes
         now = stamp.now_text()
         launch = big_cluster.launch_of(group)
-        made = structs.replace(
+        record = structs.replace(
             big_cluster.stream_record(number, now),
             owner=f"gw{self._number}",
             group=f"g{group:04}",
             launch=launch,
             state="PREFILLING",
         )
-        fence = Fence(self._keys.stream(made.stream), made.owner, made.incarnation, 1, lambda term: None)
-        self._write(made, fence)
-        return made, fence
+        fence = Fence(self._keys.stream(record.stream), record.owner, record.incarnation, 1, lambda term: None)
+        self._write(record, fence)
+        return record, fence
 
-    def _speak(self, begun: tuple[StreamRecord, Fence]) -> None:
+    def _record_first_token(self, begun: tuple[StreamRecord, Fence]) -> None:
         stream, fence = begun
         stream = structs.replace(stream, state="DECODING", updated_at=stamp.now_text())
         self._write(stream, fence)
@@ -106,24 +106,26 @@ class Gateway:
             due = int((loop.time() - began) * self._pace)
             for _ in range(due - ended):
                 stream, fence = self._running.popleft()
-                over = structs.replace(stream, state="COMPLETED", finish_reason="length", updated_at=stamp.now_text())
-                self._write(over, fence, last=True)
-                loop.call_later(FIRST_TOKEN, self._speak, self._begin())
+                completed = structs.replace(
+                    stream, state="COMPLETED", finish_reason="length", updated_at=stamp.now_text()
+                )
+                self._write(completed, fence, last=True)
+                loop.call_later(FIRST_TOKEN, self._record_first_token, self._begin())
             ended = due
 
     async def _publish(self) -> None:
         for turn in count():
-            key, said = big_cluster.gateway(self._keys, self._number, self._size, turn)
-            self._journal.put(key, encode(said), self._own.current)
+            key, record = big_cluster.gateway(self._keys, self._number, self._size, turn)
+            self._journal.put(key, encode(record), self._gateway_lease.current)
             await asyncio.sleep(PUBLISH_EVERY)
 
-    async def _tell(self) -> None:
+    async def _emit_events(self) -> None:
         while True:
             await asyncio.sleep(0.5)
-            _, moved = big_cluster.event(self._keys, self._number)
-            assert isinstance(moved, EventRecord)
-            moved = structs.replace(moved, fields={**moved.fields, "at_ms": stamp.now_ms()})
-            self._journal.put(self._keys.event(stamp.event_id()), encode(moved), self._fading.current)
+            _, event = big_cluster.event(self._keys, self._number)
+            assert isinstance(event, EventRecord)
+            event = structs.replace(event, fields={**event.fields, "at_ms": stamp.now_ms()})
+            self._journal.put(self._keys.event(stamp.event_id()), encode(event), self._finished_lease.current)
 
 
 class Daemons:
@@ -136,19 +138,19 @@ class Daemons:
         self._size = size
         self._tokenizer = tokenizer
         self._digest = file_digest(tokenizer)
-        self._left = len(numbers)
+        self._starting = len(numbers)
 
     async def run(self, ready: asyncio.Event) -> None:
         log = structlog.get_logger()
         async with asyncio.TaskGroup() as group:
 
-            def held(lease: int, number: int) -> None:
+            def on_lease(lease: int, number: int) -> None:
                 group.create_task(self._start(number, lease, ready))
 
             for number in self._numbers:
                 member = Membership(
                     self._store, self._keys, f"n{number:04}", TTL, log,
-                    partial(held, number=number), lambda: None,
+                    partial(on_lease, number=number), lambda: None,
                 )  # fmt: skip
                 group.create_task(member.run())
             await ready.wait()
@@ -157,17 +159,17 @@ class Daemons:
     async def _start(self, number: int, lease: int, ready: asyncio.Event) -> None:
         """Write the records of a node and its serving group."""
         puts = []
-        for key, said in big_cluster.node(self._keys, number):
+        for key, record in big_cluster.node(self._keys, number):
             if key == self._keys.node_lease(f"n{number:04}"):
                 continue  # written with the lease
-            if isinstance(said, EndpointRecord):
-                said = structs.replace(said, tokenizer=str(self._tokenizer), tokenizer_digest=self._digest)
-                secret = Secret(launch=said.launch, api_key="k" * 43)
-                puts.append(Put(self._keys.secret(said.group), encode(secret), lease))
-            puts.append(Put(key, encode(said), lease if isinstance(said, EndpointRecord) else 0))
+            if isinstance(record, EndpointRecord):
+                record = structs.replace(record, tokenizer=str(self._tokenizer), tokenizer_digest=self._digest)
+                secret = Secret(launch=record.launch, api_key="k" * 43)
+                puts.append(Put(self._keys.secret(record.group), encode(secret), lease))
+            puts.append(Put(key, encode(record), lease if isinstance(record, EndpointRecord) else 0))
         await self._store.txn((), puts)
-        self._left -= 1
-        if not self._left:
+        self._starting -= 1
+        if not self._starting:
             ready.set()
 
     async def _change(self) -> None:
@@ -176,14 +178,14 @@ class Daemons:
         for turn in count(1):
             for number in self._numbers:
                 await asyncio.sleep(pause)
-                for key, said in (
+                for key, record in (
                     big_cluster.node_status(self._keys, number, turn),
                     big_cluster.group_status(self._keys, number, turn),
                 ):
-                    await self._store.put(key, encode(said))
+                    await self._store.put(key, encode(record))
 
 
-async def tell_faults(store: EtcdStore, keys: Keys) -> None:
+async def publish_faults(store: EtcdStore, keys: Keys) -> None:
     """Write one fault notice per second, for unknown launches so that every group stays routable."""
     lease = (await store.grant(600.0)).id
     for number in count():
@@ -205,18 +207,26 @@ async def run(args: argparse.Namespace) -> None:
         ready.append(asyncio.Event())
         tasks.append(asyncio.create_task(work.run(ready[-1])))
 
-    await stores[0].txn((), [Put(key, encode(said)) for key, said in [next(big_cluster.everything(keys, size))]])
-    for first in range(0, size.nodes, TOGETHER):
+    await stores[0].txn((), [Put(key, encode(record)) for key, record in [next(big_cluster.everything(keys, size))]])
+    for first in range(0, size.nodes, DAEMONS_PER_CONNECTION):
         stores.append(EtcdStore([args.endpoint]))
-        begin(Daemons(stores[-1], keys, range(first, min(size.nodes, first + TOGETHER)), size, Path(args.tokenizer)))
+        begin(
+            Daemons(
+                stores[-1],
+                keys,
+                range(first, min(size.nodes, first + DAEMONS_PER_CONNECTION)),
+                size,
+                Path(args.tokenizer),
+            )
+        )
     for number in range(size.gateways):
         stores.append(EtcdStore([args.endpoint]))
         begin(Gateway(stores[-1], keys, number, size, args.life))
-    await asyncio.wait_for(asyncio.gather(*(one.wait() for one in ready)), 240)
-    tasks.append(asyncio.create_task(tell_faults(stores[0], keys)))
+    await asyncio.wait_for(asyncio.gather(*(event.wait() for event in ready)), 240)
+    tasks.append(asyncio.create_task(publish_faults(stores[0], keys)))
     print("ready", flush=True)
-    over = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-    done, _ = await asyncio.wait({asyncio.ensure_future(over), *tasks}, return_when=asyncio.FIRST_COMPLETED)
+    stdin_closed = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
+    done, _ = await asyncio.wait({asyncio.ensure_future(stdin_closed), *tasks}, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
         if task in done:
             task.result()  # none of them is meant to end

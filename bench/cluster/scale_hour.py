@@ -45,30 +45,30 @@ async def run(folder: Path, size: Size, life: float, minutes: int) -> tuple[dict
     running = await etcd.start()
     store = EtcdStore([running.endpoint])
     try:
-        found = await _hour(store, size, life, minutes)
+        figures = await _simulate_hour(store, size, life, minutes)
     finally:
         await store.close()
         await etcd.stop()
-    return found, running.version
+    return figures, running.version
 
 
-async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict[str, Any]:
+async def _simulate_hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict[str, Any]:
     keys = Keys()
-    lasting = (await store.grant(86_400.0)).id
-    await write(store, ((key, said) for key, said in big_cluster.everything(keys, size)), lasting)
+    long_lease = (await store.grant(86_400.0)).id
+    await write(store, ((key, record) for key, record in big_cluster.everything(keys, size)), long_lease)
     revisions: deque[int] = deque(maxlen=HISTORY + 1)
-    fading: deque[int] = deque()
+    minute_leases: deque[int] = deque()
     numbers = count(size.streams)
     curve = []
     compactions = []
-    ends = []
+    revocations_ms = []
     puts = 0
     began = time.monotonic()
     for minute in range(minutes):
-        fading.append((await store.grant(86_400.0)).id)
-        puts += await write(store, minute_of(keys, size, life, minute, numbers), fading[-1])
-        if len(fading) > RECORD_TTL / LEASE_ROTATION:
-            ends.append(await _timed(store.revoke(fading.popleft(), timeout=60.0)))
+        minute_leases.append((await store.grant(86_400.0)).id)
+        puts += await write(store, minute_of(keys, size, life, minute, numbers), minute_leases[-1])
+        if len(minute_leases) > RECORD_TTL / LEASE_ROTATION:
+            revocations_ms.append(await _timed(store.revoke(minute_leases.popleft(), timeout=60.0)))
         status = await store.status()
         revisions.append(status.revision)
         crowded = status.db_size_in_use > COMPACT_ABOVE * MAX_TOTAL * QUOTA_BYTES
@@ -86,19 +86,19 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
         "most_in_use_of_quota": round(max(point[2] for point in curve) * 1e6 / QUOTA_BYTES, 2),
         "journal_stops_at": MAX_TOTAL,
         "compaction_ms": spread(compactions),
-        "lease_end_ms": spread(ends),
+        "lease_end_ms": spread(revocations_ms),
         "curve": curve,
     }
 
 
 def minute_of(keys: Keys, size: Size, life: float, minute: int, numbers: Iterator[int]) -> Iterator[tuple[str, Record]]:
     """Yield one minute of writes in time order."""
-    begin = round(size.streams * 60.0 / life) // 60
+    streams_per_second = round(size.streams * 60.0 / life) // 60
     changed = round(size.nodes / STATUS_EVERY * 60.0)
     for second in range(60):
-        made = [big_cluster.stream(keys, next(numbers), size) for _ in range(begin)]
+        streams = [big_cluster.stream(keys, next(numbers), size) for _ in range(streams_per_second)]
         for state in ("PREFILLING", "DECODING", "COMPLETED"):
-            for key, stream in made:
+            for key, stream in streams:
                 assert isinstance(stream, StreamRecord)
                 yield key, structs.replace(stream, state=state)
         if second % PUBLISH_EVERY == 0:
@@ -113,8 +113,8 @@ async def write(store: EtcdStore, records: Iterable[tuple[str, Record]], lease: 
     """Write records in batches as large as a gateway's, each key once per batch; return the number of puts."""
     batch: dict[str, Put] = {}
     size = puts = 0
-    for key, said in records:
-        value = encode(said)
+    for key, record in records:
+        value = encode(record)
         if key in batch or len(batch) == BATCH or size + len(value) > MAX_BYTES:
             await store.txn((), list(batch.values()))
             batch = {}
@@ -139,11 +139,13 @@ async def _timed(work: Any) -> float:
     return (time.monotonic() - began) * 1000.0
 
 
-def drawn(points: Sequence[Sequence[int]]) -> list[str]:
+def draw_chart(points: Sequence[Sequence[int]]) -> list[str]:
     """Draw one line per minute: space in use (`#`) and the rest of the database file (`.`)."""
-    most = max(point[1] for point in points) or 1
+    peak_mb = max(point[1] for point in points) or 1
     lines = []
     for minute, db, used in points:
-        bar = "#" * round(WIDTH * used / most)
-        lines.append(f"{minute:4} min  {bar + '.' * (round(WIDTH * db / most) - len(bar)):{WIDTH}} {used:5} of {db} MB")
+        bar = "#" * round(WIDTH * used / peak_mb)
+        lines.append(
+            f"{minute:4} min  {bar + '.' * (round(WIDTH * db / peak_mb) - len(bar)):{WIDTH}} {used:5} of {db} MB"
+        )
     return lines

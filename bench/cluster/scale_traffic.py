@@ -26,8 +26,8 @@ from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.relay import NotificationRelay
 from infctl_daemon.node.cluster.watcher import StoreWatcher
 
-SAMPLE = 10
-QUIET = 1.0  # seconds without an event after which all have arrived
+SAMPLED_NODES = 10
+QUIET_SECONDS = 1.0  # seconds without an event after which all have arrived
 
 
 class CountingStore(EtcdStore):
@@ -48,25 +48,27 @@ class CountingStore(EtcdStore):
 
 
 async def run(endpoint: str, store: EtcdStore, nodes: int) -> dict[str, Any]:
-    k = Keys()
+    keys = Keys()
     log = structlog.get_logger()
-    await scale_hour.write(store, big_cluster.everything(k, Size(nodes, streams=0, gateways=0, events=0)), 0)
-    sample, leader, old = stores = [CountingStore([endpoint]) for _ in range(3)]
+    await scale_hour.write(store, big_cluster.everything(keys, Size(nodes, streams=0, gateways=0, events=0)), 0)
+    sample, leader, unfiltered = stores = [CountingStore([endpoint]) for _ in range(3)]
 
     def ignore(key: str, value: bytes | None, revision: int) -> None:
         pass
 
     watchers: list[StoreWatcher] = [
-        NodeWatcher(sample, k, f"n{n * nodes // SAMPLE:04}", log, ignore) for n in range(SAMPLE)
+        NodeWatcher(sample, keys, f"n{n * nodes // SAMPLED_NODES:04}", log, ignore) for n in range(SAMPLED_NODES)
     ]
-    watchers.append(StoreWatcher(old, (k.nodes, k.pools, k.groups, k.faults, k.intents), log, ignore))
-    tasks = [asyncio.create_task(NotificationRelay(leader, k, log).run())]
+    watchers.append(
+        StoreWatcher(unfiltered, (keys.nodes, keys.pools, keys.groups, keys.faults, keys.intents), log, ignore)
+    )
+    tasks = [asyncio.create_task(NotificationRelay(leader, keys, log).run())]
     try:
         tasks += [asyncio.create_task(watcher.follow(await watcher.list())) for watcher in watchers]
         await _settle(stores)
-        for one in stores:
-            one.events = one.size = 0
-        for step in _replacement(k):
+        for counting_store in stores:
+            counting_store.events = counting_store.size = 0
+        for step in _replacement(keys):
             for n in range(nodes):
                 await store.txn([], step(n))
             await _settle(stores)
@@ -74,43 +76,43 @@ async def run(endpoint: str, store: EtcdStore, nodes: int) -> dict[str, Any]:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.gather(*(one.close() for one in stores))
+        await asyncio.gather(*(counting_store.close() for counting_store in stores))
     return {
-        "events_per_daemon": sample.events / SAMPLE,
-        "events": sample.events * nodes // SAMPLE + leader.events,
-        "bytes": sample.size * nodes // SAMPLE + leader.size,
-        "everything": {"events": old.events * nodes, "bytes": old.size * nodes},
+        "events_per_daemon": sample.events / SAMPLED_NODES,
+        "events": sample.events * nodes // SAMPLED_NODES + leader.events,
+        "bytes": sample.size * nodes // SAMPLED_NODES + leader.size,
+        "everything": {"events": unfiltered.events * nodes, "bytes": unfiltered.size * nodes},
     }
 
 
-def _replacement(k: Keys) -> list[Callable[[int], list[Op]]]:
+def _replacement(keys: Keys) -> list[Callable[[int], list[Op]]]:
     """Return the transactions, by node number, that start a second group and drain and delete the first."""
 
-    def new(n: int) -> dict[str, Any]:
+    def renamed_records(n: int) -> dict[str, Any]:
         """Return the records of the node, with its group under another name."""
-        return {key.replace(f"/g{n:04}", f"/h{n:04}"): record for key, record in big_cluster.node(k, n)}
+        return {key.replace(f"/g{n:04}", f"/h{n:04}"): record for key, record in big_cluster.node(keys, n)}
 
     def create(n: int) -> list[Op]:
-        spec: GroupSpec = replace(new(n)[k.group_spec(f"h{n:04}")], name=f"h{n:04}")
+        spec: GroupSpec = replace(renamed_records(n)[keys.group_spec(f"h{n:04}")], name=f"h{n:04}")
         drain = Intent(intent=f"i{n:04}", kind="drain", target=f"group/g{n:04}")
-        puts = [Put(k.group_spec(spec.name), encode(spec)), Put(k.intent(drain.intent), encode(drain))]
-        return [*puts, *notify(k, [spec.node], groups=[spec.name], intents=[drain.intent])]
+        puts = [Put(keys.group_spec(spec.name), encode(spec)), Put(keys.intent(drain.intent), encode(drain))]
+        return [*puts, *notify(keys, [spec.node], groups=[spec.name], intents=[drain.intent])]
 
     def finish(n: int) -> list[Op]:
         group = f"g{n:04}"
         launch = big_cluster.launch_of(n)
         done = IntentStatus(intent=f"i{n:04}", executor=f"node/n{n:04}", state="done")
         notice = FaultNotice(fault_id="f", group=group, launch=launch, generation=3, reason="drained", at="", at_ms=0.0)
-        records = {key: record for key, record in new(n).items() if not key.endswith(("/spec", "/lease"))}
-        records |= {k.intent_status(done.intent, f"n{n:04}"): done, k.fault(group, launch): notice}
-        return [*(Put(key, encode(record)) for key, record in records.items()), Delete(k.group_spec(group))]
+        records = {key: record for key, record in renamed_records(n).items() if not key.endswith(("/spec", "/lease"))}
+        records |= {keys.intent_status(done.intent, f"n{n:04}"): done, keys.fault(group, launch): notice}
+        return [*(Put(key, encode(record)) for key, record in records.items()), Delete(keys.group_spec(group))]
 
     return [create, finish]
 
 
 async def _settle(stores: list[CountingStore]) -> None:
     while True:
-        before = [one.events for one in stores]
-        await asyncio.sleep(QUIET)
-        if before == [one.events for one in stores]:
+        before = [counting_store.events for counting_store in stores]
+        await asyncio.sleep(QUIET_SECONDS)
+        if before == [counting_store.events for counting_store in stores]:
             return

@@ -33,7 +33,7 @@ from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 KINDS = ("view", "gateway", "daemon")
 
 
-class Heard:
+class Updates:
     """Received updates. `late` holds the milliseconds from each record's timestamp to its arrival."""
 
     def __init__(self) -> None:
@@ -53,33 +53,33 @@ class Heard:
         self.late.append(stamp.now_ms() - notice.at_ms)
 
     def take(self) -> dict[str, Any]:
-        found = {"late_ms": self.late, "bytes": self.bytes}
+        report = {"late_ms": self.late, "bytes": self.bytes}
         self.late = []
         self.bytes = 0
-        return found
+        return report
 
 
-async def view(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
-    live = await stack.enter_async_context(gathering(store, keys, EVERYTHING, heard.key))
+async def view(store: Store, keys: Keys, updates: Updates, stack: AsyncExitStack) -> None:
+    live = await stack.enter_async_context(gathering(store, keys, EVERYTHING, updates.key))
     while live.missing:
         await live.next_changes()
 
 
-async def gateway(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
+async def gateway(store: Store, keys: Keys, updates: Updates, stack: AsyncExitStack) -> None:
     fleet = RoutingWatcher(store, keys, TokenizerCache())
-    fleet.on_fault = heard.fault
-    _beside(fleet.run(), stack)
+    fleet.on_fault = updates.fault
+    _run_in_background(fleet.run(), stack)
     await fleet.ready.wait()
 
 
-async def daemon(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
+async def daemon(store: Store, keys: Keys, updates: Updates, stack: AsyncExitStack) -> None:
     observer = NodeWatcher(
-        store, keys, "n0000", structlog.get_logger(), lambda key, value, _: heard.key(keys.parts(key), value)
+        store, keys, "n0000", structlog.get_logger(), lambda key, value, _: updates.key(keys.parts(key), value)
     )
-    _beside(observer.follow(await observer.list()), stack)
+    _run_in_background(observer.follow(await observer.list()), stack)
 
 
-def _beside(work: Any, stack: AsyncExitStack) -> None:
+def _run_in_background(work: Any, stack: AsyncExitStack) -> None:
     stack.callback(asyncio.create_task(work).cancel)
 
 
@@ -92,18 +92,18 @@ async def run(kind: str, endpoint: str) -> None:
     follow: dict[str, Callable[..., Awaitable[None]]] = {"view": view, "gateway": gateway, "daemon": daemon}
     store = EtcdStore([endpoint])
     keys = Keys()
-    heard = Heard()
+    updates = Updates()
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(store.close)
         began = time.monotonic()
-        await asyncio.wait_for(follow[kind](store, keys, heard, stack), 240)
-        found = {"first_s": round(time.monotonic() - began, 2), "first_cpu_s": round(time.process_time(), 2)}
+        await asyncio.wait_for(follow[kind](store, keys, updates, stack), 240)
+        report = {"first_s": round(time.monotonic() - began, 2), "first_cpu_s": round(time.process_time(), 2)}
         while True:
-            print(json.dumps(found), flush=True)
+            print(json.dumps(report), flush=True)
             if not await loop.run_in_executor(None, sys.stdin.readline):
                 return
-            found = heard.take()
+            report = updates.take()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 
-AT_ONCE, BYTES = 100, 500_000  # limits per transaction
+MAX_TXN_PUTS, MAX_TXN_BYTES = 100, 500_000  # limits per transaction
 LARGE = Size()
 SMALL = Size(nodes=3, streams=6, gateways=1, events=4)
 COLUMNS = 200
@@ -62,33 +62,33 @@ async def measure(
     store: EtcdStore, keys: Keys, size: Size, endpoint: str, home: Path, *, quick: bool
 ) -> dict[str, Any]:
     async with contextlib.AsyncExitStack() as stack:
-        await stack.enter_async_context(beside(publish(store, keys, size)))
-        ask = await stack.enter_async_context(dashboard(endpoint, keys.cluster, home))
-        found: dict[str, Any] = {"start": await ask("start")}
+        await stack.enter_async_context(in_background(publish(store, keys, size)))
+        send_command = await stack.enter_async_context(dashboard(endpoint, keys.cluster, home))
+        figures: dict[str, Any] = {"start": await send_command("start")}
         seconds = 1 if quick else 15
         await asyncio.sleep(2.0)
-        found["quiet"] = await ask(f"rest {seconds}")
+        figures["quiet"] = await send_command(f"rest {seconds}")
         if size is not SMALL:
-            await stack.enter_async_context(beside(churn(store, keys, size)))
+            await stack.enter_async_context(in_background(churn(store, keys, size)))
             await asyncio.sleep(2.0)
-            found["busy"] = await ask(f"rest {seconds}")
-            await ask("view 5")
-            found["busy-streams"] = await ask(f"rest {seconds}")
-            keyed: list[tuple[str, float, float]] = []
+            figures["busy"] = await send_command(f"rest {seconds}")
+            await send_command("view 5")
+            figures["busy-streams"] = await send_command(f"rest {seconds}")
+            key_timings: list[tuple[str, float, float]] = []
             for _ in range(1 if quick else 4):
-                keyed += await ask("keys")
-            found["key_ms"] = spread([wall for _, wall, _ in keyed])
-            found["key_cpu_ms"] = spread([cpu for _, _, cpu in keyed])
-            found["slowest"] = sorted(keyed, key=lambda one: -one[2])[:5]
-        found["rss_mb"] = await ask("memory")
-        return found
+                key_timings += await send_command("keys")
+            figures["key_ms"] = spread([wall for _, wall, _ in key_timings])
+            figures["key_cpu_ms"] = spread([cpu for _, _, cpu in key_timings])
+            figures["slowest"] = sorted(key_timings, key=lambda timing: -timing[2])[:5]
+        figures["rss_mb"] = await send_command("memory")
+        return figures
 
 
 async def write(store: EtcdStore, records: Iterable[tuple[str, Record]]) -> None:
     puts: list[Put] = []
     for key, record in records:
         puts.append(Put(key, encode(record)))
-        if len(puts) == AT_ONCE or sum(len(put.value) for put in puts) > BYTES:
+        if len(puts) == MAX_TXN_PUTS or sum(len(put.value) for put in puts) > MAX_TXN_BYTES:
             await store.txn((), puts)
             puts = []
     if puts:
@@ -109,7 +109,7 @@ async def churn(store: EtcdStore, keys: Keys, size: Size) -> None:
     for portion in count():
         turn = portion // 100 + 1
         part = portion % 100
-        hosts, streams = (range(part * of // 100, (part + 1) * of // 100) for of in (size.nodes, size.streams))
+        hosts, streams = (range(part * total // 100, (part + 1) * total // 100) for total in (size.nodes, size.streams))
         await write(store, (node_status(keys, n, turn) for n in hosts))
         await write(store, (group_status(keys, n, turn) for n in hosts))
         await write(store, (stream(keys, n, size, turn) for n in streams))
@@ -117,7 +117,7 @@ async def churn(store: EtcdStore, keys: Keys, size: Size) -> None:
 
 
 @contextlib.asynccontextmanager
-async def beside(work: Any) -> AsyncIterator[None]:
+async def in_background(work: Any) -> AsyncIterator[None]:
     task = asyncio.create_task(work)
     try:
         yield
@@ -133,39 +133,40 @@ async def dashboard(endpoint: str, cluster: str, home: Path) -> AsyncIterator[An
     """Run the dashboard on a pseudo-terminal; yield a function that sends commands to `bench.cluster.tui_driver`."""
     master, slave = os.openpty()
     ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
-    ours, theirs = socket.socketpair()
+    parent_socket, child_socket = socket.socketpair()
     env = {**os.environ, "HOME": str(home), "XDG_CONFIG_HOME": str(home), "TERM": "xterm-256color",
            "COLORTERM": "truecolor", "INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": cluster}  # fmt: skip
-    words = [str(theirs.fileno()), str(master), repr(time.monotonic())]
+    arguments = [str(child_socket.fileno()), str(master), repr(time.monotonic())]
     process = subprocess.Popen(  # noqa: ASYNC220 (nothing else runs yet)
-        [sys.executable, "-m", "bench.cluster.tui_driver", *words],
-        stdin=slave, stdout=slave, stderr=slave, env=env, pass_fds=(theirs.fileno(), master), start_new_session=True,
+        [sys.executable, "-m", "bench.cluster.tui_driver", *arguments],
+        stdin=slave, stdout=slave, stderr=slave, env=env,
+        pass_fds=(child_socket.fileno(), master), start_new_session=True,
     )  # fmt: skip
     os.close(slave)
-    theirs.close()
+    child_socket.close()
     loop = asyncio.get_running_loop()
-    last = bytearray()
+    output_tail = bytearray()
 
     def drain() -> None:
         try:
-            last.extend(os.read(master, 1 << 16))
-            del last[:-4000]
+            output_tail.extend(os.read(master, 1 << 16))
+            del output_tail[:-4000]
         except OSError:
             loop.remove_reader(master)
 
     loop.add_reader(master, drain)
-    reader, writer = await asyncio.open_connection(sock=ours, limit=1 << 20)
+    reader, writer = await asyncio.open_connection(sock=parent_socket, limit=1 << 20)
 
-    async def ask(what: str) -> Any:
-        writer.write(f"{what}\n".encode())
+    async def send_command(command: str) -> Any:
+        writer.write(f"{command}\n".encode())
         async with asyncio.timeout(TIMEOUT):
             line = await reader.readline()
         if not line:
-            raise RuntimeError(f"the dashboard exited: {last.decode(errors='replace')}")
+            raise RuntimeError(f"the dashboard exited: {output_tail.decode(errors='replace')}")
         return json.loads(line)
 
     try:
-        yield ask
+        yield send_command
     finally:
         process.terminate()
         try:

@@ -16,7 +16,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-import infctl.tui.app as real
+import infctl.tui.app as dashboard_app
 from infctl.cli.entry import main
 from infctl.tui.grid import Grid
 
@@ -28,18 +28,18 @@ PAUSE = 0.13  # seconds; out of step with the dashboard's refresh
 TIMEOUT = 20.0
 
 
-class Driven(real.Dashboard):
+class Driven(dashboard_app.Dashboard):
     """A dashboard that signals when an awaited change has been drawn."""
 
-    CSS_PATH = str(Path(real.__file__).with_name("dashboard.tcss"))
+    CSS_PATH = str(Path(dashboard_app.__file__).with_name("dashboard.tcss"))
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.marks: dict[str, tuple[int, int]] = {}
-        self.beats = 0
+        self.updates = 0
         self.awaited: Callable[[], bool] = lambda: False
         self.shown = Event()
-        Thread(target=answer, args=(self,), daemon=True).start()
+        Thread(target=serve_commands, args=(self,), daemon=True).start()
 
     def _display(self, screen: Any, renderable: Any) -> None:
         super()._display(screen, renderable)
@@ -55,11 +55,11 @@ class Driven(real.Dashboard):
         if not self.shown.is_set() and self.awaited():
             self.shown.set()
 
-    async def take(self, beat: Any) -> None:
-        self.beats += 1
-        await super().take(beat)
+    async def take(self, update: Any) -> None:
+        self.updates += 1
+        await super().take(update)
 
-    def looks(self) -> dict[str, object]:
+    def visible_state(self) -> dict[str, object]:
         """Return the state that key presses change."""
         name = self.view.name
         return {
@@ -71,74 +71,74 @@ class Driven(real.Dashboard):
         }
 
 
-def answer(app: Driven) -> None:
-    with socket.socket(fileno=int(sys.argv[1])) as asked, asked.makefile("rw") as lines:
+def serve_commands(app: Driven) -> None:
+    with socket.socket(fileno=int(sys.argv[1])) as command_socket, command_socket.makefile("rw") as lines:
         for line in lines:
-            word, _, number = line.strip().partition(" ")
-            found: Any = None
-            match word:
+            command, _, number = line.strip().partition(" ")
+            reply: Any = None
+            match command:
                 case "start":
                     while "whole" not in app.marks:
                         time.sleep(0.05)
-                    found = app.marks
+                    reply = app.marks
                 case "rest":
-                    found = rest(app, float(number))
+                    reply = measure_idle(app, float(number))
                 case "view":
-                    found = typed(app, number, "view")
+                    reply = time_key(app, number, "view")
                 case "keys":
-                    found = keys(app)
+                    reply = time_keys(app)
                 case "memory":
-                    found = {"now": resident(), "most": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024}
-            print(json.dumps(found), file=lines, flush=True)
+                    reply = {"now": resident_mib(), "most": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024}
+            print(json.dumps(reply), file=lines, flush=True)
 
 
-def rest(app: Driven, seconds: float) -> dict[str, float]:
+def measure_idle(app: Driven, seconds: float) -> dict[str, float]:
     began = time.monotonic()
-    worked = time.process_time()
-    beats = app.beats
+    cpu_before = time.process_time()
+    updates = app.updates
     time.sleep(seconds)
     took = time.monotonic() - began
     return {
-        "share": round((time.process_time() - worked) / took, 3),
-        "pictures_per_s": round((app.beats - beats) / took, 2),
+        "share": round((time.process_time() - cpu_before) / took, 3),
+        "pictures_per_s": round((app.updates - updates) / took, 2),
     }
 
 
-def resident() -> int:
+def resident_mib() -> int:
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * resource.getpagesize() // 2**20
 
 
-def keys(app: Driven) -> list[tuple[str, float, float]]:
-    found = []
+def time_keys(app: Driven) -> list[tuple[str, float, float]]:
+    timings = []
     for view in "12345678":
-        found += [(f"{view} open", *typed(app, view, "view"))] if app.view.key != view else []
-        found += [(f"{view} down", *typed(app, DOWN, "cursor")) for _ in range(3)]
-        found += [(f"{view} page", *typed(app, PAGE_DOWN, "cursor")) for _ in range(2)] if view in "12345" else []
-        found += [(f"{view} home", *typed(app, HOME, "cursor"))]
-        found += [(f"{view} sort", *typed(app, "s", "order"))]
-        found += [(f"{view} ask", *typed(app, "/", "asks"))]
-        found += [(f"{view} filter", *typed(app, letter, "sieve")) for letter in "g1"]
-        found += [(f"{view} close", *typed(app, ESCAPE, "asks")), (f"{view} all", *typed(app, ESCAPE, "sieve"))]
-    return found
+        timings += [(f"{view} open", *time_key(app, view, "view"))] if app.view.key != view else []
+        timings += [(f"{view} down", *time_key(app, DOWN, "cursor")) for _ in range(3)]
+        timings += [(f"{view} page", *time_key(app, PAGE_DOWN, "cursor")) for _ in range(2)] if view in "12345" else []
+        timings += [(f"{view} home", *time_key(app, HOME, "cursor"))]
+        timings += [(f"{view} sort", *time_key(app, "s", "order"))]
+        timings += [(f"{view} ask", *time_key(app, "/", "asks"))]
+        timings += [(f"{view} filter", *time_key(app, letter, "sieve")) for letter in "g1"]
+        timings += [(f"{view} close", *time_key(app, ESCAPE, "asks")), (f"{view} all", *time_key(app, ESCAPE, "sieve"))]
+    return timings
 
 
-def typed(app: Driven, key: str, what: str) -> tuple[float, float]:
+def time_key(app: Driven, key: str, aspect: str) -> tuple[float, float]:
     """Type a key; return the wall and CPU milliseconds until its effect is on screen."""
     time.sleep(PAUSE)
-    before = app.looks()[what]
-    app.awaited = lambda: app.looks()[what] != before
+    before = app.visible_state()[aspect]
+    app.awaited = lambda: app.visible_state()[aspect] != before
     app.shown.clear()
     began = time.monotonic()
-    worked = time.process_time()
+    cpu_before = time.process_time()
     os.write(int(sys.argv[2]), key.encode())
     if not app.shown.wait(TIMEOUT):
-        app.exit(message=f"{key!r} did not change {what} in view {app.view.name}")
+        app.exit(message=f"{key!r} did not change {aspect} in view {app.view.name}")
         time.sleep(TIMEOUT)  # until the process exits
-    return round((time.monotonic() - began) * 1000.0, 1), round((time.process_time() - worked) * 1000.0, 1)
+    return round((time.monotonic() - began) * 1000.0, 1), round((time.process_time() - cpu_before) * 1000.0, 1)
 
 
 STARTED = float(sys.argv[3]) if __name__ == "__main__" else 0.0
 if __name__ == "__main__":
-    real.Dashboard = Driven  # type: ignore[misc, assignment]
+    dashboard_app.Dashboard = Driven  # type: ignore[misc, assignment]
     main(["dashboard"])

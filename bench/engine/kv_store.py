@@ -49,18 +49,22 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         for arm in ARMS:
             clusters[arm] = await stack.enter_async_context(_cluster(folder / arm, model, "--padded" in args))
         for arm, cluster in clusters.items():
-            assert all(bool(one.kv_identity) == (arm == "with") for one in await cluster.ready("a", "b", timeout=900))
-        short, _ = await _cost(clusters, prompt[:SHORT], 2 if quick else 24)
-        long, right = await _cost(clusters, prompt, 1 if quick else 8)
-        gaps = {arm: await _gap_ms(cluster, prompt, right) for arm, cluster in clusters.items()}
+            assert all(
+                bool(endpoint.kv_identity) == (arm == "with") for endpoint in await cluster.ready("a", "b", timeout=900)
+            )
+        short, _ = await _measure_cost(clusters, prompt[:SHORT], 2 if quick else 24)
+        long, expected_ids = await _measure_cost(clusters, prompt, 1 if quick else 8)
+        gaps = {arm: await _gap_ms(cluster, prompt, expected_ids) for arm, cluster in clusters.items()}
     results: dict[str, Any] = {"gap_ms": gaps, "interval_90": {}}
     ratios = {"gap": round(gaps["with"] / gaps["without"], 3)}
     for name, rounds in (("long", long), ("short", short)):
         for index, kind in enumerate(("request", "engine_cpu")):
-            results[f"{name}_{kind}_ms"] = {arm: round(median(one[arm][index] for one in rounds)) for arm in ARMS}
-            each = [round(one["with"][index] / one["without"][index], 3) for one in rounds]
-            ratios[f"{name}_{kind}"] = round(median(each), 3)
-            results["interval_90"][f"{name}_{kind}"] = interval(each)
+            results[f"{name}_{kind}_ms"] = {
+                arm: round(median(timings[arm][index] for timings in rounds)) for arm in ARMS
+            }
+            round_ratios = [round(timings["with"][index] / timings["without"][index], 3) for timings in rounds]
+            ratios[f"{name}_{kind}"] = round(median(round_ratios), 3)
+            results["interval_90"][f"{name}_{kind}"] = interval(round_ratios)
     return make_report(results, ["sglang", "sglang with a KV store"], ratios)
 
 
@@ -86,7 +90,7 @@ async def _cluster(folder: Path, model: str, padded: bool) -> AsyncIterator[Clus
         yield cluster
 
 
-async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) -> tuple[list[Any], list[int]]:
+async def _measure_cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) -> tuple[list[Any], list[int]]:
     """Return each round's milliseconds by arm, for the client and of the engine's CPU, and the output."""
     measured = []
     outputs = []
@@ -96,25 +100,25 @@ async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) ->
         salt = f"{len(prompt)} {number}"
         for arm in ARMS[:: 1 if number % 2 else -1]:
             processes = await clusters[arm].tree(group)
-            cpu = -sum(sum(one.cpu_times()[:2]) for one in processes)
+            cpu = -sum(sum(process.cpu_times()[:2]) for process in processes)
             began = time.monotonic()
-            seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=salt), group=group)
+            response = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=salt), group=group)
             seconds = time.monotonic() - began
-            cpu += sum(sum(one.cpu_times()[:2]) for one in processes)
-            assert (len(seen.ids), seen.cached) == (TOKENS, 0), seen
+            cpu += sum(sum(process.cpu_times()[:2]) for process in processes)
+            assert (len(response.ids), response.cached) == (TOKENS, 0), response
             measured[-1][arm] = seconds * 1000, cpu * 1000
-            outputs.append(seen.ids)
+            outputs.append(response.ids)
     assert all(ids == outputs[0] for ids in outputs)
     return measured, outputs[0]
 
 
-async def _gap_ms(cluster: Cluster, prompt: list[int], right: list[int]) -> int:
-    seen = Seen()
+async def _gap_ms(cluster: Cluster, prompt: list[int], expected_ids: list[int]) -> int:
+    response = Seen()
     processes = await cluster.tree("a")
-    stream = asyncio.create_task(watch(cluster.url, body(prompt, TOKENS), seen, group="a"))
-    await until(lambda: len(seen.ids) >= TOKENS // 2, 180, "half of the answer")
+    stream = asyncio.create_task(watch(cluster.url, body(prompt, TOKENS), response, group="a"))
+    await until(lambda: len(response.ids) >= TOKENS // 2, 180, "half of the answer")
     for process in processes:
         process.kill()
     await stream
-    assert seen.ids == right and seen.recomputed and not seen.broken, seen
-    return round(max(after - before for before, after in zip(seen.times, seen.times[1:], strict=False)) * 1000)
+    assert response.ids == expected_ids and response.recomputed and not response.broken, response
+    return round(max(after - before for before, after in zip(response.times, response.times[1:], strict=False)) * 1000)

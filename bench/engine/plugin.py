@@ -43,7 +43,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         finally:
             for engine in started:
                 engine.end()
-    ratios = [ours / theirs for theirs, ours in rates]
+    ratios = [with_plugin / without_plugin for without_plugin, with_plugin in rates]
     results = {
         "tokens_per_s": {name: round(median(rate[i] for rate in rates)) for i, name in enumerate(("without", "with"))},
         "restore_ms": spread(restore),

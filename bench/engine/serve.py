@@ -52,14 +52,14 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     return make_report(results, ["infctl", "sglang" if real else "sim"], ratios)
 
 
-def infctl(root: Path, *words: str) -> str:
+def infctl(root: Path, *arguments: str) -> str:
     """Run a command with its state and contexts under `root`."""
     env = {**os.environ, "XDG_STATE_HOME": str(root / "state"), "XDG_CONFIG_HOME": str(root / "config")}
-    argv = [sys.executable, "-m", "infctl.cli.entry", *words]
-    done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=DEADLINE)
-    if done.returncode:
-        raise RuntimeError(done.stderr)
-    return done.stdout
+    argv = [sys.executable, "-m", "infctl.cli.entry", *arguments]
+    process = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=DEADLINE)
+    if process.returncode:
+        raise RuntimeError(process.stderr)
+    return process.stdout
 
 
 def plan_engine(root: Path, real: bool, *flags: str) -> tuple[tuple[str, ...], dict[str, Any]]:
@@ -68,16 +68,16 @@ def plan_engine(root: Path, real: bool, *flags: str) -> tuple[tuple[str, ...], d
         subprocess.run(
             [sys.executable, "-m", f"{MODULES['sim']}.model", root / "model"], check=True, capture_output=True
         )
-    words: tuple[str, ...] = REAL if real else (str(root / "model"), "--engine", "sim")
-    words += flags
-    template = yaml.safe_load(infctl(root, "serve", *words, "--dry-run"))["spec"]["template"]
+    arguments: tuple[str, ...] = REAL if real else (str(root / "model"), "--engine", "sim")
+    arguments += flags
+    template = yaml.safe_load(infctl(root, "serve", *arguments, "--dry-run"))["spec"]["template"]
     if template["env"].get(cores.BIND) == cores.AUTO:
         template["env"] |= cores.binding([sorted(os.sched_getaffinity(0))])
-    return words, template
+    return arguments, template
 
 
 def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
-    words, template = plan_engine(root, real)
+    arguments, template = plan_engine(root, real)
     seconds: dict[str, list[float]] = {"plain": [], "first": [], "again": []}
     for _ in range(rounds):
         seconds["plain"].append(plain_start(template))
@@ -85,7 +85,7 @@ def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
         for name in ("first", "again"):
             began = time.monotonic()
             try:
-                infctl(root, "serve", *words, "--port", "0", "--detach")
+                infctl(root, "serve", *arguments, "--port", "0", "--detach")
                 seconds[name].append(round(time.monotonic() - began, 2))
             finally:
                 infctl(root, "serve", "--stop")

@@ -37,9 +37,9 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     flags = () if real or quick else ("--sim-import-seconds", "10")
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         root = Path(folder)
-        words, template = plan_engine(root, real, *flags)
+        arguments, template = plan_engine(root, real, *flags)
         try:
-            output = infctl(root, "serve", *words, "--standby", "--port", "0", "--detach")
+            output = infctl(root, "serve", *arguments, "--standby", "--port", "0", "--detach")
             ((model, url),) = re.findall(r"serving (.+) at (\S+)", output)
             results = await measure_restart(root, model, url)
         finally:

@@ -41,15 +41,15 @@ def probe(port: int, request: Callable[[int], bytes], step: float, seconds: floa
     with socket.socket() as held:  # keeps kernel timestamping on, which takes a moment to start
         held.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         for number in count():
-            asked = request(number)
+            request_bytes = request(number)
             time.sleep(PAUSE + (phase + number * GOLDEN) % 1.0 * step)
-            waits.append(_ask(port, asked))
+            waits.append(_time_request(port, request_bytes))
             if time.monotonic() > until:
                 break
     return waits
 
 
-def _ask(port: int, request: bytes) -> Wait:
+def _time_request(port: int, request: bytes) -> Wait:
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         sock.settimeout(TIMEOUT)
@@ -66,8 +66,8 @@ def _ask(port: int, request: bytes) -> Wait:
         if FRAME + b'"error"' in received:
             raise ConnectionError(f"port {port} sent an error: {received[-500:]!r}")
         if stamps:
-            whole, nanoseconds = TIMESPEC.unpack(stamps[0][2])
-            arrived = whole + nanoseconds / 1e9
+            seconds, nanoseconds = TIMESPEC.unpack(stamps[0][2])
+            arrived = seconds + nanoseconds / 1e9
         while sock.recv(65536):
             pass
     return Wait(arrived - began, read - began)

@@ -19,9 +19,9 @@ import uvloop
 from bench.gateway.first_token import FRAME, probe
 from bench.harness.report import quantile
 
-TAIL = 500  # bytes kept from the last read
+TAIL_BYTES = 500  # bytes kept from the last read
 SETTLE = 10  # steps of the engine
-IDLE = 0.1  # of a core
+IDLE_CPU_SHARE = 0.1  # of a core
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Load:
     timeout: float = 60.0
 
 
-_read = bytearray(256 * 1024)  # shared by all readers; a plain Protocol allocates for every read
+_buffer = bytearray(256 * 1024)  # shared by all readers; a plain Protocol allocates for every read
 
 
 class Reader(asyncio.BufferedProtocol):
@@ -68,14 +68,14 @@ class Reader(asyncio.BufferedProtocol):
         transport.write(self.request)
 
     def get_buffer(self, sizehint: int) -> bytearray:
-        return _read
+        return _buffer
 
     def buffer_updated(self, size: int) -> None:
-        self.tail = bytes(_read[max(0, size - TAIL) : size])
-        if not (fresh := _read.count(FRAME, 0, size)):
+        self.tail = bytes(_buffer[max(0, size - TAIL_BYTES) : size])
+        if not (new_frames := _buffer.count(FRAME, 0, size)):
             return
         now = time.monotonic()
-        self.frames += fresh
+        self.frames += new_frames
         if self.first:
             self.gaps.append(now - self.last)
         else:
@@ -83,9 +83,9 @@ class Reader(asyncio.BufferedProtocol):
         self.last = now
 
 
-def request(load: Load, number: int, **more: Any) -> bytes:
-    """Build an HTTP request; `more` overrides fields of the body."""
-    body = {**load.body, **more, load.prompt: [300 + (number + n * 7) % 200 for n in range(32)]}
+def request(load: Load, number: int, **overrides: Any) -> bytes:
+    """Build an HTTP request; `overrides` overrides fields of the body."""
+    body = {**load.body, **overrides, load.prompt: [300 + (number + n * 7) % 200 for n in range(32)]}
     raw = json.dumps(body).encode()
     head = "".join(f"{name}: {value}\r\n" for name, value in load.headers.items())
     return (
@@ -106,25 +106,32 @@ async def run(load: Load) -> dict[str, Any]:
     loop = asyncio.get_running_loop()
     readers = [Reader(request(load, number)) for number in range(load.streams)]
     for reader in readers:
-        await loop.create_connection(lambda one=reader: one, "127.0.0.1", load.port)  # type: ignore[misc]
+        await loop.create_connection(lambda protocol=reader: protocol, "127.0.0.1", load.port)  # type: ignore[misc]
     while any(not reader.frames for reader in readers):
-        if refused := [one.tail for one in readers if not one.frames and one.transport and one.transport.is_closing()]:
+        if refused := [
+            reader.tail
+            for reader in readers
+            if not reader.frames and reader.transport and reader.transport.is_closing()
+        ]:
             raise RuntimeError(f"{len(refused)} streams ended without a frame, the first with {refused[0]!r}")
         await asyncio.sleep(0.02)
     await asyncio.sleep(SETTLE * load.step)
     before = _cpu(load.counted)
-    frames = sum(r.frames for r in readers)
+    frames = sum(reader.frames for reader in readers)
     began = time.monotonic()
     for reader in readers:
         reader.gaps.clear()
     await asyncio.sleep(load.seconds)
     after = _cpu(load.counted)
     seconds = time.monotonic() - began
-    frames = sum(r.frames for r in readers) - frames
-    gaps = [gap for r in readers for gap in r.gaps]
+    frames = sum(reader.frames for reader in readers) - frames
+    gaps = [gap for reader in readers for gap in reader.gaps]
     print("counted", flush=True)
     await asyncio.to_thread(sys.stdin.read)
-    cut = sum(r.transport is None or (r.transport.is_closing() and b"[DONE]" not in r.tail) for r in readers)
+    cut = sum(
+        reader.transport is None or (reader.transport.is_closing() and b"[DONE]" not in reader.tail)
+        for reader in readers
+    )
     for reader in readers:
         if reader.transport is not None:
             reader.transport.abort()
@@ -134,18 +141,18 @@ async def run(load: Load) -> dict[str, Any]:
         "cut": cut,
         "cpu_us": {part: (after[part] - before[part]) * 1e6 / frames for part in after},
         "cpu_share": {part: (after[part] - before[part]) / seconds for part in after},
-        "opening_ttft_p50_ms": quantile([r.first - r.sent for r in readers], 0.5) * 1000.0,
+        "opening_ttft_p50_ms": quantile([reader.first - reader.sent for reader in readers], 0.5) * 1000.0,
         "itl_p50_ms": quantile(gaps, 0.5) * 1000.0,
         "itl_p99_ms": quantile(gaps, 0.99) * 1000.0,
     }
 
 
-async def _rest(counted: dict[str, list[int]]) -> None:
+async def _wait_idle(counted: dict[str, list[int]]) -> None:
     """Wait up to ten seconds until the processes are idle, so that cleanup does not affect the next round."""
     for _ in range(100):
         before = sum(_cpu(counted).values())
         await asyncio.sleep(0.1)
-        if sum(_cpu(counted).values()) - before < IDLE * 0.1:
+        if sum(_cpu(counted).values()) - before < IDLE_CPU_SHARE * 0.1:
             return
 
 
@@ -169,11 +176,11 @@ async def measure(load: Load) -> dict[str, Any]:
             await process.wait()
     if process.returncode:
         raise RuntimeError(f"the client process for port {load.port} failed; see its error above")
-    await _rest(load.counted)
+    await _wait_idle(load.counted)
     return {
         **json.loads(out),
-        "ttft_p50_ms": quantile([one.arrived for one in waits], 0.5) * 1000.0,
-        "ttft_read_p50_ms": quantile([one.read for one in waits], 0.5) * 1000.0,
+        "ttft_p50_ms": quantile([wait.arrived for wait in waits], 0.5) * 1000.0,
+        "ttft_read_p50_ms": quantile([wait.read for wait in waits], 0.5) * 1000.0,
     }
 
 

@@ -60,7 +60,7 @@ RESPONSE = ResponseOptions(
     store=False, background=False, echo={}, history=[], calls={}, summary=False, encrypted=False, size=0
 )
 ALTERNATIVES = 5
-AT_ONCE = 20  # frames per measurement
+FRAMES_PER_ROUND = 20  # frames per measurement
 ROUNDS = 15
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 EPOCH = Epoch(1, 1)
@@ -108,7 +108,7 @@ async def _chunks(tokenizer: Tokenizer, feature: str, count: int) -> list[bytes]
     return chunks
 
 
-def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], nowhere: int) -> Attempt:
+def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], null_fd: int) -> Attempt:
     """Return an attempt that has received `chunks`."""
     api, _, feature = case.partition("_")
     prompt = list(range(300, 332))
@@ -125,7 +125,7 @@ def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes
     parts = gateway.context, gateway.dispatcher, gateway.registry
     stream = Stream(*parts, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), RequestContext())
     writer = ResponseWriter(encoder, batch)
-    writer.expect(cast("Any", SimpleNamespace(transport=_Socket(nowhere), begin=bytes)))
+    writer.expect(cast("Any", SimpleNamespace(transport=_Socket(null_fd), begin=bytes)))
     stream.show(writer.join(STREAM, job))
     frames = IncrementalReader(32000, RID, parsed=feature == "parsed")
     placement = Placement(launch=LAUNCH)
@@ -143,19 +143,19 @@ def _microseconds(attempt: Attempt, chunks: list[bytes]) -> float:
     stream: Any = attempt.stream
     position = len(stream.tokens)
     began = time.perf_counter()
-    for chunk in chunks[position : position + AT_ONCE]:
+    for chunk in chunks[position : position + FRAMES_PER_ROUND]:
         if stream.fast_path is None:
             attempt.upstream.data_received(chunk)
         else:
             _send([stream.fast_path.take(chunk, 0.0)])
     seconds = time.perf_counter() - began
-    assert len(stream.tokens) == position + AT_ONCE
-    return seconds / AT_ONCE * 1e6
+    assert len(stream.tokens) == position + FRAMES_PER_ROUND
+    return seconds / FRAMES_PER_ROUND * 1e6
 
 
 async def _measure(gateway: Gateway, tokenizer: Tokenizer, positions: tuple[int, int]) -> dict[str, Any]:
     """One stream for each case and position; they all take turns."""
-    half = ROUNDS * AT_ONCE // 2
+    half = ROUNDS * FRAMES_PER_ROUND // 2
     chunks = {case: await _chunks(tokenizer, case.partition("_")[2], positions[-1] + half) for case in CASES}
     with open(os.devnull, "wb") as null:
         attempts = {

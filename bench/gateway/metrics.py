@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 
 from bench.cluster.big_cluster import node
-from bench.gateway.side_by_side import SIM, compare, price, side_of
+from bench.gateway.side_by_side import SIM, compare, median_cost, side_of
 from bench.harness.long_timeouts import tolerant_cluster
 from bench.harness.report import make_report, quantile, spread
 from infctl.store.codec import decode, encode
@@ -30,63 +30,63 @@ from tests.support.clusters.cluster import Cluster
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     streams = int(args[args.index("--streams") + 1]) if "--streams" in args else 20 if quick else 1000
-    every = float(args[args.index("--every") + 1]) if "--every" in args else 1.0
+    interval = float(args[args.index("--every") + 1]) if "--every" in args else 1.0
     endpoints = int(args[args.index("--endpoints") + 1]) if "--endpoints" in args else 0
-    room = streams * 3
-    took: list[float] = []
+    slots = streams * 3
+    scrape_ms: list[float] = []
     stops: dict[str, list[float]] = {"stop_ms": [], "still_ms": []}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
-        async with tolerant_cluster(Path(folder), ("a",), sim=SIM, maxRunning=room, maxQueued=room) as cluster:
-            await _crowd(cluster, endpoints)
-            sides = {one: await side_of(cluster, one) for one in ("quiet", "scraped")}
+        async with tolerant_cluster(Path(folder), ("a",), sim=SIM, maxRunning=slots, maxQueued=slots) as cluster:
+            await _add_idle_groups(cluster, endpoints)
+            sides = {name: await side_of(cluster, name) for name in ("quiet", "scraped")}
             cluster.gateway_flags = ["--traces-endpoint", "http://127.0.0.1:9"]
             sides["traced"] = await side_of(cluster, "traced")
-            scraping = asyncio.create_task(_scrape(sides["scraped"].admin, every, took))
-            stopped = partial(_stops, sides["quiet"].admin, stops, 10 if quick else 100)
+            scraping = asyncio.create_task(_scrape(sides["scraped"].admin, interval, scrape_ms))
+            stopped = partial(_measure_stops, sides["quiet"].admin, stops, 10 if quick else 100)
             try:
                 results = await compare(sides, streams, 1 if quick else 10, stopped)
             finally:
                 scraping.cancel()
-    results["scrapes"] = {"scrape_ms": spread(took), **{name: spread(each) for name, each in stops.items()}}
-    quiet = price(results, "quiet")
-    ratios = {f"{one}/quiet": round(price(results, one) / quiet, 3) for one in ("scraped", "traced")}
+    results["scrapes"] = {"scrape_ms": spread(scrape_ms), **{name: spread(times) for name, times in stops.items()}}
+    quiet = median_cost(results, "quiet")
+    ratios = {f"{name}/quiet": round(median_cost(results, name) / quiet, 3) for name in ("scraped", "traced")}
     ratios["stop/still"] = round(quantile(stops["stop_ms"], 0.5) / quantile(stops["still_ms"], 0.5), 3)
     return make_report(results, list(sides), ratios)
 
 
-async def _crowd(cluster: Cluster, endpoints: int) -> None:
+async def _add_idle_groups(cluster: Cluster, endpoints: int) -> None:
     """Add the records of idle groups in a separate pool, all pointing to the one running engine."""
     keys = cluster.keys
-    there = await cluster.store.get(keys.endpoint("a"))
-    assert there is not None
-    url = decode(EndpointRecord, there.value).url
+    endpoint = await cluster.store.get(keys.endpoint("a"))
+    assert endpoint is not None
+    url = decode(EndpointRecord, endpoint.value).url
     for n in range(endpoints):
         for key, record in node(keys, n):
-            more = {"url": url} if isinstance(record, EndpointRecord) else {}
-            await cluster.store.put(key, encode(msgspec.structs.replace(record, **more)))
+            changes = {"url": url} if isinstance(record, EndpointRecord) else {}
+            await cluster.store.put(key, encode(msgspec.structs.replace(record, **changes)))
 
 
-async def _scrape(admin: str, every: float, took: list[float]) -> None:
+async def _scrape(admin: str, interval: float, scrape_ms: list[float]) -> None:
     async with aiohttp.ClientSession() as http:
         while True:
-            took.append(await _asked(http, f"{admin}/metrics"))
-            await asyncio.sleep(every)
+            scrape_ms.append(await _time_get(http, f"{admin}/metrics"))
+            await asyncio.sleep(interval)
 
 
-async def _stops(admin: str, stops: dict[str, list[float]], count: int) -> None:
+async def _measure_stops(admin: str, stops: dict[str, list[float]], count: int) -> None:
     """Time sequential small requests, alternately with and without a concurrent scrape."""
     async with aiohttp.ClientSession() as http:
         for turn in range(2 * count):
             name, path = ("stop_ms", "/metrics") if turn % 2 else ("still_ms", "/v1/none")
-            beside = asyncio.create_task(_asked(http, admin + path))
-            waits = [await _asked(http, f"{admin}/v1/none")]
-            while not beside.done():
-                waits.append(await _asked(http, f"{admin}/v1/none"))
+            concurrent = asyncio.create_task(_time_get(http, admin + path))
+            waits = [await _time_get(http, f"{admin}/v1/none")]
+            while not concurrent.done():
+                waits.append(await _time_get(http, f"{admin}/v1/none"))
             stops[name].append(max(waits))
             await asyncio.sleep(0.05)
 
 
-async def _asked(http: aiohttp.ClientSession, url: str) -> float:
+async def _time_get(http: aiohttp.ClientSession, url: str) -> float:
     """Return the milliseconds until the complete response has arrived."""
     began = time.monotonic()
     async with http.get(url) as answer:

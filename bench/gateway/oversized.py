@@ -40,7 +40,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     results: dict[str, Any] = {}
     for context in CONTEXTS[:1] if quick else CONTEXTS:
         with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
-            _model(
+            _write_model(
                 Path(folder) / "model", context, args[args.index("--tokenizer") + 1] if "--tokenizer" in args else ""
             )
             sim = ("--sim-decode-seconds", "0.01", "--max-total-tokens", "1000000")
@@ -50,12 +50,12 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     headers = {"content-encoding": "gzip"} if name == BOMB else {}
                     figures[name] = await _measure(cluster, path, make(), headers)
                 figures["worst"] = {
-                    key: max(one[key] for one in figures.values()) for key in ("ms", "cpu_ms", "mib", "pause_ms")
+                    key: max(case[key] for case in figures.values()) for key in ("ms", "cpu_ms", "mib", "pause_ms")
                 }
     return make_report(results, ["infctl"])
 
 
-def _model(folder: Path, context: int, tokenizer: str) -> None:
+def _write_model(folder: Path, context: int, tokenizer: str) -> None:
     write_model(folder, context=context)
     if tokenizer:
         shutil.copyfile(tokenizer, folder / "tokenizer.json")
@@ -70,12 +70,12 @@ async def _measure(cluster: Cluster, path: str, data: bytes, headers: dict[str, 
     await cluster.start_gateway()
     await cluster.ready("a")
     process = Path(f"/proc/{cluster.processes['gateway'].pid}")
-    seen = Seen()
-    stream = asyncio.create_task(watch(cluster.url, body(tokens=8000), seen))
-    await until(lambda: len(seen.ids) > 5, 30, "the stream flows")
+    response = Seen()
+    stream = asyncio.create_task(watch(cluster.url, body(tokens=8000), response))
+    await until(lambda: len(response.ids) > 5, 30, "the stream flows")
     (process / "clear_refs").write_text("5")  # resets the peak
     before = _peak_mib(process)
-    first = len(seen.times) - 1
+    first = len(response.times) - 1
     gateway = psutil.Process(cluster.processes["gateway"].pid)
     cpu = sum(gateway.cpu_times()[:2])
     async with aiohttp.ClientSession(headers=headers) as http:
@@ -85,7 +85,7 @@ async def _measure(cluster: Cluster, path: str, data: bytes, headers: dict[str, 
             took = time.monotonic() - began
             cpu = sum(gateway.cpu_times()[:2]) - cpu
             await asyncio.sleep(0.3)  # freeing and reading the rest of the body count too
-    times = [*seen.times[first:], time.monotonic()]
+    times = [*response.times[first:], time.monotonic()]
     stream.cancel()
     return {
         "status": answer.status,

@@ -28,18 +28,18 @@ SIM = ("--sim-decode-seconds", str(1 / RATE), "--max-total-tokens", "10000000")
 class Side:
     """A gateway and its clients."""
 
-    def __init__(self, crowd: BulkClients, process: psutil.Process, admin: str) -> None:
-        self._crowd = crowd
+    def __init__(self, clients: BulkClients, process: psutil.Process, admin: str) -> None:
+        self._clients = clients
         self._process = process
         self.admin = admin
-        self.open = crowd.ask
-        self.close = crowd.close
+        self.open = clients.ask
+        self.close = clients.close
 
     async def spent(self) -> tuple[float, int]:
         """Return the total CPU seconds and tokens so far."""
-        seen = await self._crowd.ask("look")
+        totals = await self._clients.ask("look")
         times = self._process.cpu_times()
-        return times.user + times.system, seen["tokens"]
+        return times.user + times.system, totals["tokens"]
 
 
 async def side_of(cluster: Cluster, name: str, journal: str = "off") -> Side:
@@ -50,8 +50,8 @@ async def side_of(cluster: Cluster, name: str, journal: str = "off") -> Side:
         return bool((await cluster.get(url + "/ready"))["ready"])
 
     await until(ready, 60, "the gateway is ready")
-    crowd = await BulkClients.start(url, journal=journal, prompt=64, tokens=20000)
-    return Side(crowd, psutil.Process(cluster.processes[name].pid), admin)
+    clients = await BulkClients.start(url, journal=journal, prompt=64, tokens=20000)
+    return Side(clients, psutil.Process(cluster.processes[name].pid), admin)
 
 
 async def compare(
@@ -66,10 +66,10 @@ async def compare(
             await asyncio.sleep(SECONDS)
             after = [await side.spent() for side in sides.values()]
             for name, (cpu, tokens), (cpu_then, tokens_then) in zip(sides, after, before, strict=True):
-                came = max(1, tokens - tokens_then)
+                new_tokens = max(1, tokens - tokens_then)
                 results[f"{name}.{round_}"] = {
-                    "us_per_token": round((cpu - cpu_then) * 1e6 / came, 1),
-                    "tokens_per_s": round(came / SECONDS),
+                    "us_per_token": round((cpu - cpu_then) * 1e6 / new_tokens, 1),
+                    "tokens_per_s": round(new_tokens / SECONDS),
                 }
             sys.stderr.write(json.dumps([results[f"{name}.{round_}"] for name in sides]) + "\n")
         if then is not None:
@@ -79,7 +79,7 @@ async def compare(
     return results
 
 
-def price(results: Mapping[str, Any], name: str) -> float:
+def median_cost(results: Mapping[str, Any], name: str) -> float:
     """Return one side's median CPU microseconds per token."""
-    costs: list[float] = [found["us_per_token"] for key, found in results.items() if key.startswith(f"{name}.")]
+    costs: list[float] = [figures["us_per_token"] for key, figures in results.items() if key.startswith(f"{name}.")]
     return statistics.median(costs)

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 from bench.harness.load import ask
 
-TAIL = 512  # bytes that hold the last id line of a frame
-TOGETHER = 200  # new requests at once
+TAIL_BYTES = 512  # bytes that hold the last id line of a frame
+OPEN_BATCH = 200  # new requests at once
 
 
 class BulkClients:
@@ -29,17 +29,17 @@ class BulkClients:
 
     @classmethod
     async def start(cls, url: str, **flags: object) -> BulkClients:
-        words = ["--url", url, *(word for name, value in flags.items() for word in (f"--{name}", str(value)))]
+        arguments = ["--url", url, *(word for name, value in flags.items() for word in (f"--{name}", str(value)))]
         pipe = asyncio.subprocess.PIPE
-        command = (sys.executable, "-m", "bench.harness.bulk_clients", *words)
+        command = (sys.executable, "-m", "bench.harness.bulk_clients", *arguments)
         return cls(await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe))
 
-    async def ask(self, word: str) -> dict[str, Any]:
+    async def ask(self, command: str) -> dict[str, Any]:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._process.stdin.write(f"{word}\n".encode())
-        found: dict[str, Any] = json.loads(await self._process.stdout.readline())
-        return found
+        self._process.stdin.write(f"{command}\n".encode())
+        totals: dict[str, Any] = json.loads(await self._process.stdout.readline())
+        return totals
 
     async def close(self) -> None:
         await self._process.communicate(b"close\n")
@@ -65,7 +65,7 @@ class Reader(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.frames += data.count(b"\nid: ")
-        self.tail = data[-TAIL:] or self.tail
+        self.tail = data[-TAIL_BYTES:] or self.tail
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
@@ -79,48 +79,48 @@ class Reader(asyncio.Protocol):
 
 def request(host: str, number: int, args: argparse.Namespace, answers: int) -> bytes:
     prompt = [300 + (number + n * 7) % 200 for n in range(args.prompt)]
-    asked = {"model": "tiny", "prompt": prompt, "max_tokens": args.tokens, "stream": True, "ignore_eos": True}
-    return ask(host, {**asked, "temperature": 0, "n": answers}, x_infctl_journal=args.journal)
+    body = {"model": "tiny", "prompt": prompt, "max_tokens": args.tokens, "stream": True, "ignore_eos": True}
+    return ask(host, {**body, "temperature": 0, "n": answers}, x_infctl_journal=args.journal)
 
 
 async def serve(args: argparse.Namespace) -> None:
     loop = asyncio.get_running_loop()
-    at = urlsplit(args.url)
+    url = urlsplit(args.url)
     readers: list[Reader] = []
     while True:
-        word, *rest = (await loop.run_in_executor(None, sys.stdin.readline)).split() or ["close"]
-        if word == "close":
+        command, *rest = (await loop.run_in_executor(None, sys.stdin.readline)).split() or ["close"]
+        if command == "close":
             return
-        if word == "open":
-            await _open(args, at.hostname or "", at.port or 80, readers, int(rest[0]))
-        say(look(readers))
+        if command == "open":
+            await _open(args, url.hostname or "", url.port or 80, readers, int(rest[0]))
+        print_totals(count_totals(readers))
 
 
 async def _open(args: argparse.Namespace, host: str, port: int, readers: list[Reader], count: int) -> None:
     """Open connections in batches until `count` of them have a token."""
     loop = asyncio.get_running_loop()
     while len(readers) < count:
-        fresh: list[Reader] = []
-        for number in range(len(readers), min(count, len(readers) + TOGETHER)):
-            fresh.append(Reader(request(f"{host}:{port}", number, args, 2 if number < args.twice else 1)))
-            await loop.create_connection(partial(fresh.__getitem__, -1), host, port)
-        readers += fresh
-        while any(not one.frames and not one.lost for one in fresh):  # noqa: ASYNC110  an event would add work per frame
+        batch: list[Reader] = []
+        for number in range(len(readers), min(count, len(readers) + OPEN_BATCH)):
+            batch.append(Reader(request(f"{host}:{port}", number, args, 2 if number < args.twice else 1)))
+            await loop.create_connection(partial(batch.__getitem__, -1), host, port)
+        readers += batch
+        while any(not reader.frames and not reader.lost for reader in batch):  # noqa: ASYNC110  an event would add work per frame
             await asyncio.sleep(0.05)
 
 
-def look(readers: list[Reader]) -> dict[str, Any]:
+def count_totals(readers: list[Reader]) -> dict[str, Any]:
     return {
         "at": time.monotonic(),
-        "lost": sum(one.lost for one in readers),
-        "last_words": next((one.tail.decode(errors="replace") for one in readers if one.lost), ""),
-        "frames": sum(one.frames for one in readers),
-        "tokens": sum(one.position for one in readers),
+        "lost": sum(reader.lost for reader in readers),
+        "last_words": next((reader.tail.decode(errors="replace") for reader in readers if reader.lost), ""),
+        "frames": sum(reader.frames for reader in readers),
+        "tokens": sum(reader.position for reader in readers),
     }
 
 
-def say(found: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(found) + "\n")
+def print_totals(totals: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(totals) + "\n")
     sys.stdout.flush()
 
 

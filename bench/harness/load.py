@@ -20,8 +20,8 @@ from urllib.parse import urlsplit
 def ask(host: str, body: dict[str, Any], **headers: str) -> bytes:
     """Build a `/v1/completions` request for a single-use connection. Underscores in header names become hyphens."""
     raw = json.dumps(body).encode()
-    more = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items() if value)
-    head = f"POST /v1/completions HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\n{more}"
+    extra_headers = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items() if value)
+    head = f"POST /v1/completions HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\n{extra_headers}"
     return f"{head}content-length: {len(raw)}\r\nconnection: close\r\n\r\n".encode() + raw
 
 
@@ -59,13 +59,13 @@ class StreamClient:
                 pending = blocks.pop()
                 now = time.monotonic()
                 for block in blocks:
-                    self.block(block, now)
+                    self.read_event(block, now)
         except (asyncio.IncompleteReadError, ConnectionError, ValueError) as error:
             self.faults.append(f"cut: {error}")
         finally:
             writer.close()
 
-    def block(self, block: bytes, now: float) -> None:
+    def read_event(self, block: bytes, now: float) -> None:
         for line in block.split(b"\n"):
             if line == b"data: [DONE]":
                 self.done = True
@@ -75,12 +75,12 @@ class StreamClient:
                     self.faults.append(frame["error"]["message"])
                     continue
                 for choice in frame["choices"]:
-                    fresh = choice.get("token_ids") or []
+                    new_ids = choice.get("token_ids") or []
                     self.finish = choice["finish_reason"] or self.finish
-                    if fresh:
-                        self.ids += fresh
+                    if new_ids:
+                        self.ids += new_ids
                         self.times.append(now)
-                        self.counts.append(len(fresh))
+                        self.counts.append(len(new_ids))
             elif line.startswith(b"id: "):
                 position, _, digest = line[4:].partition(b"-")
                 if int(position) != len(self.ids):
@@ -91,16 +91,16 @@ class StreamClient:
 
 
 async def run(args: argparse.Namespace) -> dict[str, Any]:
-    at = urlsplit(args.url)
+    url = urlsplit(args.url)
     clients: list[StreamClient] = []
-    told = 0
+    reported = 0
 
     def notify() -> None:
-        nonlocal told
-        if told < len(args.at) and min(len(c.ids) for c in clients) >= args.at[told]:
-            sys.stdout.write(f"at {args.at[told]}\n")
+        nonlocal reported
+        if reported < len(args.at) and min(len(client.ids) for client in clients) >= args.at[reported]:
+            sys.stdout.write(f"at {args.at[reported]}\n")
             sys.stdout.flush()
-            told += 1
+            reported += 1
 
     for number in range(args.streams):
         body = {
@@ -112,26 +112,26 @@ async def run(args: argparse.Namespace) -> dict[str, Any]:
             "stream": True,
             "return_token_ids": True,
         }
-        raw = ask(at.netloc, body, x_infctl_group=args.group, x_infctl_journal=args.journal)
+        raw = ask(url.netloc, body, x_infctl_group=args.group, x_infctl_journal=args.journal)
         clients.append(StreamClient(raw, notify))
     began = time.monotonic()
     async with asyncio.timeout(args.timeout):
-        await asyncio.gather(*(c.run(at.hostname or "127.0.0.1", at.port or 80) for c in clients))
+        await asyncio.gather(*(client.run(url.hostname or "127.0.0.1", url.port or 80) for client in clients))
     return {
         "began": began,
         "ended": time.monotonic(),
         "cpu_s": time.process_time(),
         "streams": [
             {
-                "id": c.id,
-                "ids": c.ids,
-                "times": c.times,
-                "counts": c.counts,
-                "faults": c.faults,
-                "finish": c.finish,
-                "done": c.done,
+                "id": client.id,
+                "ids": client.ids,
+                "times": client.times,
+                "counts": client.counts,
+                "faults": client.faults,
+                "finish": client.finish,
+                "done": client.done,
             }
-            for c in clients
+            for client in clients
         ],
     }
 

@@ -20,7 +20,7 @@ import psutil
 from infctl.adapters.free_port import free_ports
 from infctl.config.context import cache_home
 
-READY = 60.0
+READY_SECONDS = 60.0
 
 
 @dataclass
@@ -66,8 +66,8 @@ def tree(pid: int) -> list[int]:
 def absent(name: str) -> str:
     """Return why a peer is unavailable, or "" if it is installed."""
     home = cache_home() / "peers" / name
-    if (why := home / "absent").exists():
-        return why.read_text().strip()
+    if (reason_file := home / "absent").exists():
+        return reason_file.read_text().strip()
     return "" if (home / "recipe").exists() else "not installed: make peers"
 
 
@@ -77,23 +77,23 @@ def version(name: str) -> str:
     return next(packages).name.split("-")[1].removesuffix(".dist")
 
 
-def spawn(name: str, part: str, words: list[str], place: Place) -> subprocess.Popen[bytes]:
+def spawn(name: str, part: str, arguments: list[str], place: Place) -> subprocess.Popen[bytes]:
     """Start `python -m WORDS` in the peer's environment, logging to the working folder."""
     env = {**os.environ, "HOME": str(place.folder), "DYN_FILE_KV": str(place.folder / "dynamo"), "DYN_LOG": "warn"}
     env.pop("PYTHONPATH", None)
-    command = [str(cache_home() / "peers" / name / "bin" / "python"), "-m", *words]
+    command = [str(cache_home() / "peers" / name / "bin" / "python"), "-m", *arguments]
     with (place.folder / f"{name}-{part}.log").open("wb") as log:
         return subprocess.Popen(command, env=env, stdout=log, stderr=log)
 
 
 async def start(name: str, place: Place) -> Peer:
     """Start a peer. Raises TimeoutError, with the tail of its logs, if it does not become ready."""
-    port, other = free_ports(2)
+    port, metrics_port = free_ports(2)
     peer = Peer(name.replace("-", "_"), port, version(name))
-    for part, words in _COMMANDS[name](place, port, other).items():
-        peer.processes[part] = spawn(name, part, words, place)
+    for part, arguments in _COMMANDS[name](place, port, metrics_port).items():
+        peer.processes[part] = spawn(name, part, arguments, place)
     try:
-        await _answers(peer, place)
+        await _wait_ready(peer, place)
     except TimeoutError:
         peer.stop()
         logs = [(place.folder / f"{name}-{part}.log").read_text(errors="replace") for part in peer.processes]
@@ -104,13 +104,13 @@ async def start(name: str, place: Place) -> Peer:
     return peer
 
 
-async def _answers(peer: Peer, place: Place) -> None:
+async def _wait_ready(peer: Peer, place: Place) -> None:
     """Wait until the peer completes a request."""
     path = "/v1/completions" if peer.name == "dynamo" else "/generate"
     body = {"model": "tiny", "max_tokens": 1, "prompt": [300, 301]}
     if path == "/generate":
         body = {"input_ids": [300, 301], "sampling_params": {"max_new_tokens": 1}}
-    deadline = time.monotonic() + READY
+    deadline = time.monotonic() + READY_SECONDS
     headers = {"authorization": f"Bearer {place.key}"}
     async with aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=5)) as http:
         while time.monotonic() < deadline:
@@ -125,12 +125,12 @@ async def _answers(peer: Peer, place: Place) -> None:
 
 
 def _router(module: str) -> Callable[[Place, int, int], dict[str, list[str]]]:
-    def words(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
-        at = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
-        behind = ["--worker-urls", place.url, *place.more_urls, "--api-key", place.key, "--policy", place.policy]
-        return {"proxy": [f"{module}.launch_router", *at, *behind, "--log-level", "warn"]}
+    def commands(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
+        listen = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
+        workers = ["--worker-urls", place.url, *place.more_urls, "--api-key", place.key, "--policy", place.policy]
+        return {"proxy": [f"{module}.launch_router", *listen, *workers, "--log-level", "warn"]}
 
-    return words
+    return commands
 
 
 def _dynamo(place: Place, port: int, _: int) -> dict[str, list[str]]:

@@ -21,7 +21,7 @@ from bench.node.gpu_storm import KINDS, storm
 
 PARTS = ("parser", "storm", "routing", "polling")
 LINES = 800_000
-ASKED: dict[str, dict[str, Any]] = {  # targets for a full run
+TARGETS: dict[str, dict[str, Any]] = {  # targets for a full run
     "parser": {"lines_per_s": ">= 200000"},
     "storm": {"findings": 29, "counted": LINES, "dropped": 0},
     "routing-stopped": {"missed": 0, "stopped_ms": "p99 <= 100"},
@@ -36,21 +36,21 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     only = [part for part in PARTS if f"--only={part}" in args]
     results: dict[str, Any] = {}
 
-    def tell(key: str, figures: dict[str, Any]) -> None:
-        asked = ASKED.get(key) or ASKED[key.partition(".")[0]]
-        results[key] = {**figures, "asked": asked, "load_1m": round(os.getloadavg()[0], 1)}
+    def record(key: str, figures: dict[str, Any]) -> None:
+        targets = TARGETS.get(key) or TARGETS[key.partition(".")[0]]
+        results[key] = {**figures, "asked": targets, "load_1m": round(os.getloadavg()[0], 1)}
         sys.stderr.write(f"{key}: {json.dumps(results[key])}\n")
 
     for part in only or PARTS:
         if part == "parser":
             for name, figures in parser(quick=quick).items():
-                tell(f"parser.{name}", figures)
+                record(f"parser.{name}", figures)
         elif part == "storm":
             for kind in KINDS:
-                tell(f"storm.{kind}", await storm(kind, LINES // 10 if quick else LINES))
+                record(f"storm.{kind}", await storm(kind, LINES // 10 if quick else LINES))
         elif part == "routing":
             for name, figures in (await routing(quick=quick)).items():
-                tell(name, figures)
+                record(name, figures)
         else:
-            tell("polling", await polling(quick=quick))
+            record("polling", await polling(quick=quick))
     return make_report(results, ["infctl"])

@@ -43,7 +43,7 @@ class GpuHost:
     faults: dict[str, tuple[FaultNotice, float]] = field(default_factory=dict)
     changed: dict[str, float] = field(default_factory=dict)
     daemons: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
-    news: asyncio.Event = field(default_factory=asyncio.Event)
+    updated: asyncio.Event = field(default_factory=asyncio.Event)
 
     def start(self, node: str, **gpu: Any) -> int:
         """Start a daemon with this `gpu` configuration section and return its pid."""
@@ -71,43 +71,43 @@ class GpuHost:
         )  # fmt: skip
         await self.store.put(self.keys.group_spec(group), encode(spec))
 
-    async def until(self, what: Callable[[], T | None], seconds: float, why: str) -> T:
-        """Return the first result of `what` that is not None, checking after each watch event."""
+    async def until(self, probe: Callable[[], T | None], seconds: float, description: str) -> T:
+        """Return the first result of `probe` that is not None, checking after each watch event."""
         try:
             async with asyncio.timeout(seconds):
                 while True:
-                    self.news.clear()
-                    if (found := what()) is not None:
-                        return found
-                    await self.news.wait()
+                    self.updated.clear()
+                    if (outcome := probe()) is not None:
+                        return outcome
+                    await self.updated.wait()
         except TimeoutError:
-            raise TimeoutError(f"timed out after {seconds:g} s waiting for {why}") from None
+            raise TimeoutError(f"timed out after {seconds:g} s waiting for {description}") from None
 
     async def ready(self, group: str, old: str = "") -> EndpointRecord:
         """Wait until the group has a ready endpoint from a launch other than `old`."""
 
-        def look() -> EndpointRecord | None:
-            found = self.endpoints.get(group)
-            return found if found is not None and found.state == "ready" and found.launch != old else None
+        def probe() -> EndpointRecord | None:
+            endpoint = self.endpoints.get(group)
+            return endpoint if endpoint is not None and endpoint.state == "ready" and endpoint.launch != old else None
 
-        return await self.until(look, 90.0, f"{group} to be ready")
+        return await self.until(probe, 90.0, f"{group} to be ready")
 
     async def unfit(self, group: str) -> float:
         """Return the time at which the watch showed the endpoint as unfit or deleted."""
 
-        def look() -> float | None:
-            found = self.endpoints.get(group)
-            return self.changed[group] if found is None or found.state == "unfit" else None
+        def probe() -> float | None:
+            endpoint = self.endpoints.get(group)
+            return self.changed[group] if endpoint is None or endpoint.state == "unfit" else None
 
-        return await self.until(look, 10.0, f"routing to {group} to stop")
+        return await self.until(probe, 10.0, f"routing to {group} to stop")
 
     async def notice(self, launch: str) -> tuple[FaultNotice, float]:
         return await self.until(lambda: self.faults.get(launch), 20.0, f"the fault notice of {launch}")
 
     async def gpu_name(self, index: int) -> str:
         kv = await self.store.get(self.keys.node_status("n1"))
-        found = decode(NodeStatus, kv.value).gpus if kv is not None else []
-        return next(one.name for one in found if one.index == index)
+        gpus = decode(NodeStatus, kv.value).gpus if kv is not None else []
+        return next(gpu.name for gpu in gpus if gpu.index == index)
 
     async def clear(self, index: int) -> None:
         """Run `infctl gpu clear`."""
@@ -118,9 +118,9 @@ class GpuHost:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
         )
-        _, told = await asyncio.wait_for(process.communicate(), 30)
+        _, stderr = await asyncio.wait_for(process.communicate(), 30)
         if process.returncode:
-            sys.stderr.write(f"GPU {index} was not cleared: {told.decode(errors='replace')}\n")
+            sys.stderr.write(f"GPU {index} was not cleared: {stderr.decode(errors='replace')}\n")
 
     async def watch(self, prefix: str, revision: int) -> None:
         async with aclosing(self.store.watch(prefix, start_revision=revision + 1)) as items:
@@ -128,10 +128,10 @@ class GpuHost:
                 if isinstance(item, Events):
                     now = time.monotonic()
                     for event in item.events:
-                        self._seen(prefix, event.key.rpartition("/")[2], event.value, now)
-                    self.news.set()
+                        self._on_event(prefix, event.key.rpartition("/")[2], event.value, now)
+                    self.updated.set()
 
-    def _seen(self, prefix: str, name: str, value: bytes | None, now: float) -> None:
+    def _on_event(self, prefix: str, name: str, value: bytes | None, now: float) -> None:
         if prefix == self.keys.faults:
             if value is not None:
                 notice = decode(FaultNotice, value)
@@ -152,34 +152,34 @@ async def gpu_host(count: int) -> AsyncIterator[GpuHost]:
         etcd = EmbeddedEtcd(root / "etcd")
         running = await etcd.start()
         store = EtcdStore([running.endpoint])
-        here = GpuHost(root, running.endpoint, store, FakeGpus(root, count=count))
+        host = GpuHost(root, running.endpoint, store, FakeGpus(root, count=count))
         tasks: list[asyncio.Task[None]] = []
         try:
-            for prefix in (here.keys.endpoints, here.keys.faults):
+            for prefix in (host.keys.endpoints, host.keys.faults):
                 revision = (await store.range(prefix)).revision
-                tasks.append(asyncio.create_task(here.watch(prefix, revision)))
-            yield here
+                tasks.append(asyncio.create_task(host.watch(prefix, revision)))
+            yield host
         finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.to_thread(end, here)
+            await asyncio.to_thread(stop_daemons, host)
             await store.close()
             await etcd.stop()
-            here.gpus.close()
+            host.gpus.close()
 
 
-def end(here: GpuHost) -> None:
+def stop_daemons(host: GpuHost) -> None:
     """Stop the daemons and their groups, then kill any leftovers recorded in their state files."""
-    for process in here.daemons.values():
+    for process in host.daemons.values():
         process.terminate()
-    for node, process in here.daemons.items():
+    for node, process in host.daemons.items():
         try:
             process.wait(40)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait(10)
-        state = StateFile(here.root / node / "state")
+        state = StateFile(host.root / node / "state")
         for group in state.groups():
-            if left := state.leftovers(group):
+            if leftovers := state.leftovers(group):
                 with suppress(OSError):
-                    kill.kill_recorded(left[0].ident, frozenset(one.ident for one in left))
+                    kill.kill_recorded(leftovers[0].ident, frozenset(leftover.ident for leftover in leftovers))

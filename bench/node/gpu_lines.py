@@ -13,7 +13,7 @@ from infctl.domain.gpu.kernel.parse import concerns_gpu, parse, parse_message
 from infctl.domain.gpu.kernel.record import split_record
 from tests.support.gpu.kernel_lines import samples
 
-_BEGINS = re.compile(r"NVRM: |nvidia-nvswitch\d+: SXid ")
+_MESSAGE_START = re.compile(r"NVRM: |nvidia-nvswitch\d+: SXid ")
 _ADDRESS = re.compile(r"PCI:[0-9a-f]{4}:[0-9a-f]{2}")
 _PID = re.compile(r"pid=\d+")
 _HEX = re.compile(r"0x[0-9a-f]{5,}")
@@ -31,12 +31,12 @@ _ORDINARY = (
 
 def _forms() -> list[str]:
     """Return the sample GPU messages from the kernel, without their log prefixes."""
-    found = []
+    messages = []
     for line, parts in samples():
-        begins = _BEGINS.search(line)
+        begins = _MESSAGE_START.search(line)
         if begins is not None and parts["kind"] not in (None, "user_injected"):
-            found.append(line[begins.start() :])
-    return found
+            messages.append(line[begins.start() :])
+    return messages
 
 
 def xid_only(count: int) -> list[str]:
@@ -44,22 +44,23 @@ def xid_only(count: int) -> list[str]:
     rng = random.Random(1)
     forms = _forms()
 
-    def other(text: str) -> str:
+    def randomize(text: str) -> str:
         text = _ADDRESS.sub(f"PCI:0000:{16 + rng.randrange(8):02x}", text)
         text = _PID.sub(f"pid={rng.randrange(1, 4_000_000)}", text)
         return _HEX.sub(lambda m: f"0x{rng.getrandbits(4 * len(m[0]) - 8):0{len(m[0]) - 2}x}", text)
 
-    return [other(forms[number % len(forms)]) for number in range(count)]
+    return [randomize(forms[number % len(forms)]) for number in range(count)]
 
 
 def mixed(count: int) -> list[str]:
     """Generate lines of which a quarter concern a GPU."""
     rng = random.Random(2)
-    ours = xid_only(count // 4)
+    gpu_lines = xid_only(count // 4)
     plain = [
-        rng.choice(_ORDINARY).format(n=rng.randrange(1, 9), m=rng.randrange(10_000)) for _ in range(count - len(ours))
+        rng.choice(_ORDINARY).format(n=rng.randrange(1, 9), m=rng.randrange(10_000))
+        for _ in range(count - len(gpu_lines))
     ]
-    lines = [*ours, *plain]
+    lines = [*gpu_lines, *plain]
     rng.shuffle(lines)
     return lines
 
@@ -81,12 +82,12 @@ def parser(*, quick: bool) -> dict[str, dict[str, Any]]:
     for name, make in (("mixed", mixed), ("xid-only", xid_only), ("xid-13-storm", storm)):
         lines = make(count)
         raw = [f"4,{seq},{10**9 + seq},-;{line}\n".encode() for seq, line in enumerate(lines)]
-        found, per_s = _rounds(_parse, lines, rounds)
-        found_raw, raw_per_s = _rounds(_records, raw, rounds)
+        matches, per_s = _rounds(_parse, lines, rounds)
+        raw_matches, raw_per_s = _rounds(_records, raw, rounds)
         results[name] = {
             "lines": count,
-            "of_gpus": found,
-            "of_gpus_in_records": found_raw,
+            "of_gpus": matches,
+            "of_gpus_in_records": raw_matches,
             "lines_per_s": per_s,
             "records_per_s": raw_per_s,
         }
@@ -94,13 +95,13 @@ def parser(*, quick: bool) -> dict[str, dict[str, Any]]:
 
 
 def _rounds(work: Callable[[Any], int], lines: Sequence[Any], rounds: int) -> tuple[int, int]:
-    found = 0
+    matches = 0
     rates = []
     for _ in range(rounds):
         began = time.process_time()
-        found = work(lines)
+        matches = work(lines)
         rates.append(len(lines) / (time.process_time() - began))
-    return found, round(statistics.median(rates))
+    return matches, round(statistics.median(rates))
 
 
 def _parse(lines: list[str]) -> int:
@@ -108,9 +109,9 @@ def _parse(lines: list[str]) -> int:
 
 
 def _records(lines: list[bytes]) -> int:
-    found = 0
+    matches = 0
     for raw in lines:
         if concerns_gpu(raw):
             record = split_record(raw)
-            found += record is not None and parse_message(record.text) is not None
-    return found
+            matches += record is not None and parse_message(record.text) is not None
+    return matches

@@ -17,16 +17,20 @@ import psutil
 from bench.node.gpu_host import gpu_host
 
 GPUS = 8
-SETTLED = 8.0  # seconds after the start
+SETTLE_SECONDS = 8.0  # seconds after the start
 
 
 async def polling(*, quick: bool) -> dict[str, Any]:
-    async with gpu_host(GPUS) as here:
-        here.gpus.nvml.say(poll=2000)  # the stub polls for events, which a real driver does not
-        watching = here.start("n1", sampleSeconds=5.0)
-        blind = here.start("n2", watch="off")
-        await asyncio.sleep(SETTLED)
-        child = next(one.pid for one in psutil.Process(watching).children() if "nvml_child" in " ".join(one.cmdline()))
+    async with gpu_host(GPUS) as host:
+        host.gpus.nvml.say(poll=2000)  # the stub polls for events, which a real driver does not
+        watching = host.start("n1", sampleSeconds=5.0)
+        blind = host.start("n2", watch="off")
+        await asyncio.sleep(SETTLE_SECONDS)
+        child = next(
+            process.pid
+            for process in psutil.Process(watching).children()
+            if "nvml_child" in " ".join(process.cmdline())
+        )
         pids = (child, watching, blind)
         before = [cpu(pid) for pid in pids]
         began = time.monotonic()

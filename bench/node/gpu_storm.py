@@ -44,7 +44,7 @@ ONCE: tuple[Finding, ...] = tuple(
 
 def findings(lines: int) -> Iterator[Finding]:
     """Yield the finding that each line belongs to."""
-    once = {(number + 1) * lines // 10: one for number, one in enumerate(ONCE)}
+    once = {(number + 1) * lines // 10: finding for number, finding in enumerate(ONCE)}
     often = 0
     for seq in range(lines):
         if seq in once:
@@ -70,9 +70,9 @@ async def storm(kind: str, lines: int) -> dict[str, Any]:
         writer = await asyncio.create_subprocess_exec(
             *command, "write", kind, str(lines), str(write), pass_fds=(write,)
         )
-        told = json.loads(await asyncio.wait_for(reader.stdout.readline(), DEADLINE + 30))
+        figures = json.loads(await asyncio.wait_for(reader.stdout.readline(), DEADLINE + 30))
         await asyncio.wait_for(writer.wait(), 30)
-        return {"lines": lines, **told}
+        return {"lines": lines, **figures}
     finally:
         for process in (reader, writer):
             if process is not None and process.returncode is None:
@@ -96,57 +96,57 @@ class Reader:
 
     def __init__(self, lines: int) -> None:
         self.lines = lines
-        self.seen: Counter[Finding] = Counter()
+        self.counts: Counter[Finding] = Counter()
         self.lost = 0
         self.first = 0.0
         self.events = 0
         self.up = asyncio.Event()
         self.all = asyncio.Event()
 
-    def tell(self, events: list[GpuEvent]) -> None:
+    def on_events(self, events: list[GpuEvent]) -> None:
         for event in events:
             if isinstance(event, LineSeen) and event.line.xid is not None:
                 self.first = self.first or time.monotonic()
                 self.events += 1
-                self.seen[event.line.pci.removeprefix("0000"), event.line.xid] += event.count
+                self.counts[event.line.pci.removeprefix("0000"), event.line.xid] += event.count
             elif isinstance(event, RecordsLost):
                 self.lost += event.count
             elif isinstance(event, ReaderChanged) and event.up:
                 self.up.set()
-        if self.seen.total() + self.lost >= self.lines:
+        if self.counts.total() + self.lost >= self.lines:
             self.all.set()
 
 
 async def read(kind: str, lines: int, fd: int) -> dict[str, Any]:
     logs.configure("warning")
-    heard = Reader(lines)
+    reader = Reader(lines)
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         log = KernelLog(
-            f"/proc/self/fd/{fd}", Path(folder), heard.tell, logs.get("bench"),
+            f"/proc/self/fd/{fd}", Path(folder), reader.on_events, logs.get("bench"),
             split=split_record, parse=parse_message, concerns=concerns_gpu, journalctl="",
         )  # fmt: skip
         log.start()
-        await asyncio.wait_for(heard.up.wait(), 30)
+        await asyncio.wait_for(reader.up.wait(), 30)
         await asyncio.sleep(0.3)
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak resident size
         before = psutil.Process().memory_info().rss
         cpu = time.process_time()
         print("ready", flush=True)
         with suppress(TimeoutError):
-            await asyncio.wait_for(heard.all.wait(), DEADLINE)
-        took = time.monotonic() - heard.first
+            await asyncio.wait_for(reader.all.wait(), DEADLINE)
+        took = time.monotonic() - reader.first
         cpu = time.process_time() - cpu
         peak = _peak()
         await log.close()
     expected = Counter(findings(lines))
     return {
-        "counted": heard.seen.total(),
-        "dropped": heard.lost,
-        "findings": len(heard.seen),
-        "wrong_counts": sum(heard.seen[one] != count for one, count in expected.items()),
-        "told": heard.events,
-        "records_per_s": round(heard.seen.total() / took),
-        "records_per_cpu_s": round(heard.seen.total() / cpu),
+        "counted": reader.counts.total(),
+        "dropped": reader.lost,
+        "findings": len(reader.counts),
+        "wrong_counts": sum(reader.counts[finding] != count for finding, count in expected.items()),
+        "told": reader.events,
+        "records_per_s": round(reader.counts.total() / took),
+        "records_per_cpu_s": round(reader.counts.total() / cpu),
         "rss_mb": round(before / 2**20, 1),
         "rss_growth_mb": round((peak - before) / 2**20, 1),
     }
@@ -154,7 +154,7 @@ async def read(kind: str, lines: int, fd: int) -> dict[str, Any]:
 
 def _peak() -> int:
     """Return this process's peak resident size in bytes."""
-    line = next(one for one in Path("/proc/self/status").read_text().splitlines() if one.startswith("VmHWM"))
+    line = next(row for row in Path("/proc/self/status").read_text().splitlines() if row.startswith("VmHWM"))
     return int(line.split()[1]) * 1024
 
 

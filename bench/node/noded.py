@@ -42,7 +42,7 @@ GROUPS = 8
 RANKS = 8
 STREAMS = 200
 TOKENS = 160
-ASKED: dict[str, dict[str, Any]] = {  # targets for a full run
+TARGETS: dict[str, dict[str, Any]] = {  # targets for a full run
     "idle": {"cpu_percent": "<= 1", "rss_mb": "<= 80"},
     "killed-rank": {"detect_ms": "p99 <= 20"},
     "started-at-once": {"missed": 0},
@@ -64,7 +64,7 @@ class Host:
     keys: Keys = field(default_factory=Keys)
     faults: dict[str, tuple[FaultNotice, float]] = field(default_factory=dict)
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
-    news: asyncio.Event = field(default_factory=asyncio.Event)
+    updated: asyncio.Event = field(default_factory=asyncio.Event)
 
     def spawn(self, name: str, argv: list[str]) -> None:
         with open(self.root / f"{name}.log", "ab") as log:
@@ -86,140 +86,140 @@ class Host:
         self.processes["noded"].wait(10)
 
     async def endpoints(self) -> dict[str, EndpointRecord]:
-        found = [decode(EndpointRecord, kv.value) for kv in (await self.store.range(self.keys.endpoints)).kvs]
-        return {e.group: e for e in found}
+        endpoints = [decode(EndpointRecord, kv.value) for kv in (await self.store.range(self.keys.endpoints)).kvs]
+        return {e.group: e for e in endpoints}
 
     async def ready(self, old: str = "") -> dict[str, EndpointRecord]:
         """Wait until every group has an endpoint from a launch other than `old`."""
         deadline = time.monotonic() + 240
         while time.monotonic() < deadline:
-            found = await self.endpoints()
-            if len(found) == self.groups and all(e.launch != old for e in found.values()):
-                return found
+            endpoints = await self.endpoints()
+            if len(endpoints) == self.groups and all(e.launch != old for e in endpoints.values()):
+                return endpoints
             await asyncio.sleep(0.2)
-        raise TimeoutError(f"{len(found)} of {self.groups} groups are ready")
+        raise TimeoutError(f"{len(endpoints)} of {self.groups} groups are ready")
 
     async def registered(self) -> dict[str, str]:
         """Return the newest launch of each group."""
-        found = {}
+        launches = {}
         for group in (f"g{number}" for number in range(self.groups)):
             if (kv := await self.store.get(self.keys.group_generation(group))) is not None:
-                found[group] = decode(Generation, kv.value).launch
-        return found
+                launches[group] = decode(Generation, kv.value).launch
+        return launches
 
     async def notice(self, launch: str) -> tuple[FaultNotice, float]:
         async with asyncio.timeout(30):
             while launch not in self.faults:
-                self.news.clear()
-                await self.news.wait()
+                self.updated.clear()
+                await self.updated.wait()
         return self.faults[launch]
 
     async def watch_faults(self, revision: int) -> None:
         async with aclosing(self.store.watch(self.keys.faults, start_revision=revision + 1)) as items:
             async for item in items:
                 if isinstance(item, Events):
-                    seen = time.time() * 1000.0
+                    arrived_ms = time.time() * 1000.0
                     for event in item.events:
                         if event.value is not None:
                             notice = decode(FaultNotice, event.value)
-                            self.faults[notice.launch] = (notice, seen)
-                    self.news.set()
+                            self.faults[notice.launch] = (notice, arrived_ms)
+                    self.updated.set()
 
     def ranks(self, launch: str) -> list[psutil.Process]:
         return self.all_ranks().get(launch, [])
 
     def all_ranks(self) -> dict[str, list[psutil.Process]]:
         """Return all rank processes on this machine, by launch."""
-        found: dict[str, list[psutil.Process]] = {}
+        by_launch: dict[str, list[psutil.Process]] = {}
         for process in psutil.process_iter():
             with suppress(psutil.Error):
                 if "scheduler_TP" in " ".join(process.cmdline()):
-                    found.setdefault(process.environ().get("INFCTL_LAUNCH", ""), []).append(process)
-        return found
+                    by_launch.setdefault(process.environ().get("INFCTL_LAUNCH", ""), []).append(process)
+        return by_launch
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     groups, kills = (2, 3) if quick else (GROUPS, 40)
     results: dict[str, Any] = {}
-    async with host(groups) as here:
+    async with running_host(groups) as host:
         for key, work in (
-            ("idle", idle(here, 3.0 if quick else 90.0)),
-            ("killed-rank", killed_ranks(here, kills)),
-            ("started-at-once", started_at_once(here, 1 if quick else 5)),
-            ("daemon-killed", daemon_killed(here, 40 if quick else STREAMS)),
-            ("rank-died-meanwhile", died_meanwhile(here, 1 if quick else 5)),
+            ("idle", idle(host, 3.0 if quick else 90.0)),
+            ("killed-rank", killed_ranks(host, kills)),
+            ("started-at-once", started_at_once(host, 1 if quick else 5)),
+            ("daemon-killed", daemon_killed(host, 40 if quick else STREAMS)),
+            ("rank-died-meanwhile", died_meanwhile(host, 1 if quick else 5)),
         ):
-            results[key] = {**await work, "asked": ASKED[key], "load_1m": round(os.getloadavg()[0], 1)}
+            results[key] = {**await work, "asked": TARGETS[key], "load_1m": round(os.getloadavg()[0], 1)}
             sys.stderr.write(f"{key}: {json.dumps(results[key])}\n")
     return make_report(results, ["infctl"])
 
 
 @asynccontextmanager
-async def host(groups: int) -> AsyncIterator[Host]:
+async def running_host(groups: int) -> AsyncIterator[Host]:
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         root = Path(folder)
         etcd = EmbeddedEtcd(root / "etcd")
         running = await etcd.start()
         store = EtcdStore([running.endpoint])
         listen, admin = free_ports(2)
-        here = Host(root, running.endpoint, store, listen, admin, groups)
+        host = Host(root, running.endpoint, store, listen, admin, groups)
         tasks: list[asyncio.Task[None]] = []
         try:
-            await apply(here)
-            tasks.append(asyncio.create_task(here.watch_faults((await store.range(here.keys.faults)).revision)))
-            here.start_daemon()
-            here.start_gateway()
-            await here.ready()
-            yield here
+            await apply(host)
+            tasks.append(asyncio.create_task(host.watch_faults((await store.range(host.keys.faults)).revision)))
+            host.start_daemon()
+            host.start_gateway()
+            await host.ready()
+            yield host
         finally:
             for task in tasks:
                 task.cancel()
             await store.close()
-            end(here)
+            stop_host(host)
             await etcd.stop()
 
 
-def end(here: Host) -> None:
+def stop_host(host: Host) -> None:
     """Restart the daemon with --stop-groups-on-exit, then stop everything."""
-    if (daemon := here.processes.get("noded")) is not None:
+    if (daemon := host.processes.get("noded")) is not None:
         daemon.kill()
         daemon.wait(10)
         argv = [*program("infctl-noded", "infctl_daemon.node.main"), "--node", "n1", "--stop-groups-on-exit"]
-        log = here.root / "noded.log"
+        log = host.root / "noded.log"
         begun = log.stat().st_size
-        here.spawn("noded", [*argv, "--state-dir", str(here.root / "node"), "--run-dir", str(here.root / "run")])
+        host.spawn("noded", [*argv, "--state-dir", str(host.root / "node"), "--run-dir", str(host.root / "run")])
         deadline = time.monotonic() + 60
         # a signal before the daemon installs its handlers would leave the engines running
         while b'"starting"' not in log.read_bytes()[begun:] and time.monotonic() < deadline:
             time.sleep(0.1)
         time.sleep(3.0)
-    for process in here.processes.values():
+    for process in host.processes.values():
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
             process.terminate()
             process.wait(60)
 
 
-async def apply(here: Host) -> None:
-    model = here.root / "model"
-    made = await asyncio.create_subprocess_exec(
+async def apply(host: Host) -> None:
+    model = host.root / "model"
+    process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "infctl_daemon.engine.sim.model", str(model), stdout=subprocess.DEVNULL
     )
-    await asyncio.wait_for(made.wait(), 60)
-    await here.store.put(here.keys.pool_spec("p"), encode(PoolSpec(name="p", model=MODEL)))
-    for number in range(here.groups):
+    await asyncio.wait_for(process.wait(), 60)
+    await host.store.put(host.keys.pool_spec("p"), encode(PoolSpec(name="p", model=MODEL)))
+    for number in range(host.groups):
         spec = GroupSpec(
             name=f"g{number}", pool="p", node="n1", engine="sim", model_path=str(model), tp=RANKS,
             max_running=256, max_queued=64, restart=Restart(first_delay=0.2, max_delay=0.2, attempts=10_000),
             engine_args=["--sim-load-seconds", "0.1"],
         )  # fmt: skip
-        await here.store.put(here.keys.group_spec(spec.name), encode(spec))
+        await host.store.put(host.keys.group_spec(spec.name), encode(spec))
 
 
-async def idle(here: Host, seconds: float) -> dict[str, Any]:
+async def idle(host: Host, seconds: float) -> dict[str, Any]:
     """Measure the daemon's CPU and memory while all groups are idle."""
     await asyncio.sleep(5.0)
-    process = psutil.Process(here.processes["noded"].pid)
+    process = psutil.Process(host.processes["noded"].pid)
     before = process.cpu_times()
     began = time.monotonic()
     await asyncio.sleep(seconds)
@@ -228,8 +228,8 @@ async def idle(here: Host, seconds: float) -> dict[str, Any]:
     cpu = after.user + after.system - before.user - before.system
     memory = process.memory_full_info()
     return {
-        "groups": here.groups,
-        "ranks": here.groups * RANKS,
+        "groups": host.groups,
+        "ranks": host.groups * RANKS,
         "cpu_percent": round(100.0 * cpu / took, 2),
         "user_percent": round(100.0 * (after.user - before.user) / took, 2),
         "rss_mb": round(memory.rss / 2**20, 1),
@@ -238,49 +238,49 @@ async def idle(here: Host, seconds: float) -> dict[str, Any]:
     }
 
 
-async def killed_ranks(here: Host, count: int) -> dict[str, Any]:
+async def killed_ranks(host: Host, count: int) -> dict[str, Any]:
     detect = []
     committed = []
     for number in range(count):
-        found = await here.ready()
-        launch = found[f"g{number % here.groups}"].launch
-        victim = random.choice(here.ranks(launch))
+        endpoints = await host.ready()
+        launch = endpoints[f"g{number % host.groups}"].launch
+        victim = random.choice(host.ranks(launch))
         await asyncio.sleep(0.5 + random.random())
         at = time.time() * 1000.0
         os.kill(victim.pid, signal.SIGKILL)
-        notice, seen = await here.notice(launch)
+        notice, arrived_ms = await host.notice(launch)
         detect.append(notice.at_ms - at)
-        committed.append(seen - at)
-        await here.ready(launch)
+        committed.append(arrived_ms - at)
+        await host.ready(launch)
     return {"kills": count, "detect_ms": spread(detect), "committed_ms": spread(committed)}
 
 
-async def started_at_once(here: Host, rounds: int) -> dict[str, Any]:
+async def started_at_once(host: Host, rounds: int) -> dict[str, Any]:
     """Crash all groups at once, then kill a rank of each new launch as soon as it appears."""
     deaths = 0
     missed = 0
-    told = []
+    delays_ms = []
     for _ in range(rounds):
-        before = {e.launch for e in (await here.ready()).values()}
-        ranks = here.all_ranks()
+        before = {e.launch for e in (await host.ready()).values()}
+        ranks = host.all_ranks()
         dead = {launch: kill_one(ranks[launch]) for launch in before}
-        again: dict[str, str] = {}  # group → the launch that was killed while starting
+        killed_starting: dict[str, str] = {}  # group → the launch that was killed while starting
         deadline = time.monotonic() + 60
-        while len(again) < here.groups and time.monotonic() < deadline:
-            ranks = here.all_ranks()
-            newest = await here.registered()
+        while len(killed_starting) < host.groups and time.monotonic() < deadline:
+            ranks = host.all_ranks()
+            newest = await host.registered()
             for group, launch in newest.items():
-                if launch not in before and group not in again and launch in ranks:
-                    again[group] = launch
+                if launch not in before and group not in killed_starting and launch in ranks:
+                    killed_starting[group] = launch
                     dead[launch] = kill_one(ranks[launch])
-        deaths += 2 * here.groups  # a launch that was never seen to start counts as missed, too
-        missed += here.groups - len(again)
+        deaths += 2 * host.groups  # a launch that was never seen to start counts as missed, too
+        missed += host.groups - len(killed_starting)
         for launch, at in dead.items():
             try:
-                told.append((await here.notice(launch))[0].at_ms - at)
+                delays_ms.append((await host.notice(launch))[0].at_ms - at)
             except TimeoutError:
                 missed += 1
-    return {"ranks": here.groups * RANKS, "deaths": deaths, "missed": missed, "detect_ms": spread(told)}
+    return {"ranks": host.groups * RANKS, "deaths": deaths, "missed": missed, "detect_ms": spread(delays_ms)}
 
 
 def kill_one(ranks: list[psutil.Process]) -> float:
@@ -291,39 +291,39 @@ def kill_one(ranks: list[psutil.Process]) -> float:
     return at
 
 
-async def daemon_killed(here: Host, streams: int) -> dict[str, Any]:
+async def daemon_killed(host: Host, streams: int) -> dict[str, Any]:
     """Kill the daemon with SIGKILL while streams are running, and restart it at once."""
-    before = await here.ready()
-    command = [sys.executable, "-m", "bench.harness.load", "--url", f"http://127.0.0.1:{here.listen}", "--model", MODEL]
+    before = await host.ready()
+    command = [sys.executable, "-m", "bench.harness.load", "--url", f"http://127.0.0.1:{host.listen}", "--model", MODEL]
     command += ["--streams", str(streams), "--tokens", str(TOKENS), "--group", "", "--at", str(TOKENS // 4)]
     client = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=2**26)
     assert client.stdout is not None
     await asyncio.wait_for(client.stdout.readline(), 120)
-    here.kill_daemon()
-    here.start_daemon()
-    got = json.loads(await asyncio.wait_for(client.stdout.readline(), 240))
+    host.kill_daemon()
+    host.start_daemon()
+    report = json.loads(await asyncio.wait_for(client.stdout.readline(), 240))
     await client.wait()
-    after = await here.ready()
+    after = await host.ready()
     return {
-        "streams": len(got["streams"]),
-        "broken": sum(1 for s in got["streams"] if len(s["ids"]) != TOKENS or s["faults"]),
+        "streams": len(report["streams"]),
+        "broken": sum(1 for s in report["streams"] if len(s["ids"]) != TOKENS or s["faults"]),
         "launches_kept": sum(after[g].launch == e.launch for g, e in before.items()),
         "generations_kept": sum(after[g].generation == e.generation for g, e in before.items()),
     }
 
 
-async def died_meanwhile(here: Host, rounds: int) -> dict[str, Any]:
+async def died_meanwhile(host: Host, rounds: int) -> dict[str, Any]:
     """Kill a rank while the daemon is down; measure from the daemon's restart to the fault notice."""
-    told = []
+    delays_ms = []
     for _ in range(rounds):
-        launch = (await here.ready())["g0"].launch
-        victim = random.choice(here.ranks(launch))
-        here.kill_daemon()
+        launch = (await host.ready())["g0"].launch
+        victim = random.choice(host.ranks(launch))
+        host.kill_daemon()
         os.kill(victim.pid, signal.SIGKILL)
         await asyncio.sleep(1.0)
         began = time.time() * 1000.0
-        here.start_daemon()
-        _, seen = await here.notice(launch)
-        told.append(seen - began)
-        await here.ready(launch)
-    return {"rounds": rounds, "told_after_ms": spread(told)}
+        host.start_daemon()
+        _, arrived_ms = await host.notice(launch)
+        delays_ms.append(arrived_ms - began)
+        await host.ready(launch)
+    return {"rounds": rounds, "told_after_ms": spread(delays_ms)}

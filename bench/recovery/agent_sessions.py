@@ -59,32 +59,32 @@ class Agents:
         for _ in range(steps):
             prompt = history + generator.choices(vocabulary, k=NEW_TOKENS)
             faults = self.faults
-            seen = await self.generate(number, prompt)
+            response = await self.generate(number, prompt)
             self.steps += 1
-            self.wrong_steps += bool(seen.broken) or len(seen.ids) != OUTPUT_TOKENS
-            self.reconnected_steps += bool(seen.came_back)
-            self.unjournalled_steps += "no-takeover" in seen.headers["x-infctl-recovery"]
+            self.wrong_steps += bool(response.broken) or len(response.ids) != OUTPUT_TOKENS
+            self.reconnected_steps += bool(response.came_back)
+            self.unjournalled_steps += "no-takeover" in response.headers["x-infctl-recovery"]
             if faults != self.faults:
-                self.disturbed.append((prompt, seen.ids))
-            history = prompt + seen.ids
+                self.disturbed.append((prompt, response.ids))
+            history = prompt + response.ids
         return len(history)
 
     async def generate(self, number: int, prompt: list[int]) -> Seen:
-        seen = Seen()
+        response = Seen()
         for _ in range(MAX_TRIES):
-            self.current[number] = seen
+            self.current[number] = response
             url = self.urls[number % len(self.urls)]
             with contextlib.suppress(aiohttp.ClientError):
-                if seen.stream:
-                    await come_back(url, seen)
+                if response.stream:
+                    await come_back(url, response)
                 else:
-                    await watch(url, body(prompt, OUTPUT_TOKENS), seen, headers={"x-infctl-resume": "on"})
-            if seen.error:
-                self.typed_errors[seen.error.get("code") or seen.error["type"]] += 1
-                seen = Seen()
+                    await watch(url, body(prompt, OUTPUT_TOKENS), response, headers={"x-infctl-resume": "on"})
+            if response.error:
+                self.typed_errors[response.error.get("code") or response.error["type"]] += 1
+                response = Seen()
                 await asyncio.sleep(1)
-            elif seen.done:
-                return seen
+            elif response.done:
+                return response
         raise RuntimeError(f"a step failed {MAX_TRIES} times: {dict(self.typed_errors)}")
 
 
@@ -101,7 +101,7 @@ async def inject_faults(cluster: Cluster, servers: list[Server], agents: Agents,
     while agents.steps < total_steps:
         # odd sessions use the gateway that is killed
         is_streaming = any(
-            number % 2 and 0 < len(seen.ids) < OUTPUT_TOKENS / 2 for number, seen in agents.current.items()
+            number % 2 and 0 < len(response.ids) < OUTPUT_TOKENS / 2 for number, response in agents.current.items()
         )
         if is_streaming and agents.steps >= (agents.faults + 1) * total_steps / 4:
             if agents.faults == 0:

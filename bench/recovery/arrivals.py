@@ -16,8 +16,8 @@ from itertools import pairwise
 from typing import Any
 
 FRAME = b"data: {"
-TOGETHER = 100  # new requests at once
-MORE = 15  # frames after the fault that show a stream has resumed
+OPEN_BATCH = 100  # new requests at once
+RESUMED_FRAMES = 15  # frames after the fault that show a stream has resumed
 
 
 class Arrivals:
@@ -38,10 +38,10 @@ class Arrivals:
         prompt: int = 64,
     ) -> Arrivals:
         """Start the clients and wait until their streams flow. Raises TimeoutError."""
-        words = ["--port", str(port), "--streams", str(streams), "--frames", str(frames), "--prompt", str(prompt)]
-        words += ["--body", json.dumps(body), "--headers", json.dumps(headers)]
+        arguments = ["--port", str(port), "--streams", str(streams), "--frames", str(frames), "--prompt", str(prompt)]
+        arguments += ["--body", json.dumps(body), "--headers", json.dumps(headers)]
         pipe = asyncio.subprocess.PIPE
-        command = (sys.executable, "-m", "bench.recovery.arrivals", *words)
+        command = (sys.executable, "-m", "bench.recovery.arrivals", *arguments)
         process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, limit=2**26)
         clients = cls(process)
         try:
@@ -57,8 +57,8 @@ class Arrivals:
     async def after_fault(self, at: float, timeout_s: float) -> list[dict[str, Any]]:
         """Report the fault's time; return each stream's `sent`, `times` (monotonic seconds) and `cut`."""
         out, _ = await self._process.communicate(f"{at!r} {timeout_s}\n".encode())
-        found: list[dict[str, Any]] = json.loads(out)
-        return found
+        streams: list[dict[str, Any]] = json.loads(out)
+        return streams
 
     async def close(self) -> None:
         if self._process.returncode is None:
@@ -71,7 +71,7 @@ def pause(times: Sequence[float], fault_at: float) -> float | None:
 
     Frames in flight still arrive, so the gap may start slightly after the fault.
     """
-    if sum(at > fault_at for at in times) < MORE:
+    if sum(at > fault_at for at in times) < RESUMED_FRAMES:
         return None
     steps = sorted(b - a for a, b in pairwise(times) if b <= fault_at)
     usual = steps[len(steps) // 2]
@@ -102,7 +102,7 @@ class Reader(asyncio.Protocol):
         self.lost = True
 
     def resumed(self, since: float) -> bool:
-        return self.lost or (len(self.times) > MORE and self.times[-MORE] > since)
+        return self.lost or (len(self.times) > RESUMED_FRAMES and self.times[-RESUMED_FRAMES] > since)
 
 
 def request(args: argparse.Namespace, number: int) -> bytes:
@@ -119,21 +119,24 @@ def request(args: argparse.Namespace, number: int) -> bytes:
 async def serve(args: argparse.Namespace) -> None:
     loop = asyncio.get_running_loop()
     readers = [Reader(request(args, number)) for number in range(args.streams)]
-    for first in range(0, len(readers), TOGETHER):
-        fresh = readers[first : first + TOGETHER]
-        for reader in fresh:
-            await loop.create_connection(lambda one=reader: one, "127.0.0.1", args.port)  # type: ignore[misc]
-        while any(not one.times and not one.lost for one in fresh):  # noqa: ASYNC110
+    for first in range(0, len(readers), OPEN_BATCH):
+        batch = readers[first : first + OPEN_BATCH]
+        for reader in batch:
+            await loop.create_connection(lambda protocol=reader: protocol, "127.0.0.1", args.port)  # type: ignore[misc]
+        while any(not reader.times and not reader.lost for reader in batch):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     while any(len(reader.times) < args.frames and not reader.lost for reader in readers):  # noqa: ASYNC110
         await asyncio.sleep(0.02)
     print("open", flush=True)
     fault_at, timeout_s = map(float, (await loop.run_in_executor(None, sys.stdin.readline)).split())
     until = fault_at + timeout_s
-    while time.monotonic() < until and not all(one.resumed(fault_at) for one in readers):  # noqa: ASYNC110
+    while time.monotonic() < until and not all(reader.resumed(fault_at) for reader in readers):  # noqa: ASYNC110
         await asyncio.sleep(0.05)
-    found = [{"sent": one.sent, "times": one.times, "cut": one.lost and b"[DONE]" not in one.tail} for one in readers]
-    print(json.dumps(found))
+    streams = [
+        {"sent": reader.sent, "times": reader.times, "cut": reader.lost and b"[DONE]" not in reader.tail}
+        for reader in readers
+    ]
+    print(json.dumps(streams))
 
 
 def main() -> None:

@@ -20,8 +20,8 @@ from infctl.adapters.free_port import free_ports
 
 MIGRATIONS = 3
 TIMEOUT = 60.0
-SETTLE = 1.5  # seconds for a new worker to finish initialising
-WARM = 6  # warm-up requests, which the frontend distributes round-robin
+SETTLE_SECONDS = 1.5  # seconds for a new worker to finish initialising
+WARMUP_REQUESTS = 6  # warm-up requests, which the frontend distributes round-robin
 
 
 class Dynamo:
@@ -37,28 +37,28 @@ class Dynamo:
         self._engine = folder / "dynamo-engine.json"
         self._engine.write_text(json.dumps({"engine": {"max_num_seqs": 4096, "timing_model": timing}}))
         listen = ["--http-host", "127.0.0.1", "--http-port", str(self.port)]
-        words = ["dynamo.frontend", *listen, "--migration-limit", str(MIGRATIONS), *peers.DYNAMO_PLANES]
-        self._frontend = peers.spawn("dynamo", "frontend", words, self._place)
+        arguments = ["dynamo.frontend", *listen, "--migration-limit", str(MIGRATIONS), *peers.DYNAMO_PLANES]
+        self._frontend = peers.spawn("dynamo", "frontend", arguments, self._place)
 
-    async def alone(self) -> None:
+    async def wait_for_single_worker(self) -> None:
         """Wait until exactly one worker is registered."""
         if not self._workers:
             self._add()
-        await self._known(1)
+        await self._wait_for_workers(1)
 
-    async def successor(self) -> int:
+    async def add_successor(self) -> int:
         """Add and warm up a second worker; return the pid of the first, which has the streams."""
         self._add()
-        await self._known(2)
-        await asyncio.sleep(SETTLE)
+        await self._wait_for_workers(2)
+        await asyncio.sleep(SETTLE_SECONDS)
         body = {"model": "tiny", "max_tokens": 2, "prompt": [300, 301], "ignore_eos": True}
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=10)) as http:
-            for _ in range(WARM):
+            for _ in range(WARMUP_REQUESTS):
                 async with http.post(f"http://127.0.0.1:{self.port}/v1/completions", json=body) as answer:
                     await answer.read()
         return self._workers[0].pid
 
-    def bury(self) -> None:
+    def kill_victim(self) -> None:
         """Kill and reap the older worker, which is dead or frozen."""
         old = self._workers.pop(0)
         old.kill()
@@ -71,22 +71,22 @@ class Dynamo:
 
     def _add(self) -> None:
         model = ["--model-path", str(self._place.model), "--model-name", "tiny", "--kv-bytes-per-token", "1024"]
-        words = ["dynamo.mocker", *model, "--extra-engine-args", str(self._engine), *peers.DYNAMO_PLANES]
-        self._workers.append(peers.spawn("dynamo", f"worker-{next(self._numbers)}", words, self._place))
+        arguments = ["dynamo.mocker", *model, "--extra-engine-args", str(self._engine), *peers.DYNAMO_PLANES]
+        self._workers.append(peers.spawn("dynamo", f"worker-{next(self._numbers)}", arguments, self._place))
 
-    async def _known(self, workers: int) -> None:
+    async def _wait_for_workers(self, workers: int) -> None:
         """Wait until the frontend has this many workers. Raises TimeoutError."""
         deadline = time.monotonic() + TIMEOUT
-        seen = -1
+        registered = -1
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as http:
             while time.monotonic() < deadline:
                 try:
                     async with http.get(f"http://127.0.0.1:{self.port}/health") as answer:
-                        told = await answer.json(content_type=None)
-                    seen = sum(one.get("endpoint") == "generate" for one in told.get("instances", ()))
+                        health = await answer.json(content_type=None)
+                    registered = sum(instance.get("endpoint") == "generate" for instance in health.get("instances", ()))
                 except (aiohttp.ClientError, TimeoutError, ValueError):
                     pass
-                if seen == workers:
+                if registered == workers:
                     return
                 await asyncio.sleep(0.2)
-        raise TimeoutError(f"Dynamo's frontend has {seen} workers, expected {workers}")
+        raise TimeoutError(f"Dynamo's frontend has {registered} workers, expected {workers}")

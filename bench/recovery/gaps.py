@@ -26,9 +26,8 @@ from typing import Any
 import psutil
 
 from bench.harness.report import make_report, plain, spread
-from bench.recovery import mass as recovery_mass
-from bench.recovery import vs_dynamo as recovery_vs_dynamo
-from bench.recovery.curve import drawn
+from bench.recovery import mass, vs_dynamo
+from bench.recovery.curve import draw_chart
 from infctl.adapters.etcd import EtcdStore
 from infctl.client.local.cluster import ClusterAddresses, LocalCluster
 from infctl.client.local.plan import MODEL, Engine, Layout
@@ -45,12 +44,12 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     if only in ("", "ranks"):
         results |= await ranks(args, quick=quick)
     if only in ("", "beside"):
-        found, ratios, versions = await recovery_vs_dynamo.run(quick=quick)
-        results |= found
+        figures, ratios, versions = await vs_dynamo.run(quick=quick)
+        results |= figures
     if only in ("", "crowd"):
-        results |= await recovery_mass.run(100 if quick else 1000)
+        results |= await mass.run(100 if quick else 1000)
     report = make_report(
-        results, ["infctl", *(name for name, told in versions.items() if "absent" not in told)], ratios
+        results, ["infctl", *(name for name, version in versions.items() if "absent" not in version)], ratios
     )
     report["versions"] |= versions
     return report
@@ -59,9 +58,9 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 def table(report: dict[str, Any]) -> str:
     """Format the report, with a chart of each recovery curve."""
     text = []
-    for name, found in report["results"].items():
-        if points := found.pop("curve", None):
-            text += ["", name, *drawn(points)]
+    for name, figures in report["results"].items():
+        if points := figures.pop("curve", None):
+            text += ["", name, *draw_chart(points)]
     return "\n".join([plain(report), *text])
 
 
@@ -73,18 +72,20 @@ async def ranks(args: list[str], *, quick: bool) -> dict[str, Any]:
         cluster = LocalCluster(Layout(Path(folder)), lambda line: None)
         try:
             running = await cluster.start(engine, streams=streams)
-            for fault, number in (("kill-rank", signal.SIGKILL), ("freeze-rank", signal.SIGSTOP)):
+            for fault, signum in (("kill-rank", signal.SIGKILL), ("freeze-rank", signal.SIGSTOP)):
                 for round_ in range(1 if quick else 3):
-                    await settled(running)
+                    await wait_routable(running)
                     key = f"{engine.value}.{fault}.{round_}"
-                    results[key] = await one(running, streams, number, tokens=200 if engine is Engine.SGLANG else 120)
+                    results[key] = await measure_fault(
+                        running, streams, signum, tokens=200 if engine is Engine.SGLANG else 120
+                    )
                     sys.stderr.write(f"{key}: {json.dumps(results[key])}\n")
         finally:
             await cluster.stop()
     return results
 
 
-async def settled(running: ClusterAddresses) -> None:
+async def wait_routable(running: ClusterAddresses) -> None:
     """Wait until both groups are routable again, plus one second."""
     import urllib.request
 
@@ -98,7 +99,7 @@ async def settled(running: ClusterAddresses) -> None:
     raise TimeoutError("the groups did not become routable within 240 s")
 
 
-async def load(
+async def start_clients(
     running: ClusterAddresses, streams: int, tokens: int, group: str, at: list[int]
 ) -> asyncio.subprocess.Process:
     command = [sys.executable, "-m", "bench.harness.load", "--url", running.gateway, "--model", MODEL]
@@ -108,7 +109,7 @@ async def load(
     return await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=2**26)
 
 
-async def one(running: ClusterAddresses, streams: int, number: signal.Signals, tokens: int) -> dict[str, Any]:
+async def measure_fault(running: ClusterAddresses, streams: int, signum: signal.Signals, tokens: int) -> dict[str, Any]:
     keys = Keys()
     store = EtcdStore([running.endpoint])
     try:
@@ -116,67 +117,73 @@ async def one(running: ClusterAddresses, streams: int, number: signal.Signals, t
         assert status is not None
         pid = decode(GroupStatus, status.value).pid
         rank = next(p for p in psutil.Process(pid).children(recursive=True) if "scheduler_TP1" in " ".join(p.cmdline()))
-        client = await load(running, streams, tokens, "a", [tokens // 3])
+        client = await start_clients(running, streams, tokens, "a", [tokens // 3])
         assert client.stdout is not None
         await asyncio.wait_for(client.stdout.readline(), 60)
         fault_at, fault_ms = time.monotonic(), time.time() * 1000.0
-        os.kill(rank.pid, number)
-        got = json.loads(await asyncio.wait_for(client.stdout.readline(), 120))
+        os.kill(rank.pid, signum)
+        faulted = json.loads(await asyncio.wait_for(client.stdout.readline(), 120))
         await client.wait()
-        second = await load(running, streams, tokens, "b", [])
+        second = await start_clients(running, streams, tokens, "b", [])
         assert second.stdout is not None
-        truth = json.loads(await asyncio.wait_for(second.stdout.readline(), 120))
+        reference = json.loads(await asyncio.wait_for(second.stdout.readline(), 120))
         await second.wait()
         await asyncio.sleep(1.0)
         events = [decode(EventRecord, kv.value) for kv in (await store.range(keys.events)).kvs]
         faults = [decode(FaultNotice, kv.value) for kv in (await store.range(keys.faults)).kvs]
     finally:
         await store.close()
-    return judge(got, truth, events, faults, fault_at, fault_ms)
+    return judge(faulted, reference, events, faults, fault_at, fault_ms)
 
 
 def judge(
-    got: dict[str, Any],
-    truth: dict[str, Any],
+    faulted: dict[str, Any],
+    reference: dict[str, Any],
     events: list[EventRecord],
     faults: list[FaultNotice],
     fault_at: float,
     fault_ms: float,
 ) -> dict[str, Any]:
-    mine = {s["id"] for s in got["streams"]}
-    moved = {
-        e.fields["stream"]: e.fields for e in events if e.kind == "stream.migrating" and e.fields["stream"] in mine
+    stream_ids = {s["id"] for s in faulted["streams"]}
+    migrated = {
+        event.fields["stream"]: event.fields
+        for event in events
+        if event.kind == "stream.migrating" and event.fields["stream"] in stream_ids
     }
-    back = {e.fields["stream"]: e.fields for e in events if e.kind == "stream.resumed" and e.fields["stream"] in mine}
+    resumed = {
+        event.fields["stream"]: event.fields
+        for event in events
+        if event.kind == "stream.resumed" and event.fields["stream"] in stream_ids
+    }
     gaps = []
     nets = []
     prefills = []
     detects = []
     pauses = []
     lost = repeated = wrong = unfinished = 0
-    for stream, other in zip(got["streams"], truth["streams"], strict=True):
-        lost += max(0, len(other["ids"]) - len(stream["ids"]))
-        repeated += max(0, len(stream["ids"]) - len(other["ids"]))
-        wrong += stream["ids"] != other["ids"] or bool(stream["faults"])
+    for stream, expected in zip(faulted["streams"], reference["streams"], strict=True):
+        lost += max(0, len(expected["ids"]) - len(stream["ids"]))
+        repeated += max(0, len(stream["ids"]) - len(expected["ids"]))
+        wrong += stream["ids"] != expected["ids"] or bool(stream["faults"])
         unfinished += not stream["done"]
         times = stream["times"]
         steps = sorted(b - a for a, b in pairwise(times))
         sid = stream["id"]
-        if sid not in back or sid not in moved:
+        if sid not in resumed or sid not in migrated:
             continue
         # `seam` is the first frame of the new attempt
         upto = list(accumulate(stream["counts"]))
-        seam = next(i for i, count in enumerate(upto) if count > moved[sid]["committed"])
+        seam = next(i for i, count in enumerate(upto) if count > migrated[sid]["committed"])
         gap = (times[seam] - times[seam - 1] - steps[len(steps) // 2]) * 1000.0
         pauses.append((max(b - a for a, b in pairwise(times)) - steps[len(steps) // 2]) * 1000.0)
         gaps.append(gap)
-        prefills.append(back[sid]["prefill_ms"])
-        nets.append(gap - back[sid]["prefill_ms"])
-        detects.append(moved[sid]["at_ms"] - fault_ms)
+        prefills.append(resumed[sid]["prefill_ms"])
+        nets.append(gap - resumed[sid]["prefill_ms"])
+        detects.append(migrated[sid]["at_ms"] - fault_ms)
     notice = min((f.at_ms - fault_ms for f in faults if f.at_ms > fault_ms - 50), default=float("nan"))
     return {
-        "streams": len(got["streams"]),
-        "migrated": len(back),
+        "streams": len(faulted["streams"]),
+        "migrated": len(resumed),
         "lost": lost,
         "repeated": repeated,
         "not_equal": wrong,

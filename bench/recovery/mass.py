@@ -46,9 +46,9 @@ async def run(streams: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         async with tolerant_cluster(Path(folder)) as cluster:
             await _serve(cluster, streams)
-            found = await _lose(cluster, streams)
-    sys.stderr.write(f"crowd.{streams}: {json.dumps(found)}\n")
-    return {f"crowd.{streams}": found}
+            figures = await _measure_kill(cluster, streams)
+    sys.stderr.write(f"crowd.{streams}: {json.dumps(figures)}\n")
+    return {f"crowd.{streams}": figures}
 
 
 async def _serve(cluster: Cluster, streams: int) -> None:
@@ -57,12 +57,12 @@ async def _serve(cluster: Cluster, streams: int) -> None:
     running = 2 * streams + 64
     groups = (GROUP.format(name=n, model=model, running=running, step=STEP, rate=PREFILL_RATE) for n in "abc")
     specs.write_text(POOL + "".join(groups))
-    code, _, why = await cluster.cli("apply", "-f", str(specs))
-    assert code == 0, why
+    code, _, stderr = await cluster.cli("apply", "-f", str(specs))
+    assert code == 0, stderr
     await cluster.ready("a", "b", "c", timeout=60)
 
 
-async def _lose(cluster: Cluster, streams: int) -> dict[str, Any]:
+async def _measure_kill(cluster: Cluster, streams: int) -> dict[str, Any]:
     port = urlsplit(cluster.url).port or 0
     body = {"model": "tiny", "max_tokens": 2000, "temperature": 0, "ignore_eos": True, "stream": True}
     counts = {"a": streams, "b": BYSTANDERS, "c": BYSTANDERS}
@@ -76,30 +76,33 @@ async def _lose(cluster: Cluster, streams: int) -> dict[str, Any]:
         victim = (await cluster.tree("a"))[0].pid
         fault_at, fault_ms = time.monotonic(), time.time() * 1000.0
         os.kill(victim, signal.SIGKILL)
-        seen = dict(
-            zip(counts, await asyncio.gather(*(one.after_fault(fault_at, 90.0) for one in clients)), strict=True)
+        streams_by_group = dict(
+            zip(counts, await asyncio.gather(*(client.after_fault(fault_at, 90.0) for client in clients)), strict=True)
         )
     finally:
-        for one in clients:
-            await one.close()
+        for client in clients:
+            await client.close()
     await asyncio.sleep(1.0)  # wait for the last events
     events = [event.fields for event in await _events(cluster) if event.kind == "stream.resumed"]
     replays = []
     for fields in events:
-        back = (fields["at_ms"] - fault_ms) / 1000.0
-        if back < 0:
+        resumed_at = (fields["at_ms"] - fault_ms) / 1000.0
+        if resumed_at < 0:
             continue  # migrated before this fault
-        replays.append(Replay(back - fields["prefill_ms"] / 1000.0, back, fields["replayed_tokens"]))
-    pauses = {group: [pause(one["times"], fault_at) for one in of] for group, of in seen.items()}
-    whole = [gap * 1000.0 for gap in pauses.pop("a") if gap is not None]
-    beside = [gap * 1000.0 for of in pauses.values() for gap in of if gap is not None]
+        replays.append(Replay(resumed_at - fields["prefill_ms"] / 1000.0, resumed_at, fields["replayed_tokens"]))
+    pauses = {
+        group: [pause(stream["times"], fault_at) for stream in group_streams]
+        for group, group_streams in streams_by_group.items()
+    }
+    gaps_ms = [gap * 1000.0 for gap in pauses.pop("a") if gap is not None]
+    bystander_gaps_ms = [gap * 1000.0 for group_streams in pauses.values() for gap in group_streams if gap is not None]
     return {
         "streams": streams,
-        "went_on": len(whole),
-        "cut": sum(one["cut"] for of in seen.values() for one in of),
-        "gap_ms": spread(whole),
-        "bystanders_pause_ms": spread(beside),
-        "prefilled_tokens": sum(one.tokens for one in replays),
+        "went_on": len(gaps_ms),
+        "cut": sum(stream["cut"] for group_streams in streams_by_group.values() for stream in group_streams),
+        "gap_ms": spread(gaps_ms),
+        "bystanders_pause_ms": spread(bystander_gaps_ms),
+        "prefilled_tokens": sum(replay.tokens for replay in replays),
         "most_in_prefill": max((point.prefill_tokens for point in curve(replays, 200)), default=0),
         "curve": curve(replays),
     }

@@ -45,10 +45,10 @@ class Contestant(Protocol):
 
     async def target(self) -> list[int]: ...
 
-    def bury(self) -> None: ...
+    def kill_victim(self) -> None: ...
 
 
-class Ours:
+class InfctlContestant:
     def __init__(self, cluster: Cluster) -> None:
         self.port = urlsplit(cluster.url).port or 0
         self.headers = {"x-infctl-group": "a", "x-infctl-journal": "interval"}
@@ -64,95 +64,101 @@ class Ours:
         self._processes = await self._cluster.tree("a")
         return [process.pid for process in self._processes]
 
-    def bury(self) -> None:
+    def kill_victim(self) -> None:
         """Kill the processes that the daemon has not killed yet."""
         for process in self._processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
 
-class Theirs:
+class DynamoContestant:
     def __init__(self, dynamo: Dynamo) -> None:
         self.port = dynamo.port
         self.headers: dict[str, str] = {}
         self._dynamo = dynamo
-        self.ready = dynamo.alone
-        self.bury = dynamo.bury
+        self.ready = dynamo.wait_for_single_worker
+        self.kill_victim = dynamo.kill_victim
 
     async def target(self) -> list[int]:
-        return peers.tree(await self._dynamo.successor())
+        return peers.tree(await self._dynamo.add_successor())
 
 
 async def run(*, quick: bool) -> tuple[dict[str, Any], dict[str, float], dict[str, str]]:
     """Return the results, ratios and versions."""
-    turns = {"kill": 1 if quick else 7, "freeze": 1 if quick else 2}
+    rounds = {"kill": 1 if quick else 7, "freeze": 1 if quick else 2}
     results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         restart = {"maxDelaySeconds": 2.0, "attempts": 100}
         async with running(Path(folder), ("a", "b"), tp=1, sim=SIM, restart=restart) as cluster:
-            contestants: dict[str, Contestant] = {"infctl": Ours(cluster)}
+            contestants: dict[str, Contestant] = {"infctl": InfctlContestant(cluster)}
             why = peers.absent("dynamo")
             dynamo = None
             try:
                 if not why:
                     model = cluster.folder / "model"
                     dynamo = Dynamo(cluster.folder, model, prefill_ms=PREFILL * 1000.0, decode_ms=STEP * 1000.0)
-                    contestants["dynamo"] = Theirs(dynamo)
+                    contestants["dynamo"] = DynamoContestant(dynamo)
                 for streams in (1,) if quick else (1, 20):
                     for fault in SIGNALS:
-                        found: dict[str, list[dict[str, Any]]] = {name: [] for name in contestants}
-                        for turn in range(turns[fault]):
-                            for name, one in contestants.items():
-                                found[name].append(await _turn(one, streams, fault, 5.0 if quick else 20.0))
-                                sys.stderr.write(f"{fault}.{streams}.{turn} {name}: {json.dumps(found[name][-1])}\n")
-                        results |= {f"{fault}.{streams}.{name}": _summary(of) for name, of in found.items()}
+                        rounds_by_name: dict[str, list[dict[str, Any]]] = {name: [] for name in contestants}
+                        for number in range(rounds[fault]):
+                            for name, contestant in contestants.items():
+                                rounds_by_name[name].append(
+                                    await _run_round(contestant, streams, fault, 5.0 if quick else 20.0)
+                                )
+                                sys.stderr.write(
+                                    f"{fault}.{streams}.{number} {name}: {json.dumps(rounds_by_name[name][-1])}\n"
+                                )
+                        results |= {
+                            f"{fault}.{streams}.{name}": _summary(measured) for name, measured in rounds_by_name.items()
+                        }
             finally:
                 if dynamo is not None:
                     dynamo.stop()
     return results, _ratios(results), {"dynamo": f"absent: {why}" if why else peers.version("dynamo")}
 
 
-async def _turn(one: Contestant, streams: int, fault: str, timeout_s: float) -> dict[str, Any]:
-    await one.ready()
-    clients = await Arrivals.open(one.port, BODY, one.headers, streams=streams, frames=FRAMES)
+async def _run_round(contestant: Contestant, streams: int, fault: str, timeout_s: float) -> dict[str, Any]:
+    await contestant.ready()
+    clients = await Arrivals.open(contestant.port, BODY, contestant.headers, streams=streams, frames=FRAMES)
     try:
-        pids = await one.target()
+        pids = await contestant.target()
         fault_at = time.monotonic()
         for pid in pids:
             os.kill(pid, SIGNALS[fault])
-        seen = await clients.after_fault(fault_at, timeout_s)
+        arrivals = await clients.after_fault(fault_at, timeout_s)
     finally:
         await clients.close()
-    one.bury()
-    gaps = [gap for stream in seen if (gap := pause(stream["times"], fault_at)) is not None]
+    contestant.kill_victim()
+    gaps = [gap for stream in arrivals if (gap := pause(stream["times"], fault_at)) is not None]
     return {
         "gap_ms": round(statistics.median(gaps) * 1000.0, 1) if gaps else None,
         "worst_ms": round(max(gaps) * 1000.0, 1) if gaps else None,
-        "never": len(seen) - len(gaps),
-        "cut": sum(stream["cut"] for stream in seen),
-        "first_token_ms": round(statistics.median(s["times"][0] - s["sent"] for s in seen) * 1000.0, 1),
+        "never": len(arrivals) - len(gaps),
+        "cut": sum(stream["cut"] for stream in arrivals),
+        "first_token_ms": round(statistics.median(s["times"][0] - s["sent"] for s in arrivals) * 1000.0, 1),
     }
 
 
-def _summary(turns: list[dict[str, Any]]) -> dict[str, Any]:
+def _summary(rounds: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the median of the rounds' median gaps. `never` counts streams that did not resume in time."""
-    gaps = [turn["gap_ms"] for turn in turns if turn["gap_ms"] is not None]
+    gaps = [figures["gap_ms"] for figures in rounds if figures["gap_ms"] is not None]
     return {
         "median_gap_ms": round(statistics.median(gaps), 1) if gaps else None,
-        "gaps_ms": [turn["gap_ms"] for turn in turns],
-        "worst_ms": max((turn["worst_ms"] for turn in turns if turn["worst_ms"] is not None), default=None),
-        "never": sum(turn["never"] for turn in turns),
-        "cut": sum(turn["cut"] for turn in turns),
-        "first_token_ms": round(statistics.median(turn["first_token_ms"] for turn in turns), 1),
+        "gaps_ms": [figures["gap_ms"] for figures in rounds],
+        "worst_ms": max((figures["worst_ms"] for figures in rounds if figures["worst_ms"] is not None), default=None),
+        "never": sum(figures["never"] for figures in rounds),
+        "cut": sum(figures["cut"] for figures in rounds),
+        "first_token_ms": round(statistics.median(figures["first_token_ms"] for figures in rounds), 1),
     }
 
 
 def _ratios(results: dict[str, Any]) -> dict[str, float]:
     """Divide infctl's gaps by Dynamo's, omitting cases in which either never resumed."""
-    found = {}
-    for key, theirs in results.items():
+    ratios = {}
+    for key, peer in results.items():
         case, _, name = key.rpartition(".")
-        ours = results[f"{case}.infctl"]["median_gap_ms"]
-        if name != "infctl" and ours is not None and theirs["median_gap_ms"]:
-            found[f"{name}.gap.{case}"] = round(ours / theirs["median_gap_ms"], 2)
-    return found
+        infctl_gap = results[f"{case}.infctl"]["median_gap_ms"]
+        if name != "infctl" and infctl_gap is not None and peer["median_gap_ms"]:
+            ratios[f"{name}.gap.{case}"] = round(infctl_gap / peer["median_gap_ms"], 2)
+    return ratios

@@ -92,14 +92,14 @@ class Outcome:
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     options = dict(pairwise(args))
-    talk = chats(8, 2) if quick else chats(40, 8)
-    workloads = {"a": Workload(talk), "b": Workload(hot_prefix(25 if quick else 200))}
+    chat_requests = chats(8, 2) if quick else chats(40, 8)
+    workloads = {"a": Workload(chat_requests), "b": Workload(hot_prefix(25 if quick else 200))}
     if "--trace" in options:
         workloads["c"] = Workload(trace(Path(options["--trace"]), 40 if quick else 550), cache=32_000)
-    workloads["d"] = Workload(talk, routers=2, kill=True)
+    workloads["d"] = Workload(chat_requests, routers=2, kill=True)
     workloads["e"] = batch_flood(3 if quick else 10)
     workloads["f"] = key_flood(4 if quick else 10)
-    workloads["g"] = Workload(talk, slowdown=5.0)
+    workloads["g"] = Workload(chat_requests, slowdown=5.0)
     workloads["h"] = long_prompts(4 if quick else 14)
     letters = options.get("--only", "a" if quick else "abcdefghs").replace("none", "")
     rivals = [name for name in PEERS if not peers.absent(name)]
@@ -110,7 +110,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             continue
         names = ["infctl", *rivals, *{"b": ["least-loaded"], "e": [DIRECT]}.get(letter, [])]
         outcomes = {name: await _measure(name, workload) for name in names}
-        results[letter] = {name: _summary(workload, found) for name, found in outcomes.items()}
+        results[letter] = {name: _summary(workload, measured) for name, measured in outcomes.items()}
         if letter in "efgh":
             verdicts += _judge_contention(letter, workload, outcomes, rivals)
             continue
@@ -235,10 +235,10 @@ async def _measure(name: str, workload: Workload) -> list[Outcome]:
         ):
             if workload.kill:
                 asyncio.get_running_loop().call_later(workload.requests[-1].at / 2, _kill, victim)
-            chance = random.Random(4)
+            rng = random.Random(4)
             calls = []
             for request, prompt, next_url in zip(workload.requests, prompts, cycle(urls)):
-                url = next_url if name == DIRECT else chance.choice(urls)
+                url = next_url if name == DIRECT else rng.choice(urls)
                 calls.append(_send(http, url, request.key if is_infctl else KEY, request, prompt))
             outcomes = await asyncio.gather(*calls)
     sys.stderr.write(f"{name}: {_summary(workload, outcomes)}\n")
@@ -360,7 +360,7 @@ def _summary(workload: Workload, outcomes: list[Outcome]) -> dict[str, float]:
     totals = [outcome.total_ms for outcome in measured if outcome.total_ms is not None]
     tokens = SEGMENT * sum(len(request.segments) for request in workload.requests)
     return {
-        "cached": round(sum(one.cached for one in outcomes) / tokens, 3),
+        "cached": round(sum(outcome.cached for outcome in outcomes) / tokens, 3),
         **{f"ttft_{name}": round(statistic(times), 1) for name, statistic in STATISTICS.items() if times},
         **({"total_p90": round(quantile(totals, 0.9), 1)} if totals else {}),
         "tokens_per_s": round(_throughput(outcomes)),
@@ -390,9 +390,9 @@ def _compare(
 
         return figure("infctl") / min(map(figure, others))
 
-    chance = random.Random(5)
+    rng = random.Random(5)
     users = list(by_user.values())
-    resampled = [ratio(chance.choices(users, k=len(users))) for _ in range(200)]
+    resampled = [ratio(rng.choices(users, k=len(users))) for _ in range(200)]
     low = quantile(resampled, 0.05)
     high = quantile(resampled, 0.95)
     what = f"({letter}) {statistic} {LATENCIES[latency]} over {'the better peer' if others[0] in PEERS else others[0]}"

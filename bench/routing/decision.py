@@ -44,7 +44,7 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             assert prompt.choice(route.speaker).group == "g50"
             return (time.thread_time() - began) * 1000.0
 
-        found = {}
+        ms_by_length = {}
         for length in LENGTHS:
             ids = random.Random(length).choices(range(128_000), k=length)
             for launch, (replica,) in table.prefixes.items():
@@ -54,5 +54,5 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             stream = SimpleNamespace(
                 job=job, tokens=[], context=gateway.context, caller=RequestContext(), target_group=""
             )
-            found[length] = [statistics.median(decide(stream) for _ in range(rounds)) for _ in range(9)]
-        return found
+            ms_by_length[length] = [statistics.median(decide(stream) for _ in range(rounds)) for _ in range(9)]
+        return ms_by_length

@@ -11,7 +11,7 @@ from pathlib import Path
 SEGMENT = 32  # tokens; a block of 512 in the trace is scaled down to this
 TRACE_SCALE = 512 // SEGMENT
 TRACE_RATE = 25.0  # requests per second
-LONGEST = 120  # segments
+MAX_SEGMENTS = 120  # segments
 KEY = "bench"
 FLOOD_KEY = "flood"
 
@@ -51,38 +51,38 @@ def _segments(name: object, tokens: int) -> tuple[str, ...]:
 
 def chats(users: int, turns: int) -> list[Request]:
     """Chats that begin with 640 tokens and add 128 a turn, about every two seconds."""
-    chance = random.Random(1)
-    made = []
+    rng = random.Random(1)
+    requests = []
     for user in range(users):
-        at = chance.uniform(0, 2)
+        at = rng.uniform(0, 2)
         for turn in range(turns):
-            made.append(Request(at, user, _segments(user, 640 + 128 * turn), 16))
-            at += chance.uniform(1.3, 2.3)
-    return sorted(made, key=lambda request: request.at)
+            requests.append(Request(at, user, _segments(user, 640 + 128 * turn), 16))
+            at += rng.uniform(1.3, 2.3)
+    return sorted(requests, key=lambda request: request.at)
 
 
 def hot_prefix(count: int) -> list[Request]:
     """25 requests a second that share 1,024 tokens and add 64."""
-    chance = random.Random(2)
+    rng = random.Random(2)
     at = 0.0
     return [
-        Request(at := at + chance.expovariate(25), user, _segments("hot", 1024) + _segments(user, 64), 16)
+        Request(at := at + rng.expovariate(25), user, _segments("hot", 1024) + _segments(user, 64), 16)
         for user in range(count)
     ]
 
 
 def _short_requests(per_second: float, seconds: float, priority: str = "standard") -> list[Request]:
     """Unrelated prompts of 64 tokens, from the second second on."""
-    chance = random.Random(6)
-    times = sorted(chance.uniform(1, seconds) for _ in range(round(per_second * (seconds - 1))))
+    rng = random.Random(6)
+    times = sorted(rng.uniform(1, seconds) for _ in range(round(per_second * (seconds - 1))))
     return [Request(at, user, _segments(user, 64), 40, priority=priority) for user, at in enumerate(times)]
 
 
 def flood(times: list[float], priority: str = "standard", key: str = KEY) -> list[Request]:
     """Background requests for 40 to 120 tokens, which take a simulated engine two seconds on average."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     return [
-        Request(at, -1, _segments(f"flood{number}", 32), chance.randint(40, 120), True, priority, key)
+        Request(at, -1, _segments(f"flood{number}", 32), rng.randint(40, 120), True, priority, key)
         for number, at in enumerate(times)
     ]
 
@@ -107,20 +107,20 @@ def long_prompts(seconds: int) -> Workload:
 
 def trace(file: Path, count: int) -> list[Request]:
     """The first requests of a Mooncake trace, in their order, with Poisson arrivals: its timestamps come in ticks."""
-    chance = random.Random(3)
+    rng = random.Random(3)
     at = 0.0
-    made = []
+    requests = []
     try:
         lines = [line for line in file.read_text(encoding="utf-8-sig").splitlines() if line.strip()]
         for user, line in enumerate(map(json.loads, lines[:count])):
-            at += chance.expovariate(TRACE_RATE)
-            segments = tuple(map(str, line["hash_ids"][:LONGEST]))
-            made.append(Request(at, user, segments, max(1, line["output_length"] // TRACE_SCALE // 2)))
+            at += rng.expovariate(TRACE_RATE)
+            segments = tuple(map(str, line["hash_ids"][:MAX_SEGMENTS]))
+            requests.append(Request(at, user, segments, max(1, line["output_length"] // TRACE_SCALE // 2)))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SystemExit(f"--trace {file}: expected JSON lines with hash_ids and output_length: {error!r}") from None
-    if not made:
+    if not requests:
         raise SystemExit(f"--trace {file}: the file is empty")
-    return made
+    return requests
 
 
 def text(request: Request, words: list[str]) -> str:

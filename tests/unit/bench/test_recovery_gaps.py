@@ -2,32 +2,32 @@
 
 import pytest
 
-from bench.recovery.arrivals import MORE, pause
-from bench.recovery.curve import Replay, curve, drawn
+from bench.recovery.arrivals import RESUMED_FRAMES, pause
+from bench.recovery.curve import Replay, curve, draw_chart
 
 
 def steps(first, step, count):
     return [first + n * step for n in range(count)]
 
 
-def test_a_pause_is_what_is_longer_than_the_streams_usual_step():
+def test_pause_excludes_usual_step():
     before = steps(0.0, 0.02, 50)
-    after = steps(1.5, 0.02, MORE)
+    after = steps(1.5, 0.02, RESUMED_FRAMES)
     assert pause([*before, *after], fault_at=0.99) == pytest.approx(1.5 - 0.98 - 0.02)
 
 
-def test_what_was_under_way_still_arrives_and_the_pause_begins_behind_it():
+def test_pause_starts_after_frames_in_flight():
     before = steps(0.0, 0.02, 50)
-    after = steps(1.5, 0.02, MORE)
+    after = steps(1.5, 0.02, RESUMED_FRAMES)
     assert pause([*before, *after], fault_at=0.97) == pytest.approx(1.5 - 0.98 - 0.02)
 
 
-def test_a_later_pause_is_another_matter():
-    late = [*steps(0.0, 0.02, 50), *steps(1.1, 0.02, 5), *steps(9.0, 0.02, MORE)]
+def test_later_pause_is_ignored():
+    late = [*steps(0.0, 0.02, 50), *steps(1.1, 0.02, 5), *steps(9.0, 0.02, RESUMED_FRAMES)]
     assert pause(late, fault_at=0.985) == pytest.approx(1.1 - 0.98 - 0.02)
 
 
-def test_a_stream_that_only_got_what_was_under_way_never_went_on():
+def test_unresumed_stream_has_no_pause():
     assert pause(steps(0.0, 0.02, 50), fault_at=0.95) is None
 
 
@@ -38,8 +38,8 @@ def test_the_curve_ends_with_all_streams_back_and_nothing_in_prefill():
     assert [point.back for point in points] == [0, 1, 2, 2, 3]
     assert [point.waiting for point in points] == [3, 1, 0, 0, 0]
     assert [point.prefill_tokens for point in points] == [0, 200, 400, 400, 0]
-    assert len(drawn(points)) == 6
+    assert len(draw_chart(points)) == 6
 
 
-def test_a_curve_of_nothing_is_drawn_all_the_same():
-    assert drawn(curve([]))
+def test_empty_curve_is_drawn():
+    assert draw_chart(curve([]))

@@ -3,7 +3,7 @@
 import pytest
 
 from bench import targets
-from bench.gateway import overhead as gateway
+from bench.gateway import overhead
 from bench.harness.verdict import interval, judge, lines
 
 
@@ -13,7 +13,7 @@ def test_the_interval_is_that_of_the_sign_test(count, ranks):
 
 
 @pytest.mark.parametrize(
-    ("turns", "said"),
+    ("turns", "expected"),
     [
         ([0.9] * 5, "met"),
         ([0.9] * 4 + [1.1], "met, within the noise"),
@@ -21,19 +21,22 @@ def test_the_interval_is_that_of_the_sign_test(count, ranks):
         ([1.4], "missed"),
     ],
 )
-def test_the_median_decides_and_doubt_is_told(turns, said):
+def test_median_decides_and_noise_is_noted(turns, expected):
     _, line, absent = lines({"verdicts": [judge("CPU", turns, 1.0)], "versions": {"smg": "absent: why"}})
-    assert line.endswith(f"  {said}") and absent == "smg: absent: why"
+    assert line.endswith(f"  {expected}") and absent == "smg: absent: why"
 
 
-def test_ours_is_held_against_theirs_of_the_same_turn():
+def test_routers_are_compared_within_a_round():
     def turns(*figures):
-        return [{"cpu_us": {"proxy": one}, "ttft_p50_ms": one} for one in figures]
+        return [{"cpu_us": {"proxy": figure}, "ttft_p50_ms": figure} for figure in figures]
 
-    turned = {"infctl": turns(10, 20, 30), "sglang_router": turns(20, 5, 60), "direct": turns(7, 19, 20)}
-    assert [(one["figure"], one["verdict"]) for one in gateway.verdicts(turned, 100)] == [(0.5, "met"), (3, "missed")]
+    rounds_by_name = {"infctl": turns(10, 20, 30), "sglang_router": turns(20, 5, 60), "direct": turns(7, 19, 20)}
+    assert [(verdict["figure"], verdict["verdict"]) for verdict in overhead.verdicts(rounds_by_name, 100)] == [
+        (0.5, "met"),
+        (3, "missed"),
+    ]
 
 
-def test_a_stream_that_never_went_on_is_a_miss():
-    (found,) = targets.of_recovery({"freeze.20.infctl": {"never": 1, "cut": 0, "worst_ms": 2000}}, {})
-    assert found["verdict"] == "missed"
+def test_unresumed_stream_misses_target():
+    (verdict,) = targets.judge_recovery({"freeze.20.infctl": {"never": 1, "cut": 0, "worst_ms": 2000}}, {})
+    assert verdict["verdict"] == "missed"
