@@ -121,7 +121,8 @@ async def _measure_latency(folder: Path, size: Size, life: float, seconds: float
                 await _read_updates(watchers)
                 revision = (await store.status()).revision
                 await asyncio.sleep(seconds)
-                updates, transactions = await _read_updates(watchers), (await store.status()).revision - revision
+                updates = await _read_updates(watchers)
+                transactions = (await store.status()).revision - revision
         finally:
             await _kill(cluster)
     figures: dict[str, Any] = {kind: spread(report["late_ms"]) for kind, report in updates.items()}

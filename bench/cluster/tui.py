@@ -32,7 +32,8 @@ from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 
-MAX_TXN_PUTS, MAX_TXN_BYTES = 100, 500_000  # limits per transaction
+MAX_TXN_PUTS = 100
+MAX_TXN_BYTES = 500_000
 LARGE = Size()
 SMALL = Size(nodes=3, streams=6, gateways=1, events=4)
 COLUMNS = 200

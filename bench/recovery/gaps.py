@@ -120,7 +120,8 @@ async def measure_fault(running: ClusterAddresses, streams: int, signum: signal.
         client = await start_clients(running, streams, tokens, "a", [tokens // 3])
         assert client.stdout is not None
         await asyncio.wait_for(client.stdout.readline(), 60)
-        fault_at, fault_ms = time.monotonic(), time.time() * 1000.0
+        fault_at = time.monotonic()
+        fault_ms = time.time() * 1000.0
         os.kill(rank.pid, signum)
         faulted = json.loads(await asyncio.wait_for(client.stdout.readline(), 120))
         await client.wait()

@@ -74,7 +74,8 @@ async def _measure_kill(cluster: Cluster, streams: int) -> dict[str, Any]:
     )
     try:
         victim = (await cluster.tree("a"))[0].pid
-        fault_at, fault_ms = time.monotonic(), time.time() * 1000.0
+        fault_at = time.monotonic()
+        fault_ms = time.time() * 1000.0
         os.kill(victim, signal.SIGKILL)
         streams_by_group = dict(
             zip(counts, await asyncio.gather(*(client.after_fault(fault_at, 90.0) for client in clients)), strict=True)

@@ -27,7 +27,8 @@ from bench.recovery.dynamo import Dynamo
 from infctl.store.records import EndpointRecord
 from tests.support.clusters.cluster import Cluster, running
 
-STEP, PREFILL = 0.02, 0.005  # seconds
+STEP = 0.02  # seconds
+PREFILL = 0.005
 FRAMES = 50  # per stream before the fault
 SIM = (f"--sim-decode-seconds={STEP}", f"--sim-first-token-seconds={PREFILL}", "--sim-prefill-rate=1e7",
        "--max-total-tokens=10000000")  # fmt: skip

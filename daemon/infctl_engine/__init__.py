@@ -38,11 +38,11 @@ def install() -> None:
 
     startup.keep_precompiled_headers()
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
-    hooks = replay.HOOKS | (
-        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS | kv_running.HOOKS
-        if since_1_0
-        else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
-    )
+    hooks = dict(replay.HOOKS)
+    if since_1_0:
+        hooks |= penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS | kv_running.HOOKS
+    else:
+        hooks |= penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     hooks |= startup.HOOKS
     hooks["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in hooks.items():

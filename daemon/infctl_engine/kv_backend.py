@@ -73,7 +73,8 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
             page = torch.frombuffer(data, dtype=dummy_page.dtype) if data.nbytes else dummy_page
             pool.set_from_flat_data_page(int(indices[index * span]), page)
 
-        loaded = self._tier.load(self._keys(name, keys), dummy_page.nbytes, span * (name == _KV), copy_page)
+        tokens = span if name == _KV else 0  # so that other pools do not count them again
+        loaded = self._tier.load(self._keys(name, keys), dummy_page.nbytes, tokens, copy_page)
         return [index < loaded for index in range(len(keys))]
 
     def _save(self, name: str, pool: Any, keys: list[str], indices: Any, info: Any) -> list[bool]:
@@ -83,7 +84,8 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
             return memoryview(pool.get_data_page(int(indices[index * span])).contiguous().view(torch.uint8).numpy())
 
         parent_keys = self._keys(name, info.prefix_keys[-1:]) if info and info.prefix_keys else []
-        saved = self._tier.save(self._keys(name, keys), next(iter(parent_keys), None), span * (name == _KV), data)
+        tokens = span if name == _KV else 0
+        saved = self._tier.save(self._keys(name, keys), next(iter(parent_keys), None), tokens, data)
         return [index < saved for index in range(len(keys))]
 
     def prefilled(self, rid: str, last_key: str) -> None:

@@ -25,7 +25,8 @@ from typing import Any
 from infctl_engine import kv_blocks as blocks
 
 ABANDONED_SECONDS = 30.0  # seconds after which an unfinished write is an orphan, whatever became of its launch
-EVICT_ABOVE, EVICT_TO = 0.9, 0.8  # shares of the size limit
+EVICT_ABOVE = 0.9  # shares of the size limit
+EVICT_TO = 0.8
 _FAN_OUT = re.compile(r"[0-9a-f]{2}")
 
 
@@ -92,7 +93,8 @@ def _list_published(folder: Path) -> tuple[list[_Copy], list[Path]]:
 
 def _is_orphan(staged: _Copy, order: Order) -> bool:
     group = staged.launch.rpartition("-")[0]
-    return order.launches.get(group, staged.launch) != staged.launch or staged.used_at < time.time() - ABANDONED_SECONDS
+    is_launch_dead = order.launches.get(group, staged.launch) != staged.launch
+    return is_launch_dead or staged.used_at < time.time() - ABANDONED_SECONDS
 
 
 def _sort_by_last_use(copies: list[_Copy]) -> list[tuple[float, _Copy]]:
@@ -109,10 +111,8 @@ def _sort_by_last_use(copies: list[_Copy]) -> list[tuple[float, _Copy]]:
         parent_rank = sort_keys.get(name, (0.0, 0))[1]
         for depth, link in enumerate(reversed(chain), start=1):
             sort_keys[link] = copy.used_at, parent_rank - depth
-    return [
-        (sort_keys[copy.path.parent.name][0], copy)
-        for copy in sorted(copies, key=lambda copy: sort_keys[copy.path.parent.name])
-    ]
+    ordered = sorted(copies, key=lambda copy: sort_keys[copy.path.parent.name])
+    return [(sort_keys[copy.path.parent.name][0], copy) for copy in ordered]
 
 
 def _is_bad(copy: _Copy) -> bool:
@@ -232,5 +232,5 @@ if __name__ == "__main__":
         _become_owner(stdin_order)
         json.dump(sweep(stdin_order), sys.stdout)
     except OSError as error:
-        hint = " (under systemd, add it to infctl-noded's ReadWritePaths)" * (error.errno == errno.EROFS)
+        hint = " (under systemd, add it to infctl-noded's ReadWritePaths)" if error.errno == errno.EROFS else ""
         sys.exit(f"{error.filename}: {error.strerror}{hint}" if error.filename else str(error))

@@ -151,7 +151,8 @@ class Tier:
                     if rate and tokens and elapsed > max(loaded, _THREADS) * tokens / rate:
                         self._reads.pause()
                         raise _Slow("loading is slower than computing")
-        tokens *= self._is_first_rank
+        if not self._is_first_rank:
+            tokens = 0
         self._count(reused=loaded * tokens, recomputed=(len(keys) - loaded) * tokens)
         self._report(COUNTS, self.counts)
         return loaded
@@ -171,7 +172,7 @@ class Tier:
                 try:
                     for written in self._writes.run(jobs(self._writes.call(self._measure_room))):
                         saved += 1
-                        self._count(written=tokens * self._is_first_rank * written)
+                        self._count(written=tokens if written and self._is_first_rank else 0)
                 finally:
                     given_up.set()  # the engine may now reuse the memory that late writes still read
             self._report(COUNTS, self.counts)
@@ -225,7 +226,8 @@ class Tier:
         blocks.check_private(self._folder)
         try:
             usage = json.loads((self._folder / blocks.USAGE).read_bytes())
-            swept_at, used = float(usage["swept_at"]), int(usage["bytes"])
+            swept_at = float(usage["swept_at"])
+            used = int(usage["bytes"])
         except (FileNotFoundError, ValueError, LookupError, TypeError):
             swept_at = 0.0
             used = 0
@@ -249,7 +251,12 @@ class Tier:
         try:
             yield
         except Exception as error:
-            reason = "slow" if isinstance(error, _Slow) else "full" if isinstance(error, _Full) else "unavailable"
+            if isinstance(error, _Slow):
+                reason = "slow"
+            elif isinstance(error, _Full):
+                reason = "full"
+            else:
+                reason = "unavailable"
             self._count(**{reason: 1})
             self._report(COUNTS, self.counts)
             if time.monotonic() > self._logged_at + PAUSE:

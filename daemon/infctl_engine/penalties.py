@@ -17,7 +17,8 @@ def reset_history(original: Original, pool: Any, reqs: Any, *args: Any, **kwargs
                 continue
             pool.pending_init[index][:0] = carried(req)
             # The history also counts towards min_new_tokens, from which the gateway has already subtracted it.
-            if (min_new_tokens := req.sampling_params.min_new_tokens) and (params := pool.pending_params.get(index)):
+            min_new_tokens = req.sampling_params.min_new_tokens
+            if min_new_tokens and (params := pool.pending_params.get(index)):
                 pool.pending_params[index] = params._replace(min_new_tokens=min_new_tokens + len(carried(req)))
     return result
 

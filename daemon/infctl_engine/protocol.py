@@ -123,7 +123,9 @@ def steps_of(deltas: Sequence[TokenDeltas], *, joined: bool = False) -> list[int
     if joined:
         runs = [(kind, list(run)) for kind, run in groupby(ends, key=lambda end: _plain_kind(deltas[end - 1]))]
         # The first and last step of a run stay apart, because they may hold a marker.
-        ends = [end for kind, run in runs for end in (run[:-2:MAX_JOINED_STEPS] + run[-2:] if kind else run)]
+        ends = []
+        for kind, run in runs:
+            ends += (run[:-2:MAX_JOINED_STEPS] + run[-2:]) if kind else run
     return [end - start for start, end in pairwise([0, *ends])]
 
 

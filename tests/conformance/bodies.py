@@ -11,7 +11,10 @@ SMALLEST = {
     COMPLETION: {"model": "tiny", "prompt": "the worker sends", "temperature": 0, "max_tokens": 4},
     GENERATE: {"text": "the worker sends", "sampling_params": {"temperature": 0, "max_new_tokens": 4}},
 }
-END, LETTER_A, HALF_A_CHARACTER = 1, 71, 179  # token ids of the tiny model
+# token ids of the tiny model
+END = 1
+LETTER_A = 71
+HALF_A_CHARACTER = 179
 SCHEMA = {"enum": ["a"]}
 LOOK = {"name": "look", "parameters": {"type": "object", "properties": {}}}
 CALL = {"id": "c1", "type": "function", "function": {"name": "look", "arguments": "{}"}}

@@ -49,7 +49,8 @@ async def test_a_pause_holds_streams_open_and_silent(engine: Engine, mode: str):
         observed["answer"] = answer.json()
         stamp = (await wait_for_stall(engine))["timestamp"]
         before = len(frames)
-        observed["ready"], observed["ping"] = await status(engine, "/ready"), await status(engine, "/ping")
+        observed["ready"] = await status(engine, "/ready")
+        observed["ping"] = await status(engine, "/ping")
         waiting = asyncio.create_task(stream(engine, body(max_new=2)))
         await asyncio.sleep(SILENCE)
         observed["new call"] = waiting.done()

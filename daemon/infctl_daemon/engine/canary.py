@@ -57,7 +57,8 @@ def _short_hash(value: object) -> str:
 
 def arithmetic(spec: GroupSpec) -> str:
     """Return a hash of the template's settings that may change correct output; "" for a hand-written group."""
-    settings = [value_of(spec.engine_args, flag) for flag in _ARITHMETIC], spec.tp, spec.ep, spec.deterministic
+    flag_values = [value_of(spec.engine_args, flag) for flag in _ARITHMETIC]
+    settings = (flag_values, spec.tp, spec.ep, spec.deterministic)
     return _short_hash(settings) if spec.template_hash else ""
 
 

@@ -125,11 +125,11 @@ class CapabilityCheck:
         try:
             async with asyncio.timeout(min(seconds, DEADLINE)):
                 for name, probe, step in planned_probes:
-                    if (
-                        problem := "an earlier launch failed during warm-up"
-                        if step in unsafe
-                        else await _run_probe(probe)
-                    ):
+                    if step in unsafe:
+                        problem = "an earlier launch failed during warm-up"
+                    else:
+                        problem = await _run_probe(probe)
+                    if problem:
                         problems.append(f"{name}: {problem}")
                     else:
                         proved.append(name)

@@ -117,7 +117,8 @@ class EngineClient:
                 async with self._session.request(
                     method, self.url + path, json=body, headers=self._headers, timeout=limit, ssl=self._tls or True
                 ) as response:
-                    status, raw = response.status, await response.read()
+                    status = response.status
+                    raw = await response.read()
         except TimeoutError:
             raise NotReady(f"{path}: no response within {timeout:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
@@ -188,11 +189,11 @@ class EngineClient:
             raise NotReady(f"/v1/loads: status {status}")
         ranks = [rank for rank in loads if isinstance(rank, dict)]
         return SchedulerLoads(
-            tuple(float(rank.get("timestamp") or 0.0) for rank in ranks),
-            sum(int(rank.get("num_running_reqs") or 0) for rank in ranks),
-            sum(int(rank.get("num_waiting_reqs") or 0) for rank in ranks),
-            sum(int(rank.get("num_prealloc_ready_tokens") or 0) for rank in ranks),
-            sum(map(_count_work, ranks)),
+            stamps=tuple(float(rank.get("timestamp") or 0.0) for rank in ranks),
+            running=sum(int(rank.get("num_running_reqs") or 0) for rank in ranks),
+            waiting=sum(int(rank.get("num_waiting_reqs") or 0) for rank in ranks),
+            unplaced=sum(int(rank.get("num_prealloc_ready_tokens") or 0) for rank in ranks),
+            work=sum(map(_count_work, ranks)),
         )
 
     async def version(self, timeout: float = 0.5) -> str:
@@ -279,12 +280,12 @@ class EngineClient:
             raise Rejected("/generate: no output_ids")
         receipt = meta.get("infctl_ack")
         return GenerateResult(
-            tuple(int(i) for i in ids),
-            str(data.get("text", "")),
-            str(meta.get("weight_version", "")),
-            str(finish.get("type", "")) if isinstance(finish, dict) else "",
-            receipt[0] if isinstance(receipt, list) and receipt else None,
-            read_top_logprobs(meta),
+            ids=tuple(int(token) for token in ids),
+            text=str(data.get("text", "")),
+            weight_version=str(meta.get("weight_version", "")),
+            finish=str(finish.get("type", "")) if isinstance(finish, dict) else "",
+            receipt=receipt[0] if isinstance(receipt, list) and receipt else None,
+            top_logprobs=read_top_logprobs(meta),
         )
 
 

@@ -53,7 +53,8 @@ def _digest(path: Path, sampled: bool, _version: tuple[int, ...]) -> str:
         fd = file.fileno()
         size = os.fstat(fd).st_size
         _advise(fd, [(0, 0)], os.POSIX_FADV_RANDOM)  # else each sample pulls in megabytes on a network file system
-        spans = (path.suffix == ".safetensors" and _tensor_spans(fd, size)) or list(_blind_spans(size))
+        tensor_spans = _tensor_spans(fd, size) if path.suffix == ".safetensors" else []
+        spans = tensor_spans or list(_blind_spans(size))
         digest = hashlib.sha256(str(size).encode())
         for first in range(0, len(spans), READ_AHEAD):
             batch = spans[first : first + READ_AHEAD]
@@ -91,7 +92,8 @@ def _tensor_spans(fd: int, size: int) -> list[Span]:
     for entry in filter(None, entries.values()):
         start, end = (min(data_start + max(offset, 0), size) for offset in entry.data_offsets)
         # Embeddings often begin and end with unused rows, so a tensor of some size is also sampled inside.
-        inner_samples = max((end - start) // TENSOR_STRIDE, end - start >= BLIND_STRIDE)
+        min_samples = 1 if end - start >= BLIND_STRIDE else 0
+        inner_samples = max((end - start) // TENSOR_STRIDE, min_samples)
         points.update(start + (end - start) * i // (inner_samples + 1) for i in range(inner_samples + 1))
     # A sample around a boundary covers the end of one tensor and the start of the next.
     return [(0, data_start), *((max(0, point - SAMPLE_BYTES // 2), SAMPLE_BYTES) for point in sorted(points))]
@@ -128,12 +130,15 @@ def content_at(path: Path, since: float, load_format: str = "") -> str:
     cannot be read. Blocking."""
     try:
         if path.is_dir():
-            digest, files = content_revision(path, load_format), sum(_content_files(path, load_format), [path])
+            digest = content_revision(path, load_format)
+            settings, weights = _content_files(path, load_format)
+            files = [path, *settings, *weights]
         else:
             digest = file_digest(path)
             files = [path]
         files += [parent for parent in path.parents if parent.is_symlink()]
-        return digest if all(max(file.stat().st_ctime, file.lstat().st_ctime) <= since for file in files) else ""
+        is_unchanged = all(max(file.stat().st_ctime, file.lstat().st_ctime) <= since for file in files)
+        return digest if is_unchanged else ""
     except OSError:
         return ""
 

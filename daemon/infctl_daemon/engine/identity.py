@@ -69,9 +69,9 @@ class ModelIdentity:
     def is_named(self, stated: str) -> bool:
         """Check a revision as an operator wrote it: empty, the label, or the beginning of either digest."""
         revisions = (self.published, self.legacy)
-        return stated in ("", *revisions) or (
-            not _is_label(stated) and any(revision.startswith(stated) for revision in revisions)
-        )
+        if stated in ("", *revisions):
+            return True
+        return not _is_label(stated) and any(revision.startswith(stated) for revision in revisions)
 
 
 def _is_label(stated: str) -> bool:

@@ -119,7 +119,9 @@ async def record_vote(
         recorded_by = writer
         recorded_at = now_text()
         if previous and tuple(previous.output_ids) == verdict.answers.ids:
-            recorded_by, recorded_at = previous.recorded_by, previous.recorded_at  # the answer is unchanged
+            # the answer is unchanged
+            recorded_by = previous.recorded_by
+            recorded_at = previous.recorded_at
         entry = to_record(verdict.answers, request, recorded_by, recorded_at)
         record = replace(entry, revisions=_put_first(entry, entries)[:MAX_ANSWERS])
         value = stored.encode(record) if stored is not None else encode(record)

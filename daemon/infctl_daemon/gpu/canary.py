@@ -93,17 +93,17 @@ async def run_level2(
     worst = max(results, key=lambda result: _SEVERITY[result.answer])
     failures = [result for result in results if result.answer is not CheckResult.OK]
     return CanaryResult(
-        2,
-        worst.answer,
-        "; ".join(f"{result.gpus[0]}: {result.why}" if len(gpus) > 1 else result.why for result in failures),
-        round((time.monotonic() - began) * 1000.0, 1),
-        gpus,
-        tuple(gpu for result in results for gpu in result.bad),
-        tuple(name for result in results for name in result.devices),
-        "; ".join(result.stuck for result in results if result.stuck),
-        tuple(ident for result in results for ident in result.left),
-        any(result.needs_torch for result in results),
-        worst.ambiguous and all(result.ambiguous for result in results if result.bad),
+        level=2,
+        answer=worst.answer,
+        why="; ".join(f"{result.gpus[0]}: {result.why}" if len(gpus) > 1 else result.why for result in failures),
+        took_ms=round((time.monotonic() - began) * 1000.0, 1),
+        gpus=gpus,
+        bad=tuple(gpu for result in results for gpu in result.bad),
+        devices=tuple(name for result in results for name in result.devices),
+        stuck="; ".join(result.stuck for result in results if result.stuck),
+        left=tuple(ident for result in results for ident in result.left),
+        needs_torch=any(result.needs_torch for result in results),
+        ambiguous=worst.ambiguous and all(result.ambiguous for result in results if result.bad),
     )
 
 
@@ -165,11 +165,22 @@ async def _run_check(
         answer = CheckResult.BAD
         why = f"its processes survived SIGKILL: {run.stuck or 'no evidence'}"
     bad = gpus if answer is CheckResult.BAD else ()
+    has_no_verdict = bool(verdict.get("crashed", not verdict))
     # NCCL also hangs where the host forbids peer-to-peer access, and mismatched libraries crash as CUDA starts
-    may_be_setup = verdict.get("crashed", not verdict) and (level == 3 or phase == "context")
-    ambiguous = answer is CheckResult.BAD and bool(may_be_setup) and not run.left
-    needs_torch = phase == "torch"
-    return CanaryResult(level, answer, why, took_ms, gpus, bad, devices, run.stuck, run.left, needs_torch, ambiguous)
+    may_be_setup = has_no_verdict and (level == 3 or phase == "context")
+    return CanaryResult(
+        level=level,
+        answer=answer,
+        why=why,
+        took_ms=took_ms,
+        gpus=gpus,
+        bad=bad,
+        devices=devices,
+        stuck=run.stuck,
+        left=run.left,
+        needs_torch=phase == "torch",
+        ambiguous=answer is CheckResult.BAD and may_be_setup and not run.left,
+    )
 
 
 def _has_imported_torch(out: bytes) -> bool:
@@ -202,14 +213,11 @@ def _judge(
     devices = tuple(str(name)[:80] for name in device_names[:64]) if isinstance(device_names, list) else ()
     full_reason = " ".join(str(verdict.get("why") or "").split())
     why = full_reason if len(full_reason) <= 400 else f"{full_reason[:200]} … {full_reason[-197:]}"
+    # a timeout before it touched a device points to a slow disk, not the GPU
+    without_verdict = CheckResult.BAD if touched_device else CheckResult.UNKNOWN
     if run.late:
-        # a timeout before it touched a device points to a slow disk, not the GPU
         phase_note = f" (last seen: {phase})" if phase else ""
-        return (
-            (CheckResult.BAD if touched_device else CheckResult.UNKNOWN),
-            f"no result within {deadline:.1f} s{phase_note}",
-            devices,
-        )
+        return without_verdict, f"no result within {deadline:.1f} s{phase_note}", devices
     if verdict.get("ok") is True and run.code == 0:
         return CheckResult.OK, "", devices
     if verdict.get("ok") is False:
@@ -220,8 +228,4 @@ def _judge(
     exit_status = exit_text(run.code) if run.code is not None else "still running"
     last_lines = run.err.decode(errors="replace").strip().splitlines()[-1:]
     stderr_note = f": {' '.join(last_lines[0].split())[:200]}" if last_lines else ""
-    return (
-        (CheckResult.BAD if touched_device else CheckResult.UNKNOWN),
-        f"exited without a verdict, {exit_status}{stderr_note}",
-        devices,
-    )
+    return without_verdict, f"exited without a verdict, {exit_status}{stderr_note}", devices

@@ -243,21 +243,19 @@ def _parse_options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
     parser.add_argument("--child", type=shlex.split, default=CHILD, help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
     roots = HostRoots(args.root / "proc", args.root / "sys", args.root / "dev")
-    return (
-        DoctorOptions(
-            max(0.1, args.deadline),
-            args.kernel_log,
-            args.nvml_library,
-            args.canary,
-            args.python,
-            max(0.1, args.canary_deadline),
-            args.state_dir,
-            roots,
-            args.child,
-            dict(pair.partition("=")[::2] for pair in args.env),
-        ),
-        args.json,
+    options = DoctorOptions(
+        deadline=max(0.1, args.deadline),
+        kernel_log=args.kernel_log,
+        library=args.nvml_library,
+        canary=args.canary,
+        python=args.python,
+        canary_deadline=max(0.1, args.canary_deadline),
+        state_dir=args.state_dir,
+        roots=roots,
+        child=args.child,
+        env=dict(pair.partition("=")[::2] for pair in args.env),
     )
+    return options, args.json
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -80,7 +80,8 @@ def count_lines(lines: Iterable[str], parse: Parse) -> list[LineCount]:
             if key not in counts and len(counts) >= 2 * _MAX_KEYS:
                 continue
         line_count = counts.setdefault(key, LineCount(line))
-        line_count.line, line_count.count = line, line_count.count + 1
+        line_count.line = line
+        line_count.count += 1
     return list(counts.values())
 
 
@@ -102,7 +103,7 @@ def _check(line_count: LineCount, has_recovered: bool, explain: Explain) -> Doct
     if line.kind in (LineKind.XID, LineKind.SXID):
         meaning = explain(line)
         name = f"{'SXid' if line.kind is LineKind.SXID else 'Xid'} {line.xid}"
-        message = f"{name} {times}: {meaning.name or 'not known'}" if meaning.name else f"{name} {times}"
+        message = f"{name} {times}: {meaning.name}" if meaning.name else f"{name} {times}"
         is_severe = meaning.fault_class.holds
         known = meaning.origin != "unknown"
         hint = meaning.advice

@@ -13,7 +13,8 @@ from infctl_daemon.gpu import subprocess_runner
 from infctl_daemon.proc.spawn import scrubbed_env
 
 TOOL = "nvidia-smi"
-DEADLINE, MODE_DEADLINE = 120.0, 10.0  # seconds
+DEADLINE = 120.0  # seconds
+MODE_DEADLINE = 10.0
 LONGEST = DEADLINE + 2 * MODE_DEADLINE
 
 

@@ -145,7 +145,10 @@ def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | No
         content = message.get("content")
         if isinstance(content, list):
             image = IMAGE if message.get("role") == "user" else ""
-            content = " ".join(str(p.get("text", image * ("image_url" in p))) for p in content if isinstance(p, dict))
+            texts = (
+                part.get("text", image if "image_url" in part else "") for part in content if isinstance(part, dict)
+            )
+            content = " ".join(map(str, texts))
         parts.append(f"<|{message.get('role', 'user')}|>\n{'' if content is None else content}<|end|>\n")
     if generation:
         parts.append("<|assistant|>\n")

@@ -75,9 +75,16 @@ class Main:
         if kv_transfer is not None:
             await kv_transfer.listen()
         api = HttpApi(
-            options, self.engine, self.tree.load_snapshot, self.status, vocab, tokenizer, lambda: self.faults.switches,
-            self.faults.wire_faults, kv_transfer,
-        )  # fmt: skip
+            options=options,
+            engine=self.engine,
+            load_snapshot=self.tree.load_snapshot,
+            status=self.status,
+            vocab=vocab,
+            tokenizer=tokenizer,
+            switches=lambda: self.faults.switches,
+            wire_faults=self.faults.wire_faults,
+            kv_transfer=kv_transfer,
+        )
         await self.listener.start(api.app())
         loop.add_signal_handler(signal.SIGTERM, self._terminate)
         await self._warm_up()

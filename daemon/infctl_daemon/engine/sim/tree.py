@@ -131,9 +131,8 @@ class Tree:
         time.sleep(options.import_seconds)
         peers = gather(options)
         if options.gate_port:
-            from infctl_daemon.engine.sim.ranks.launch_gate import (
-                wait_at_gate,
-            )  # other launches need no HTTP server here
+            # late, because other launches need no HTTP server here
+            from infctl_daemon.engine.sim.ranks.launch_gate import wait_at_gate
 
             wait_at_gate(options)
         _load_weights(options)

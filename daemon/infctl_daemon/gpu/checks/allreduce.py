@@ -159,7 +159,8 @@ def start_ranks(kind: str, count: int, deadline: int, folder: str) -> tuple[list
             if importing and (failed or all('"context"' in read(path) for path in output_paths)):
                 importing = False
                 emit({"phase": "context"})
-            failed_at = failed_at or (time.monotonic() if failed else 0.0)
+            if failed and not failed_at:
+                failed_at = time.monotonic()
             if failed_at and time.monotonic() - failed_at > 1.0:
                 break
             time.sleep(0.02)

@@ -134,7 +134,8 @@ class LogPipeline:
         head, separator, message = raw.partition(b";")
         try:
             level, number, stamp, _ = head.split(b",", 3)
-            seq, usec = int(number), int(stamp)
+            seq = int(number)
+            usec = int(stamp)
         except ValueError:
             seq = -1
         if not separator or not 0 <= seq < _SEQ_LIMIT or len(head) > _MAX_HEADER_BYTES:
@@ -180,7 +181,8 @@ class LogPipeline:
     def lose(self, count: int, known_gap: bool = False) -> None:
         """Count unreadable records. With `known_gap`, they will also appear as a sequence gap."""
         self.lost += count
-        self._already_lost += count if known_gap else 0
+        if known_gap:
+            self._already_lost += count
         with self._lock:
             is_due = self._aggregator.lose(count, self._mono)
             self._wake(is_due)

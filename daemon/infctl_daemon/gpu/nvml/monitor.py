@@ -128,7 +128,8 @@ class NvmlMonitor:
             while True:
                 await self._run_child()
                 self.restarts += 1
-                wait, self._backoff = self._backoff, min(self._backoff * 2, BACKOFF_MAX)
+                wait = self._backoff
+                self._backoff = min(wait * 2, BACKOFF_MAX)
                 await asyncio.sleep(wait)
                 await self._wait_for_slot()
         finally:
@@ -207,11 +208,10 @@ class NvmlMonitor:
         self._requests_answered = min(asks, self._requests_sent)
         if sample.error == 0:
             self._backoff = BACKOFF_MIN
-        until_next = (
-            max(self._interval - sample.took_ms / 1e3, 0.0) if self._requests_answered == self._requests_sent else 0.0
-        )
+        all_answered = self._requests_answered == self._requests_sent
+        until_next = max(self._interval - sample.took_ms / 1e3, 0.0) if all_answered else 0.0
         self._arm("sample", until_next + self._sample_deadline)
-        if self._queued_pcis is not None and self._requests_answered == self._requests_sent:
+        if self._queued_pcis is not None and all_answered:
             pcis = self._queued_pcis
             self._queued_pcis = None
             self.request_sample(pcis)
@@ -267,9 +267,8 @@ class NvmlMonitor:
         if child is None or child_done is None or child_done.done() or not child.gone:
             return
         if not self._exit_expected:
-            self._mark_down(
-                f"the NVML child exited: {exit_status}{': ' + child.stderr_tail[-300:] if child.stderr_tail else ''}"
-            )
+            stderr_note = f": {child.stderr_tail[-300:]}" if child.stderr_tail else ""
+            self._mark_down(f"the NVML child exited: {exit_status}{stderr_note}")
         self._finish()
 
     def _finish(self) -> None:

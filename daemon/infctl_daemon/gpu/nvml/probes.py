@@ -13,7 +13,9 @@ from typing import Any
 
 from infctl.domain.gpu.sample import NOT_SUPPORTED, MigInstance, Owner
 
-LOST, RESET_REQUIRED = 15, 16  # nvml.h: nvmlReturn_t
+# nvml.h: nvmlReturn_t
+LOST = 15
+RESET_REQUIRED = 16
 UNSUPPORTED = 3
 _NO_PERMISSION = 4
 NO_FUNCTION = 13
@@ -26,7 +28,8 @@ RARE_SECONDS = 600.0
 MAX_OWNERS = 256
 MAX_LINKS = 36
 _MAX_INSTANCES = 16
-_SENSOR_GPU, _THRESHOLD_SLOWDOWN = 0, 1  # nvml.h
+_SENSOR_GPU = 0  # nvml.h
+_THRESHOLD_SLOWDOWN = 1  # nvml.h
 
 _CODE_NAMES = {
     1: "UNINITIALIZED",
@@ -114,11 +117,13 @@ def _read_nvlinks(nv: Any, gpu: Any) -> tuple[int, int]:
         try:
             state = call(nv, lambda link=link: nv.nvmlDeviceGetNvLinkState(gpu, link))  # type: ignore[misc]
         except NvmlCallError as error:
-            if error.code in (_INVALID_ARGUMENT, UNSUPPORTED) and (count or error.code == _INVALID_ARGUMENT):
+            is_past_last_link = error.code == _INVALID_ARGUMENT or (error.code == UNSUPPORTED and count > 0)
+            if is_past_last_link:
                 break
             raise
-        count = count + 1
-        up = up + bool(state)
+        count += 1
+        if state:
+            up += 1
     return count, up
 
 

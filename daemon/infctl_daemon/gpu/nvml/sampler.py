@@ -17,10 +17,12 @@ from infctl_daemon.gpu.nvml.device import GpuReader
 from infctl_daemon.gpu.nvml.probes import LOST, RESET_REQUIRED, NvmlCallError, call, code_name
 
 MAX_GPUS = 256
-RETRY, RETRY_MAX = 1.0, 60.0  # backoff in seconds for reopening a lost GPU
+RETRY = 1.0  # backoff in seconds for reopening a lost GPU
+RETRY_MAX = 60.0
 MAX_QUIET = 3600.0
 NEEDS_NEW_PROCESS = (1, 9, 12, 13, 18)  # not initialised, no driver, no library, no such call, version mismatch
-_UNKNOWN, _MAX_UNKNOWN = 999, 3  # this many unknown errors in a row suggest a problem in this process
+_UNKNOWN = 999
+_MAX_UNKNOWN = 3  # this many unknown errors in a row suggest a problem in this process
 
 
 @dataclass(slots=True)
@@ -54,7 +56,8 @@ class GpuSlot:
                 return self.empty_sample()
         assert self.reader is not None
         sample = self.reader.sample(now, full=full)
-        self.uuid, self.name = sample.uuid or self.uuid, sample.name or self.name
+        self.uuid = sample.uuid or self.uuid
+        self.name = sample.name or self.name
         if self.error == RESET_REQUIRED and not sample.error:
             self.reader = None  # a handle from before the reset may be stale
             self.retry_at = now

@@ -26,7 +26,10 @@ def with_images(body: dict[str, Any], limits: Limits) -> dict[str, Any]:
     if (placeholders := ids.count(placeholder[0])) != len(images):
         raise Refused(f"Prompt has {placeholders} image placeholders but {len(images)} image inputs were provided")
     expanded = (_image_tokens(image, limits) for image in images)
-    return {**body, "input_ids": [new for old in ids for new in (next(expanded) if old in placeholder else [old])]}
+    input_ids: list[int] = []
+    for token in ids:
+        input_ids += next(expanded) if token in placeholder else [token]
+    return {**body, "input_ids": input_ids}
 
 
 def _image_tokens(url: Any, limits: Limits) -> list[int]:

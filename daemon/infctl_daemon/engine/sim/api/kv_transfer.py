@@ -86,11 +86,10 @@ class KvTransfer:
 
     async def _run_request(self, live: Live, host: str, port: int, room: int) -> None:
         rid = live.request.rid
-        work = (
-            self._run_prefill(live, host, room)
-            if self._options.mode == "prefill"
-            else self._run_decode(live, host, port, room)
-        )
+        if self._options.mode == "prefill":
+            work = self._run_prefill(live, host, room)
+        else:
+            work = self._run_decode(live, host, port, room)
         task = asyncio.get_running_loop().create_task(work)
         self._transfers[rid] = task, live
         try:
@@ -100,7 +99,8 @@ class KvTransfer:
             self._placed.pop(rid, None)
             self._unplaced.pop(rid, None)
             task.cancel()
-        if problem := "Aborted by AbortReq." if task.cancelled() else task.result():
+        problem = "Aborted by AbortReq." if task.cancelled() else task.result()
+        if problem:
             self._engine.fail(live, problem, 500)
 
     def _abort(self, prefix: str) -> None:
@@ -124,7 +124,8 @@ class KvTransfer:
     async def _run_prefill(self, live: Live, host: str, room: int) -> str:
         """What went wrong, or "" when the answer is out."""
         client_sink = live.sink
-        live.sink = (prefill_sink := Whole(1))
+        prefill_sink = Whole(1)
+        live.sink = prefill_sink
         live.request.params.update(
             max_new=min(1, live.request.params["max_new"]), min_new=0, stops=[], ignore_eos=True, every=1
         )

@@ -18,7 +18,9 @@ class BadRequest(Exception):
 
 def tokenize(body: Any, encode: Callable[[str], list[int]], context: int) -> dict[str, Any]:
     """Ids of a prompt, of several, or of a chat; raises `Malformed` or `BadRequest`."""
-    prompt, messages = (body.get("prompt"), body.get("messages")) if isinstance(body, dict) else (None, None)
+    fields = body if isinstance(body, dict) else {}
+    prompt = fields.get("prompt")
+    messages = fields.get("messages")
     if (prompt is None) == (messages is None):
         raise Malformed(
             "'type': 'value_error', 'loc': ('body',), "
@@ -71,8 +73,11 @@ def chat_ids(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[i
         and last["role"] == "assistant"
         and isinstance(last.get("content"), str)
     ):
-        prefix = last["content"] if continues else ""
-        messages = messages[:-1] if continues else [*messages[:-1], {**last, "role": "user"}]
+        if continues:
+            prefix = last["content"]
+            messages = messages[:-1]
+        else:
+            messages = [*messages[:-1], {**last, "role": "user"}]
     return encode(render_chat(messages, tools, add_generation_prompt is not False)) + (encode(prefix) if prefix else [])
 
 

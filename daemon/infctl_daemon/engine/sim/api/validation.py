@@ -230,7 +230,12 @@ def _admit(
             "top_k": top_k if temperature > 0 and top_k > 1 else 0,
             "temperature": temperature,
             "adjust": adjust,
-            "features": _features(params, temperature > 0 and top_k != 1, adjust[:3] != (0, 0, 1), logs is not None),
+            "features": _features(
+                params,
+                sampled=temperature > 0 and top_k != 1,
+                penalised=adjust[:3] != (0, 0, 1),
+                logprobs=logs is not None,
+            ),
             "logs": None if logs is None else (logs.start, logs.top, logs.ids),
         },
     )

@@ -108,9 +108,19 @@ class Scheduler:
         self._memory.protect(self._running)
         for events in self._memory.events:
             events.publish()
-        queues = len(self._running), len(self._waiting), used, pending
-        counters = self._steps, self._prefill_steps, self._prefilled, self._received
-        self._load_snapshot.publish(Loads(time.time(), *queues, *counters, self._decode_moments))
+        loads = Loads(
+            timestamp=time.time(),
+            running=len(self._running),
+            waiting=len(self._waiting),
+            used_tokens=used,
+            pending_tokens=pending,
+            steps=self._steps,
+            prefill_steps=self._prefill_steps,
+            prefilled=self._prefilled,
+            received=self._received,
+            decode_moments=self._decode_moments,
+        )
+        self._load_snapshot.publish(loads)
 
     # -- messages -------------------------------------------------------------------------------------------
 

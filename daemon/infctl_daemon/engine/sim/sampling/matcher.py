@@ -69,8 +69,10 @@ def _expand(paths: Iterable[_Path]) -> set[_Path]:
             case (_Group(options),):
                 pending += [option + path[1:] for option in options]
             case (_Repeat(node, least, most),):
-                pending += [] if least else [path[1:]]
-                pending += [(node, _Repeat(node, max(0, least - 1), most - 1), *path[1:])] if most else []
+                if not least:
+                    pending.append(path[1:])
+                if most:
+                    pending.append((node, _Repeat(node, max(0, least - 1), most - 1), *path[1:]))
             case _:
                 expanded.add(path)
     return expanded

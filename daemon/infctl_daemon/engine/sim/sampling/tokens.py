@@ -87,7 +87,9 @@ class Vocabulary:
         self.size = int(text_config.get("vocab_size") or config.get("vocab_size") or len(self._bytes) + len(special))
         self.context = _context_length(text_config)
         eos = config.get("eos_token_id")
-        self.eos: frozenset[int] = frozenset(eos if isinstance(eos, list) else [] if eos is None else [eos])
+        if not isinstance(eos, list):
+            eos = [] if eos is None else [eos]
+        self.eos: frozenset[int] = frozenset(eos)
         self.architectures: list[str] = config.get("architectures") or []
         self.model_type: str = config.get("model_type") or "sim"
         plain = sorted(words) or sorted(other) or [t for t in range(self.size) if t not in special]
@@ -116,8 +118,15 @@ class Vocabulary:
             byte = tail[-back]
             if byte & 0xC0 == 0x80:
                 continue
-            need = 2 if byte >> 5 == 6 else 3 if byte >> 4 == 14 else 4 if byte >> 3 == 30 else 1
-            return max(0, need - back)
+            if byte >> 5 == 0b110:
+                char_bytes = 2
+            elif byte >> 4 == 0b1110:
+                char_bytes = 3
+            elif byte >> 3 == 0b11110:
+                char_bytes = 4
+            else:
+                char_bytes = 1
+            return max(0, char_bytes - back)
         return 0
 
     def _draw(self, x: int, missing: int) -> int:
