@@ -42,7 +42,7 @@ class Side:
         return times.user + times.system, totals["tokens"]
 
 
-async def side_of(cluster: Cluster, name: str, journal: str = "off") -> Side:
+async def side_of(cluster: Cluster, name: str) -> Side:
     """Start another gateway and its client process."""
     url, admin = await cluster.spawn_gateway(name, name, gateway_command(cluster.folder))
 
@@ -50,7 +50,7 @@ async def side_of(cluster: Cluster, name: str, journal: str = "off") -> Side:
         return bool((await cluster.get(url + "/ready"))["ready"])
 
     await until(ready, 60, "the gateway is ready")
-    clients = await BulkClients.start(url, journal=journal, prompt=64, tokens=20000)
+    clients = await BulkClients.start(url, journal="off", prompt=64, tokens=20000)
     return Side(clients, psutil.Process(cluster.processes[name].pid), admin)
 
 

@@ -72,15 +72,15 @@ class Reader(asyncio.Protocol):
 
     @property
     def position(self) -> int:
-        """Return the token count in the last event id, summed over choices: `id: 12-…` or `id: 12.11-…`."""
+        """Return the token count in the last event id, `id: 12-…`."""
         mark = self.tail.rpartition(b"\nid: ")[2].partition(b"-")[0]
-        return sum(map(int, mark.split(b"."))) if self.tail.count(b"\nid: ") else 0
+        return int(mark) if self.tail.count(b"\nid: ") else 0
 
 
-def request(host: str, number: int, args: argparse.Namespace, answers: int) -> bytes:
+def request(host: str, number: int, args: argparse.Namespace) -> bytes:
     prompt = [300 + (number + n * 7) % 200 for n in range(args.prompt)]
     body = {"model": "tiny", "prompt": prompt, "max_tokens": args.tokens, "stream": True, "ignore_eos": True}
-    return ask(host, {**body, "temperature": 0, "n": answers}, x_infctl_journal=args.journal)
+    return ask(host, {**body, "temperature": 0}, x_infctl_journal=args.journal)
 
 
 async def serve(args: argparse.Namespace) -> None:
@@ -102,7 +102,7 @@ async def _open(args: argparse.Namespace, host: str, port: int, readers: list[Re
     while len(readers) < count:
         batch: list[Reader] = []
         for number in range(len(readers), min(count, len(readers) + OPEN_BATCH)):
-            batch.append(Reader(request(f"{host}:{port}", number, args, 2 if number < args.twice else 1)))
+            batch.append(Reader(request(f"{host}:{port}", number, args)))
             await loop.create_connection(partial(batch.__getitem__, -1), host, port)
         readers += batch
         while any(not reader.frames and not reader.lost for reader in batch):  # noqa: ASYNC110  an event would add work per frame
@@ -112,9 +112,6 @@ async def _open(args: argparse.Namespace, host: str, port: int, readers: list[Re
 def count_totals(readers: list[Reader]) -> dict[str, Any]:
     return {
         "at": time.monotonic(),
-        "lost": sum(reader.lost for reader in readers),
-        "last_words": next((reader.tail.decode(errors="replace") for reader in readers if reader.lost), ""),
-        "frames": sum(reader.frames for reader in readers),
         "tokens": sum(reader.position for reader in readers),
     }
 
@@ -129,7 +126,6 @@ def main() -> None:
     parser.add_argument("--url", required=True)
     parser.add_argument("--prompt", type=int, default=64, help="prompt length in tokens")
     parser.add_argument("--tokens", type=int, default=2000)
-    parser.add_argument("--twice", type=int, default=0, help="number of requests that ask for two choices")
     parser.add_argument("--journal", default="")
     asyncio.run(serve(parser.parse_args()))
 

@@ -112,15 +112,11 @@ async def run(args: argparse.Namespace) -> dict[str, Any]:
             "stream": True,
             "return_token_ids": True,
         }
-        raw = ask(url.netloc, body, x_infctl_group=args.group, x_infctl_journal=args.journal)
+        raw = ask(url.netloc, body, x_infctl_group=args.group)
         clients.append(StreamClient(raw, notify))
-    began = time.monotonic()
     async with asyncio.timeout(args.timeout):
         await asyncio.gather(*(client.run(url.hostname or "127.0.0.1", url.port or 80) for client in clients))
     return {
-        "began": began,
-        "ended": time.monotonic(),
-        "cpu_s": time.process_time(),
         "streams": [
             {
                 "id": client.id,
@@ -144,7 +140,6 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=100)
     parser.add_argument("--streams", type=int, default=100)
     parser.add_argument("--group", default="")
-    parser.add_argument("--journal", default="", help="off, interval or sync")
     parser.add_argument("--at", type=int, nargs="*", default=[])
     parser.add_argument("--timeout", type=float, default=120.0)
     args = parser.parse_args()
