@@ -7,7 +7,6 @@ words, so the output is readable. `render_chat` returns exactly what `CHAT_TEMPL
 from __future__ import annotations
 
 import argparse
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -153,14 +152,6 @@ def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | No
     if generation:
         parts.append("<|assistant|>\n")
     return "".join(parts)
-
-
-def revision(folder: Path) -> str:
-    """sha256 over config.json and tokenizer.json, for those who want a `--weight-version` of this folder."""
-    digest = hashlib.sha256()
-    for name in ("config.json", "tokenizer.json"):
-        digest.update((folder / name).read_bytes())
-    return digest.hexdigest()
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import reduce
 
 import pytest
 from tokenizers import Tokenizer
@@ -11,7 +12,7 @@ from infctl_daemon.engine.sim.api.validation import Limits, admit
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.sim.ranks.decode import decode_step
 from infctl_daemon.engine.sim.ranks.request import Request
-from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, states
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold
 
 PROMPT = [300, 301, 302]
 SCHEMA = {"properties": {"city": {"type": "string"}, "days": {"type": "array", "items": {"type": "integer"}}}}
@@ -46,7 +47,7 @@ class Model:
         limits = Limits(4096, self.vocab.size, list, False, 1, None, 4096, strict_thinking=True, plugin=lambda: plugin)
         admitted = admit(body, limits)
         request = Request("r", admitted.ids, admitted.params, self.vocab, self.text, 0)
-        request.state = states(0, admitted.ids)[-1]
+        request.state = reduce(fold, admitted.ids, 0)
         return request
 
     def steps(self, *args, drafts=1, **more):

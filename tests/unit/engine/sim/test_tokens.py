@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer
 
-from infctl_daemon.engine.sim.model import CHAT_TEMPLATE, SPECIALS, render_chat, revision, write_model
+from infctl_daemon.engine.sim.model import CHAT_TEMPLATE, SPECIALS, render_chat, write_model
 from infctl_daemon.engine.sim.ranks.detokenizer import Text
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold, origin
 
@@ -109,7 +109,6 @@ def test_the_folder_is_the_same_each_time(folder: Path, tmp_path: Path):
     write_model(tmp_path)
     for name in ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"):
         assert (tmp_path / name).read_bytes() == (folder / name).read_bytes()
-    assert revision(tmp_path) == revision(folder)
     assert json.loads((folder / "tokenizer_config.json").read_text())["chat_template"] == CHAT_TEMPLATE
 
 

@@ -203,13 +203,3 @@ class Vocabulary:
         if raw[0] < 0xC0:
             return max(0, missing - 1)
         return self.missing([token])
-
-
-def states(start: int, ids: Iterable[int]) -> list[int]:
-    """State after each token of `ids`."""
-    out: list[int] = []
-    state = start
-    for token in ids:
-        state = fold(state, token)
-        out.append(state)
-    return out
