@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,7 +12,7 @@ from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.delete import DeleteTarget, delete, read_object
 from infctl.client.ops.intents import set_cordon, write_intent
 from infctl.client.ops.uncertain_write import uncertain_write
-from infctl.domain.errors import StoreDenied, StoreUnavailable
+from infctl.domain.errors import StoreDenied, StoreFull, StoreUnavailable
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -73,7 +74,7 @@ async def test_lost_response_keeps_the_audit_event(write) -> None:
 async def test_delete_works_in_a_full_store() -> None:
     store = MemoryStore()
     await store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    store.full = True
+    store.grant = AsyncMock(side_effect=StoreFull("database space exceeded"))
     await _delete(store, await read_object(store, KEYS, "pool/p"))
     assert await store.get(KEYS.pool_spec("p")) is None
 
