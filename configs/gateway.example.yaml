@@ -1,4 +1,4 @@
-# infctl-gateway --config gateway.yaml: one gateway process.
+# infctl-gateway --config gateway.yaml: one gateway.
 apiVersion: infctl/v1
 kind: GatewayConfig
 
@@ -21,7 +21,7 @@ keysFile: /etc/infctl/keys.yaml     # API keys; reloaded when the file changes
 #   key: /etc/infctl/gateway-tls.key
 #   clientCa: /etc/infctl/clients-ca.pem   # accept client certificates instead of keys; the CN is the principal
 admin: "127.0.0.1:8081"             # operators, read only
-# adminTokenFile: /etc/infctl/admin.token  # required on a non-loopback address; one word, mode 0600
+# adminTokenFile: /etc/infctl/admin.token  # required on a non-loopback address; one token per line, mode 0600
 # adminTls:                         # the same keys as tls; with clientCa, operators use a certificate instead of a token
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key
@@ -51,7 +51,7 @@ snapshotMaxAgeSeconds: 900          # oldest snapshot to use if etcd is down at 
 #   ratio: 0.01                     # sampling rate without a traceparent; requests hit by a fault are always traced
 
 journal:                            # lets another gateway continue resumable requests (docs/clients/resume.md)
-  mode: interval                    # off, interval, or sync: each token is written to etcd before it is sent
+  mode: interval                    # off, interval, or sync: each token is stored before it is sent
   intervalSeconds: 0.25
   quotaBytes: 2147483648            # etcd's --quota-backend-bytes
   compact: auto                     # compact etcd only if it holds no other program's keys; or always, or never
@@ -73,7 +73,7 @@ images:                             # limits for one chat request (docs/clients/
 
 admission:                          # overload handling: docs/concepts/admission.md
   maxStreams: 16384                 # each needs two open files
-  queueSeconds: 5                   # longest wait for capacity; then the request is rejected with Retry-After
+  queueSeconds: 5                   # longest wait for admission; then the request is rejected with Retry-After
   interactiveShare: 0.05            # capacity of each group reserved for `x-infctl-priority: interactive`
   recoveryShare: 0.05               # capacity of each group reserved for migrating streams
 

@@ -24,7 +24,7 @@ spec:
   expertParallel: 1
   maxRunning: 64                    # both caps are required: without them an engine queues without limit
   maxQueued: 128
-  enginePlugin: true                # lets requests with grammars or penalties continue after a fault
+  enginePlugin: true                # SGLang's own parsers; grammars and penalties continue after a fault
   standby: false                    # keep the next launch waiting, so that a restart skips SGLang's imports
   engineArgs: ["--mem-fraction-static", "0.85"]
   env: {}                           # stored and shown in plain text: no secrets

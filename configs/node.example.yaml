@@ -15,7 +15,7 @@ endpoints: ["127.0.0.1:2379"]       # etcd members
 #   cert: /etc/infctl/engine.pem    # for `address`
 #   key: /etc/infctl/engine.key
 #   ca: /etc/infctl/engine-ca.pem
-stateDir: /var/lib/infctl/node      # persists across reboots: generations, engine logs
+stateDir: /var/lib/infctl/node      # persists across reboots: launch state, engine logs, incidents
 runDir: /run/infctl/node            # key files
 logLevel: info                      # debug, info, warning or error; reloaded on SIGHUP
 
@@ -37,7 +37,7 @@ logLevel: info                      # debug, info, warning or error; reloaded on
 readApi:
   listen: "127.0.0.1:8070"          # default; port 0 picks a free one
   # advertise: "gpu-01.rack2:8070"  # the published address, if it differs from `listen`
-  # tokenFile: /etc/infctl/read.token   # one word, mode 0600: openssl rand -hex 32
+  # tokenFile: /etc/infctl/read.token   # one token per line, mode 0600: openssl rand -hex 32
   # tls:
   #   cert: /etc/infctl/node.pem
   #   key: /etc/infctl/node.key
