@@ -102,10 +102,10 @@ class Traits:
         return self.kind is Kind.PLANNED
 
 
-_LOGS = "check the end of the engine's log; infctl describe shows its path"
+_LOG_HINT = "check the end of the engine's log; infctl describe shows its path"
 _PLANNED = Traits(Kind.PLANNED, Recovery.NONE, Routing.STOP)
-_TABLE: dict[Cause, Traits] = {
-    Cause.CRASH: Traits(Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True, hint=_LOGS),
+_TRAITS: dict[Cause, Traits] = {
+    Cause.CRASH: Traits(Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True, hint=_LOG_HINT),
     Cause.OUT_OF_MEMORY: Traits(
         Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True,
         hint="killed by the kernel's OOM killer: give the group more memory, or lower its request caps",
@@ -122,7 +122,7 @@ _TABLE: dict[Cause, Traits] = {
         Kind.DEVICE, Recovery.NONE, Routing.STOP,
         hint="run infctl gpu ls for the required action; nothing starts on the GPU until then",
     ),
-    Cause.HANG: Traits(Kind.PROGRESS, Recovery.RESTART, Routing.STOP, hint=_LOGS),
+    Cause.HANG: Traits(Kind.PROGRESS, Recovery.RESTART, Routing.STOP, hint=_LOG_HINT),
     Cause.CONNECTION_CUT: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.LOWER),
     Cause.TIMEOUT: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.LOWER),
     Cause.OVERLOADED: Traits(Kind.DATA_PATH, Recovery.NONE, Routing.LOWER),
@@ -170,7 +170,7 @@ _TABLE: dict[Cause, Traits] = {
 }  # fmt: skip
 
 # reasons of StartFailed and ConfigError
-_START = {
+_START_CAUSES = {
     "PortTaken": Cause.PORT_TAKEN,
     "ModelMissing": Cause.MODEL_MISSING,
     "WrongRevision": Cause.WEIGHTS_WRONG,
@@ -200,24 +200,28 @@ _CHILD_FAILED = ("sigquit", "died during initialization")
 # what a rank prints when another one is gone: Gloo, NCCL and the simulator
 _PEER_LOST = ("closed by peer", "reset by peer", "remote process exited", "a peer of this process is gone")
 _SIGABRT = -6  # NCCL's watchdog aborts a rank whose peer is gone
-_QUOTED = 400  # characters
+_MAX_QUOTED_CHARACTERS = 400
 
 
-def traits(word: str) -> Traits:
+def traits(reason: str) -> Traits:
     """Return the traits of a cause, including one written by another version."""
-    return _TABLE[named(word)]
+    return _TRAITS[named(reason)]
 
 
-def explains(word: str, other: str) -> bool:
-    """Check whether cause `word` may be the root cause of the unexplained exit `other`."""
-    known = traits(word)
-    return traits(other).unexplained and not known.unexplained and known.kind not in (Kind.START, Kind.MEMBERSHIP)
+def explains(reason: str, other: str) -> bool:
+    """Check whether cause `reason` may be the root cause of the unexplained exit `other`."""
+    reason_traits = traits(reason)
+    return (
+        traits(other).unexplained
+        and not reason_traits.unexplained
+        and reason_traits.kind not in (Kind.START, Kind.MEMBERSHIP)
+    )
 
 
-def named(word: str) -> Cause:
+def named(reason: str) -> Cause:
     """Parse a reason; unknown ones become `other`."""
     try:
-        return Cause(word)
+        return Cause(reason)
     except ValueError:
         return Cause.OTHER
 
@@ -240,41 +244,45 @@ class Evidence:
     start_failed: bool = False
 
 
-def argument_error(seen: Evidence) -> str:
+def argument_error(evidence: Evidence) -> str:
     """Return the engine's complaint if it exited because of its arguments, else ""."""
-    last = seen.output.rpartition("Traceback (most recent call last):")[2]  # earlier ones may have been handled
+    last_traceback = evidence.output.rpartition("Traceback (most recent call last):")[
+        2
+    ]  # earlier ones may have been handled
     for code, pattern in _ARGUMENT_ERRORS.items():
-        if seen.exit_code in (code, None) and (found := pattern.search(last)):
-            return found[1][:_QUOTED]
+        if evidence.exit_code in (code, None) and (match := pattern.search(last_traceback)):
+            return match[1][:_MAX_QUOTED_CHARACTERS]
     return ""
 
 
 def child_failed(output: str) -> bool:
     """Check whether the engine's last lines say that its main process is ending it because a child failed."""
-    return any(words in output.lower() for words in _CHILD_FAILED)
+    return any(phrase in output.lower() for phrase in _CHILD_FAILED)
 
 
 def precedence(exit_code: int | None, output: str) -> Precedence:
     """Rate an exit by its status and the engine's last lines."""
     if exit_code is not None and exit_code < 0 and exit_code != _SIGABRT and not child_failed(output):
         return Precedence.KILLED
-    lost = any(words in output.rpartition("Traceback (most recent call last):")[2].lower() for words in _PEER_LOST)
-    return Precedence.FOLLOWED if lost else Precedence.FAILED
+    lost_peer = any(
+        phrase in output.rpartition("Traceback (most recent call last):")[2].lower() for phrase in _PEER_LOST
+    )
+    return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
 
 
-def classify(seen: Evidence) -> Cause:
+def classify(evidence: Evidence) -> Cause:
     """Return the most definite cause that the evidence supports."""
-    if seen.ordered is not None:
-        return seen.ordered
-    if seen.xid is not None:
+    if evidence.ordered is not None:
+        return evidence.ordered
+    if evidence.xid is not None:
         return Cause.XID
-    if seen.start_failed:
-        return _START.get(seen.start_reason, Cause.SPAWN_FAILED)
-    if seen.exited:
-        if seen.oom_kills > 0 and (seen.exit_code is None or seen.exit_code in _SIGKILL):
+    if evidence.start_failed:
+        return _START_CAUSES.get(evidence.start_reason, Cause.SPAWN_FAILED)
+    if evidence.exited:
+        if evidence.oom_kills > 0 and (evidence.exit_code is None or evidence.exit_code in _SIGKILL):
             return Cause.OUT_OF_MEMORY
-        said = seen.output.lower()
-        if any(words in said for words in _DEVICE_FULL):
+        output = evidence.output.lower()
+        if any(phrase in output for phrase in _DEVICE_FULL):
             return Cause.DEVICE_OUT_OF_MEMORY
-        return Cause.ARGUMENTS_REFUSED if seen.starting and argument_error(seen) else Cause.CRASH
+        return Cause.ARGUMENTS_REFUSED if evidence.starting and argument_error(evidence) else Cause.CRASH
     return Cause.OTHER

@@ -34,8 +34,8 @@ def check_name(text: str, what: str = "name") -> str:
 def base32(raw: bytes, length: int) -> str:
     """Encode the first `length` characters (1 to 32) of `raw` in lower-case base32, big endian."""
     number = int.from_bytes(raw) << 5 * length >> 8 * len(raw)  # faster than `b32encode`
-    for stay, move in _SPREAD:
-        number = number & stay | (number & ~stay) << move
+    for mask, shift in _SPREAD:
+        number = number & mask | (number & ~mask) << shift
     return number.to_bytes(length).translate(_DIGITS).decode()
 
 
@@ -94,8 +94,8 @@ def room_of(rid: str) -> int:
 
 def parse_address(text: str, kinds: dict[str, str]) -> tuple[str, str]:
     """Split `kind/name`; `kinds` maps each accepted word to its kind. Raises UsageError."""
-    word, slash, name = text.partition("/")
-    if not slash or word not in kinds:
+    kind, slash, name = text.partition("/")
+    if not slash or kind not in kinds:
         raise UsageError(
             f"{text!r} is not an address",
             hint=f"write kind/name with one of: {', '.join(sorted(set(kinds.values())))}",
@@ -105,4 +105,4 @@ def parse_address(text: str, kinds: dict[str, str]) -> tuple[str, str]:
             f"{name!r} in {text!r} is not a valid name",
             hint="lower-case letters, digits, '-' and '.', starting and ending with a letter or digit",
         )
-    return kinds[word], name
+    return kinds[kind], name

@@ -116,12 +116,12 @@ class Limits:
 
     def problems(self) -> list[tuple[str, str]]:
         """Return each violated constraint as (field, message)."""
-        found: list[tuple[str, str]] = []
+        problems: list[tuple[str, str]] = []
         for name in self.__slots__:
             if not getattr(self, name) >= 0:
-                found.append((name, f"{name} must be a non-negative number"))
+                problems.append((name, f"{name} must be a non-negative number"))
         if not 0 < self.no_progress < float("inf"):
-            found.append(("no_progress", "no_progress must be a finite number above 0"))
+            problems.append(("no_progress", "no_progress must be a finite number above 0"))
         for low, high in (
             ("probe", "stall"),
             ("loads_poll", "stall"),
@@ -130,17 +130,17 @@ class Limits:
             ("sigterm", "drain_deadline"),
         ):
             if not getattr(self, low) < getattr(self, high):
-                found.append(
+                problems.append(
                     (
                         low,
                         f"{low} ({getattr(self, low):g} s) must be shorter than {high} ({getattr(self, high):g} s)",
                     )
                 )
         if not self.detach_grace <= self.resume_window:
-            found.append(
+            problems.append(
                 (
                     "detach_grace",
                     f"detach_grace ({self.detach_grace:g} s) must not exceed resume_window ({self.resume_window:g} s)",
                 )
             )
-        return found
+        return problems

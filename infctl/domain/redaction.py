@@ -10,9 +10,9 @@ import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 
-GONE = "<redacted>"
-MOST_NAMES = 4096
-MOST_LINE = 16 * 1024
+REDACTED = "<redacted>"
+MAX_PLACEHOLDERS = 4096
+MAX_LINE_LENGTH = 16 * 1024
 
 _VALUE = r"""(?:"[^"\n]*"|'[^'\n]*'|[^\s,;&"')}\]]+)"""
 _FLAG = r"--[\w-]{0,64}?(?:key|token|secret|password|passwd|credentials?)"
@@ -29,7 +29,7 @@ _SHAPES = r"sk-[A-Za-z0-9_-]{16,}|hf_[A-Za-z0-9]{16,}|gh[pousr]_[A-Za-z0-9]{20,}
 
 def _pattern_after(before: str, secret: str, flags: re.RegexFlag = re.IGNORECASE) -> tuple[re.Pattern[str], str]:
     """Build a pattern that redacts `secret` and keeps the text `before` it."""
-    return re.compile(f"({before}){secret}", flags), rf"\1{GONE}"
+    return re.compile(f"({before}){secret}", flags), rf"\1{REDACTED}"
 
 
 _PATTERNS = (
@@ -46,7 +46,7 @@ _PATTERNS = (
     _pattern_after("", r"\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,}", re.RegexFlag(0)),
 )
 _PEM = re.compile(r"-----BEGIN [A-Z ]{0,40}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}PRIVATE KEY-----|\Z)", re.DOTALL)
-_MAY_HOLD = re.compile(r"key|token|secret|pass|credential|bearer|basic|authorization|://|sk-|hf_|gh[pousr]_|akia|eyj|"
+_MAY_HOLD_SECRET = re.compile(r"key|token|secret|pass|credential|bearer|basic|authorization|://|sk-|hf_|gh[pousr]_|akia|eyj|"
                        r"k[0-9a-f]{48}", re.I)  # fmt: skip
 _MAIL = re.compile(r"(?<![\w.+-])[\w.+-]{1,64}@[\w-]{1,63}(?:\.[\w-]{1,63}){1,8}")
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w]|\.\d)")
@@ -61,50 +61,54 @@ class Redactor:
     """Redacts the texts of one bundle. `secrets` are removed wherever they occur."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
-        self._secrets = sorted({word for word in secrets if len(word) >= 8}, key=len, reverse=True)
-        self._names: dict[str, str] = {}
+        self._secrets = sorted({secret for secret in secrets if len(secret) >= 8}, key=len, reverse=True)
+        self._placeholders: dict[str, str] = {}
 
     def text(self, text: str) -> str:
         """Redact line by line, truncating long lines."""
-        return "\n".join(self._line(line) for line in _lines(text))
+        return "\n".join(self._redact_line(line) for line in _split_lines(text))
 
     def engine_log(self, text: str, *, prompts: bool = False) -> str:
         """Redact an engine log, omitting lines with request content unless `prompts` is set."""
-        return "\n".join(self._line(line) for line in (_lines(text) if prompts else _without(_lines(text))))
+        return "\n".join(
+            self._redact_line(line) for line in (_split_lines(text) if prompts else _omit_prompts(_split_lines(text)))
+        )
 
-    def _line(self, line: str) -> str:
-        line = line if len(line) <= MOST_LINE else f"{line[:MOST_LINE]}…"
-        for word in self._secrets:
-            line = line.replace(word, GONE)
-        if _MAY_HOLD.search(line):
-            for pattern, instead in _PATTERNS:
-                line = pattern.sub(instead, line)
+    def _redact_line(self, line: str) -> str:
+        line = line if len(line) <= MAX_LINE_LENGTH else f"{line[:MAX_LINE_LENGTH]}…"
+        for secret in self._secrets:
+            line = line.replace(secret, REDACTED)
+        if _MAY_HOLD_SECRET.search(line):
+            for pattern, replacement in _PATTERNS:
+                line = pattern.sub(replacement, line)
         if "@" in line:
-            line = _MAIL.sub(lambda found: self._named(found[0].lower(), "mail"), line)
-        line = _IPV4.sub(self._address, line) if "." in line else line
-        return _IPV6.sub(self._address, line) if "::" in line or line.count(":") >= 7 else line
+            line = _MAIL.sub(lambda match: self._placeholder_for(match[0].lower(), "mail"), line)
+        line = _IPV4.sub(self._redact_address, line) if "." in line else line
+        return _IPV6.sub(self._redact_address, line) if "::" in line or line.count(":") >= 7 else line
 
-    def _address(self, found: re.Match[str]) -> str:
+    def _redact_address(self, match: re.Match[str]) -> str:
         try:
-            address = ipaddress.ip_address(found[0])
+            address = ipaddress.ip_address(match[0])
         except ValueError:
-            return found[0]  # a version, a time
-        return found[0] if address.is_loopback or address.is_unspecified else self._named(str(address), "ip")
+            return match[0]  # a version, a time
+        return match[0] if address.is_loopback or address.is_unspecified else self._placeholder_for(str(address), "ip")
 
-    def _named(self, what: str, kind: str) -> str:
-        if what not in self._names:
-            if len(self._names) >= MOST_NAMES:
+    def _placeholder_for(self, address: str, kind: str) -> str:
+        if address not in self._placeholders:
+            if len(self._placeholders) >= MAX_PLACEHOLDERS:
                 return f"<{kind}>"
-            self._names[what] = f"<{kind}-{sum(name[1:].startswith(kind) for name in self._names.values()) + 1}>"
-        return self._names[what]
+            self._placeholders[address] = (
+                f"<{kind}-{sum(name[1:].startswith(kind) for name in self._placeholders.values()) + 1}>"
+            )
+        return self._placeholders[address]
 
 
-def _lines(text: str) -> list[str]:
+def _split_lines(text: str) -> list[str]:
     """Split at line feeds, after removing PEM private keys, which span lines."""
-    return _PEM.sub(GONE, text).replace("\r", "").split("\n")
+    return _PEM.sub(REDACTED, text).replace("\r", "").split("\n")
 
 
-def _without(lines: Iterable[str]) -> Iterator[str]:
+def _omit_prompts(lines: Iterable[str]) -> Iterator[str]:
     """Replace runs of lines that contain prompts with their count."""
     left_out = 0
     for line in lines:

@@ -69,12 +69,12 @@ _KINDS = (
 )
 
 
-def explain(text: str, who: str) -> TlsFailure | None:
-    """Explain an error text, or return None if it is not about TLS. `who` names the peer, as in "the engine"."""
-    low = text.lower()
-    if "ssl" not in low and "tls" not in low and "certificate" not in low:
+def explain(text: str, peer: str) -> TlsFailure | None:
+    """Explain an error text, or return None if it is not about TLS. `peer` names the peer, as in "the engine"."""
+    lowered = text.lower()
+    if "ssl" not in lowered and "tls" not in lowered and "certificate" not in lowered:
         return None
-    for signs, reason, message, hint in _KINDS:
-        if any(sign in low for sign in signs):
-            return TlsFailure(reason, message.format(who), hint)
+    for patterns, reason, message, hint in _KINDS:
+        if any(pattern in lowered for pattern in patterns):
+            return TlsFailure(reason, message.format(peer), hint)
     return None

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from infctl.domain.group.canary_quorum import ENOUGH, MOST_REFUSED, Quorum, Vote, VoteEffect, count_vote
+from infctl.domain.group.canary_quorum import MAX_REFUSED_VOTES, VOTES_TO_CONFIRM, Quorum, Vote, VoteEffect, count_vote
 
 X = (1, 1)
 Y = (2, 2)
@@ -104,7 +104,7 @@ class Pool(RuleBasedStateMachine):
         if verdict.heard is VoteEffect.CONFIRMED:
             assert before is not None and not before.confirmed
             # confirmed by the last words of at least two groups, at this moment
-            assert sum(word == verdict.answers.ids for word in self.last.values()) >= ENOUGH
+            assert sum(word == verdict.answers.ids for word in self.last.values()) >= VOTES_TO_CONFIRM
         again = count_vote(self.known, Vote(group, ids))
         assert (again.answers, again.heard, again.right) == (self.known, VoteEffect.NOTHING, verdict.right)
 
@@ -113,11 +113,11 @@ class Pool(RuleBasedStateMachine):
         if self.known is None:
             return
         refused = [v.group for v in self.known.refused]
-        assert len(set(refused)) == len(refused) <= MOST_REFUSED
+        assert len(set(refused)) == len(refused) <= MAX_REFUSED_VOTES
         assert all(self.last[v.group] == v.ids != self.known.ids for v in self.known.refused)
         assert all(v.ids == self.known.ids for v in self.known.voices)
         if not self.known.confirmed:
-            assert len(self.known.voices) < ENOUGH
+            assert len(self.known.voices) < VOTES_TO_CONFIRM
             assert not {v.group for v in self.known.voices} & set(refused)
 
 
@@ -129,4 +129,4 @@ def test_what_is_kept_is_bounded(words: list[tuple[int, int]]) -> None:
     known = None
     for group, word in words:
         known = count_vote(known, Vote(f"g{group}", (word,))).answers
-        assert len(known.refused) <= MOST_REFUSED
+        assert len(known.refused) <= MAX_REFUSED_VOTES

@@ -20,7 +20,7 @@ from hypothesis.stateful import initialize, invariant
 from infctl.domain.causes import Cause, traits
 from infctl.domain.group import member as machine
 from infctl.domain.group import member_events as ev
-from infctl.domain.group.member import ALIVE, UNREACHED, Member, Phase
+from infctl.domain.group.member import ALIVE, MAX_FAILED_PROBES, Member, Phase
 from infctl.store.codec import decode, encode
 from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
@@ -367,7 +367,7 @@ class MemberWorld(WeightedWorld):
             if isinstance(event, THEIRS):
                 assert ev.WriteFault not in kinds, "another one's end is told as ours"
             if isinstance(event, ev.LeaderProbed):
-                assert before.owner_away and self.failed_probes >= UNREACHED and before.phase is Phase.SERVING
+                assert before.owner_away and self.failed_probes >= MAX_FAILED_PROBES and before.phase is Phase.SERVING
                 self.counts["two_classes_end_it"] += 1
             if planned:
                 assert before.owner_lost, "goes before node-rank 0"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import hypothesis.strategies as st
 from hypothesis import given
 
-from infctl.domain.request.poison import ALONE, COHORT, TRIED, blame, may_board, proven
+from infctl.domain.request.poison import ALONE, MIN_COHORT_SIZE, TRIED, blame, may_board, proven
 
 WHOLE = 40
 
@@ -58,7 +58,7 @@ def test_the_guilty_is_found_after_four_ends_at_most_and_the_innocent_survive(
             if count >= TRIED:
                 worker.trial.add(stream)
                 alone = [s for s in worker.trial if marks[names[s]] >= ALONE]
-                assert len(worker.trial) <= COHORT and (not alone or len(worker.trial) == 1)
+                assert len(worker.trial) <= MIN_COHORT_SIZE and (not alone or len(worker.trial) == 1)
             waiting.remove(stream)
         for worker in fleet:
             if worker.aboard.get(guilty, -1) >= kills_after:

@@ -30,18 +30,18 @@ class DrillState:
     spent: str = ""
 
 
-def stop(limits: Limits, course: DrillState) -> str:
+def stop(limits: Limits, state: DrillState) -> str:
     """Return why the drill must stop, or "" to continue."""
-    if course.aborted:
-        return course.aborted
-    for launch, notice in course.ended.items():
-        if launch not in course.expected:
+    if state.aborted:
+        return state.aborted
+    for launch, notice in state.ended.items():
+        if launch not in state.expected:
             return f"a real fault: group/{notice.group} lost its launch {launch} ({notice.reason})"
-    if course.spent:
-        return f"the error budget of {course.spent} is exhausted; see infctl slo"
-    if len(course.away) > limits.groups:
-        names = ", ".join(f"group/{name}" for name in sorted(course.away))
+    if state.spent:
+        return f"the error budget of {state.spent} is exhausted; see infctl slo"
+    if len(state.away) > limits.groups:
+        names = ", ".join(f"group/{name}" for name in sorted(state.away))
         return f"drill limit exceeded: {names} are down at once, the limit is {limits.groups}"
-    if course.seconds > limits.seconds:
+    if state.seconds > limits.seconds:
         return f"the drill timed out after {limits.seconds:g} s"
     return ""

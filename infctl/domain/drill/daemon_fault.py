@@ -29,12 +29,12 @@ class DaemonFault:
     seconds: float = 0.0
 
     def parameters(self) -> dict[str, Any]:
-        return {word: value for word, value in asdict(self).items() if word not in ("target", "node")}
+        return {name: value for name, value in asdict(self).items() if name not in ("target", "node")}
 
 
 def read_order(target: str, parameters: Mapping[str, Any]) -> DaemonFault | str:
     """Parse intent parameters; return an error message if they are invalid."""
-    fault, pci, launch, seconds = (parameters.get(word) for word in ("fault", "pci", "launch", "seconds"))
+    fault, pci, launch, seconds = (parameters.get(name) for name in ("fault", "pci", "launch", "seconds"))
     if fault not in set(DaemonFaultKind):
         return f"daemons cannot inject the fault {fault!r}"
     if not isinstance(pci, str) or not isinstance(launch, str) or not isinstance(seconds, int | float):

@@ -158,117 +158,121 @@ NO_KV_STORE = PlanRefusal(
     "the groups use no KV store that a drill can take away",
     "infctl drill run NAME --fresh; SGLang's hierarchical cache needs a GPU",
 )
-NO_LINES = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
+NO_LINKS = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
 
 
 def drawn(drill: Drill, seed: int) -> tuple[Fault, ...]:
     """Return the faults of one run: all of them, or a selection and order derived from the seed."""
     if not drill.draw:
         return drill.faults
-    left = list(drill.faults)
+    remaining = list(drill.faults)
     chosen = []
-    for _ in range(min(drill.draw, len(left))):
-        seed, at = divmod(seed, len(left))
-        chosen.append(left.pop(at))
+    for _ in range(min(drill.draw, len(remaining))):
+        seed, index = divmod(seed, len(remaining))
+        chosen.append(remaining.pop(index))
     return tuple(chosen)
 
 
-def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefusal:
+def aim(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
     """Choose the targets of a fault."""
-    if scene.live and (fault.act, fault.part) not in LIVE:
+    if layout.live and (fault.act, fault.part) not in LIVE:
         return PlanRefusal(f"{fault} is only allowed in a disposable cluster", "infctl drill run NAME --fresh")
     match fault.part:
         case Part.RANK | Part.WORKER | Part.GPU:
-            return _at_group(fault, scene, most_groups)
+            return _aim_at_group(fault, layout, max_groups)
         case Part.REPLICAS | Part.CONTROLLER:
-            return _at_controller(fault, scene, most_groups)
+            return _aim_at_controller(fault, layout, max_groups)
         case Part.HOST if fault.act is Act.KILL:
-            return _at_controller(fault, scene, most_groups)
+            return _aim_at_controller(fault, layout, max_groups)
         case Part.TO_WORKER | Part.FROM_WORKER | Part.WORKER_ETCD | Part.HOST:
-            return _at_lines(fault, scene, most_groups)
+            return _aim_at_links(fault, layout, max_groups)
         case Part.PREFILL | Part.DECODE | Part.KV_TRANSFER:
-            return _at_pair(fault, scene, most_groups)
+            return _aim_at_pair(fault, layout, max_groups)
         case Part.KV_INDEX:
-            return _at_kv_index(fault, scene)
+            return _aim_at_kv_index(fault, layout)
         case Part.KV_STORE:
-            return Hit(fault, "the KV store", undo=Undo.MOUNT) if scene.kv_store else NO_KV_STORE
+            return Hit(fault, "the KV store", undo=Undo.MOUNT) if layout.kv_store else NO_KV_STORE
         case Part.REQUEST_STORE:
-            if scene.request_store is None:
+            if layout.request_store is None:
                 return PlanRefusal("this drill needs its own Valkey", "infctl drill run NAME --fresh")
-            return Hit(fault, "the request store", (scene.request_store,), undo=_undo(fault))
+            return Hit(fault, "the request store", (layout.request_store,), undo=_undo_for(fault))
         case Part.GATEWAY_ETCD:
-            return _off_etcd(fault, scene)
+            return _aim_at_gateway_link(fault, layout)
         case Part.GATEWAY:
-            return _at_gateway(fault, scene)
+            return _aim_at_gateway(fault, layout)
         case Part.ETCD:
-            return _at_etcd(fault, scene)
-        case Part.DAEMON if scene.daemon is None:
+            return _aim_at_etcd(fault, layout)
+        case Part.DAEMON if layout.daemon is None:
             return PlanRefusal("no node daemon runs here")
         case Part.DAEMON:
-            assert scene.daemon is not None
-            undo = Undo.MAKE_ROOM if fault.act is Act.FULL_DISK else _undo(fault)
-            return Hit(fault, "the node daemon", (scene.daemon,), undo=undo)
+            assert layout.daemon is not None
+            undo = Undo.MAKE_ROOM if fault.act is Act.FULL_DISK else _undo_for(fault)
+            return Hit(fault, "the node daemon", (layout.daemon,), undo=undo)
         case Part.OWN_STREAM:
             return Hit(fault, "one of the drill's own streams")
         case Part.CLIENTS:
             return Hit(fault, f"{fault.count} client{'s' if fault.count > 1 else ''}")
         case Part.GROUPS:
-            groups = tuple(group.name for group in scene.groups)
+            groups = tuple(group.name for group in layout.groups)
             if len(groups) < 2:
                 return PlanRefusal("a rolling restart needs at least two groups")
             hit = Hit(fault, f"{len(groups)} groups, one after the other", groups=groups)
-            return replace(hit, launches=tuple(group.launch for group in scene.groups))
+            return replace(hit, launches=tuple(group.launch for group in layout.groups))
 
 
-def _undo(fault: Fault) -> Undo:
+def _undo_for(fault: Fault) -> Undo:
     return Undo.THAW if fault.act is Act.FREEZE else Undo.START
 
 
-def _at_group(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
-    ready = [group for group in scene.groups if group.ready]
-    down = len(scene.groups) - len(ready)
-    if down + 1 > most:
+def _aim_at_group(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
+    ready = [group for group in layout.groups if group.ready]
+    down = len(layout.groups) - len(ready)
+    if down + 1 > max_groups:
         return PlanRefusal(
             f"{down} group{' is' if down == 1 else 's are'} not ready, and one more would exceed the drill's limit",
             "infctl get groups",
         )
     if fault.which is Which.ONLY:
-        if len(ready) != 1 or not scene.waits_for_launch:
+        if len(ready) != 1 or not layout.waits_for_launch:
             why = "this drill needs a pool with one group and launchWaitSeconds"
             return PlanRefusal(why, "infctl drill run NAME --fresh")
     elif len(ready) < 2:
         return PlanRefusal("no other group is ready to take over the streams", "infctl get groups")
-    order = sorted(ready, key=lambda group: (group.streams, group.name))
-    group = order[-1] if fault.which is Which.BUSY else order[0]
+    by_load = sorted(ready, key=lambda group: (group.streams, group.name))
+    group = by_load[-1] if fault.which is Which.BUSY else by_load[0]
     moves = fault.which is not Which.IDLE
     if fault.part is Part.GPU:
         if not group.gpus:
             return PlanRefusal(f"no GPU of group/{group.name} is monitored", "infctl dev up --gpus")
-        if not scene.allows:
+        if not layout.allows:
             return NOT_ALLOWED
         gpu = group.gpus[-1]
-        wish = DaemonFault(DaemonFaultKind.XID_79, f"gpu/{gpu.name}", gpu.node, gpu.pci, seconds=fault.lasts)
+        order = DaemonFault(DaemonFaultKind.XID_79, f"gpu/{gpu.name}", gpu.node, gpu.pci, seconds=fault.lasts)
         hit = Hit(fault, f"gpu/{gpu.name} of group/{group.name}", (), (group.name,), (group.launch,))
-        return replace(hit, moves=moves, streams=group.streams, undo=Undo.BY_ITSELF, order=wish)
-    if scene.live and not scene.allows:
+        return replace(hit, moves=moves, streams=group.streams, undo=Undo.BY_ITSELF, order=order)
+    if layout.live and not layout.allows:
         return NOT_ALLOWED
-    if scene.live:
-        made = DaemonFaultKind.KILL_RANK if fault.part is Part.RANK else DaemonFaultKind.KILL_WORKER
-        what = f"{'one rank' if fault.part is Part.RANK else 'every rank'} of group/{group.name}"
-        hit = Hit(fault, what, (), (group.name,), (group.launch,), moves=moves, streams=group.streams)
-        return replace(hit, order=DaemonFault(made, f"group/{group.name}", group.node, launch=group.launch))
+    if layout.live:
+        kind = DaemonFaultKind.KILL_RANK if fault.part is Part.RANK else DaemonFaultKind.KILL_WORKER
+        target = f"{'one rank' if fault.part is Part.RANK else 'every rank'} of group/{group.name}"
+        hit = Hit(fault, target, (), (group.name,), (group.launch,), moves=moves, streams=group.streams)
+        return replace(hit, order=DaemonFault(kind, f"group/{group.name}", group.node, launch=group.launch))
     if not group.ranks:
         return PlanRefusal(f"the processes of group/{group.name} were not found")
-    whole = fault.part is Part.WORKER
-    struck = group.processes if whole else group.ranks[-1:]
-    what = f"all {len(struck)} processes of group/{group.name}" if whole else f"{struck[0].title} of group/{group.name}"
+    is_whole_group = fault.part is Part.WORKER
+    processes = group.processes if is_whole_group else group.ranks[-1:]
+    target = (
+        f"all {len(processes)} processes of group/{group.name}"
+        if is_whole_group
+        else f"{processes[0].title} of group/{group.name}"
+    )
     undo = Undo.THAW if fault.act is Act.FREEZE else Undo.NOTHING
-    return Hit(fault, what, struck, (group.name,), (group.launch,), (), moves, group.streams, undo)
+    return Hit(fault, target, processes, (group.name,), (group.launch,), (), moves, group.streams, undo)
 
 
-def _at_controller(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+def _aim_at_controller(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
     """Plan a pause, a rollout, or the loss of the busiest group's node."""
-    if (pool := scene.pool) is None:
+    if (pool := layout.pool) is None:
         return PlanRefusal("this drill needs a pool with a template", "infctl drill run NAME --fresh")
     if pool.waits:
         why = f"a rollout of pool/{pool.name} would wait: it or the controller is paused, or promotion is manual"
@@ -277,37 +281,39 @@ def _at_controller(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanR
         return Hit(fault, "the controller", undo=Undo.BY_ITSELF, pool=pool.name)
     if not pool.settled:
         return PlanRefusal(f"pool/{pool.name} has not rolled out", f"infctl rollout status pool/{pool.name}")
-    if isinstance(found := _at_group(replace(fault, part=Part.WORKER), scene, most), PlanRefusal):
-        return found
+    if isinstance(group_hit := _aim_at_group(replace(fault, part=Part.WORKER), layout, max_groups), PlanRefusal):
+        return group_hit
     if fault.part is Part.REPLICAS:
-        launches = tuple(group.launch for group in scene.groups if group.replica)
+        launches = tuple(group.launch for group in layout.groups if group.replica)
         return Hit(fault, f"the {len(launches)} replicas of pool/{pool.name}", launches=launches, pool=pool.name)
-    name = next(group.node for group in scene.groups if group.name in found.groups)
-    there = [group for group in scene.groups if group.node == name]
-    if len(there) == len(scene.groups):
+    name = next(group.node for group in layout.groups if group.name in group_hit.groups)
+    on_node = [group for group in layout.groups if group.node == name]
+    if len(on_node) == len(layout.groups):
         return PlanRefusal(f"every group runs on node/{name}, so none could take over the streams")
-    daemons = (node.daemon for node in scene.nodes if node.name == name)
+    daemons = (node.daemon for node in layout.nodes if node.name == name)
     return replace(
-        found,
+        group_hit,
         fault=fault,
         what=f"node/{name} and everything on it",
-        processes=(*daemons, *(process for group in there for process in group.processes)),
-        groups=tuple(group.name for group in there),
-        launches=tuple(group.launch for group in there),
+        processes=(*daemons, *(process for group in on_node for process in group.processes)),
+        groups=tuple(group.name for group in on_node),
+        launches=tuple(group.launch for group in on_node),
         undo=Undo.START,
         pool=pool.name,
     )
 
 
-def _at_pair(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+def _aim_at_pair(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
     """Plan the loss of the busiest decode group, or a fault in the transfers of the first prefill group."""
-    if not scene.paired:
+    if not layout.paired:
         return PlanRefusal("this drill needs its own prefill/decode pairs", "infctl drill run NAME --fresh")
     role = "decode" if fault.part is Part.DECODE else "prefill"
-    groups = [group for group in scene.groups if group.role == role or not group.ready]
+    groups = [group for group in layout.groups if group.role == role or not group.ready]
     # streams count on their decode group, so among prefill groups this takes the first, which also wins ties in routing
     which = fault.which if role == "decode" else Which.IDLE
-    hit = _at_group(replace(fault, part=Part.WORKER, which=which), replace(scene, groups=tuple(groups)), most)
+    hit = _aim_at_group(
+        replace(fault, part=Part.WORKER, which=which), replace(layout, groups=tuple(groups)), max_groups
+    )
     if isinstance(hit, PlanRefusal):
         return hit
     if fault.part is Part.DECODE:
@@ -318,11 +324,13 @@ def _at_pair(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal
     return Hit(fault, f"the KV transfers of group/{source}", undo=Undo.RESUME, source=source)
 
 
-def _at_kv_index(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
-    group = max((one for one in scene.groups if one.ready), key=lambda one: (one.streams, one.name), default=None)
+def _aim_at_kv_index(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:
+    group = max(
+        (group for group in layout.groups if group.ready), key=lambda group: (group.streams, group.name), default=None
+    )
     if group is None:
         return PlanRefusal("no group is ready", "infctl get groups")
-    if not scene.allows:
+    if not layout.allows:
         return NOT_ALLOWED
     order = DaemonFault(
         DaemonFaultKind.PAUSE_KV_INDEX, f"group/{group.name}", group.node, launch=group.launch, seconds=fault.lasts
@@ -330,65 +338,65 @@ def _at_kv_index(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
     return Hit(fault, f"the KV feeds of node/{group.node}", undo=Undo.BY_ITSELF, order=order)
 
 
-def _at_lines(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+def _aim_at_links(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
     """Plan a network cut of the busiest group or of its node."""
-    found = _at_group(replace(fault, part=Part.WORKER), scene, most)
-    if isinstance(found, PlanRefusal):
-        return found
-    group = next(group for group in scene.groups if group.name in found.groups)
-    node = next((node for node in scene.nodes if node.name == group.node), None)
+    group_hit = _aim_at_group(replace(fault, part=Part.WORKER), layout, max_groups)
+    if isinstance(group_hit, PlanRefusal):
+        return group_hit
+    group = next(group for group in layout.groups if group.name in group_hit.groups)
+    node = next((node for node in layout.nodes if node.name == group.node), None)
     if not group.lines or node is None or not node.lines:
-        return NO_LINES
+        return NO_LINKS
     hit = Hit(fault, f"gateways from group/{group.name}", lines=group.lines, undo=Undo.MEND)
     hit = replace(hit, moves=True, streams=group.streams)
-    there = [one for one in scene.groups if one.node == node.name]
+    on_node = [peer for peer in layout.groups if peer.node == node.name]
     match fault.part:
         case Part.TO_WORKER:
             return replace(hit, ways=(UP,))
         case Part.FROM_WORKER:
             return replace(hit, what=f"group/{group.name} from gateways", ways=(DOWN,))
         case Part.WORKER_ETCD:
-            names = tuple(one.name for one in there if one.ready)
+            names = tuple(peer.name for peer in on_node if peer.ready)
             return replace(hit, what=f"node/{node.name} from etcd", lines=node.lines, unlisted=names)
-    if len(there) == len(scene.groups):
+    if len(on_node) == len(layout.groups):
         return PlanRefusal(f"every group runs on node/{node.name}, so none could take over the streams")
-    processes = (node.daemon, *(process for one in there for process in one.processes))
+    processes = (node.daemon, *(process for peer in on_node for process in peer.processes))
     return replace(
         hit,
         what=f"node/{node.name} and everything on it",
         processes=processes,
-        groups=tuple(one.name for one in there),
-        launches=tuple(one.launch for one in there),
-        lines=(*node.lines, *(line for one in there for line in one.lines)),
+        groups=tuple(peer.name for peer in on_node),
+        launches=tuple(peer.launch for peer in on_node),
+        lines=(*node.lines, *(line for peer in on_node for line in peer.lines)),
         undo=Undo.POWER,
     )
 
 
-def _off_etcd(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
-    found = _at_gateway(fault, scene)
-    if isinstance(found, PlanRefusal):
-        return found
-    gateway = next(gateway for gateway in scene.gateways if gateway.name in found.gateways)
+def _aim_at_gateway_link(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:
+    gateway_hit = _aim_at_gateway(fault, layout)
+    if isinstance(gateway_hit, PlanRefusal):
+        return gateway_hit
+    gateway = next(gateway for gateway in layout.gateways if gateway.name in gateway_hit.gateways)
     if not gateway.lines:
-        return NO_LINES
-    what = f"gateway/{gateway.name} from etcd"
-    return Hit(fault, what, moves=True, streams=gateway.streams, lines=gateway.lines, undo=Undo.MEND)
+        return NO_LINKS
+    target = f"gateway/{gateway.name} from etcd"
+    return Hit(fault, target, moves=True, streams=gateway.streams, lines=gateway.lines, undo=Undo.MEND)
 
 
-def _at_gateway(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
-    if len(scene.gateways) < 2:
+def _aim_at_gateway(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:
+    if len(layout.gateways) < 2:
         return PlanRefusal("there is no other gateway to take over the streams", "infctl dev up --gateways 2")
-    gateway = max(scene.gateways, key=lambda one: (one.streams, one.name))
-    hit = (gateway.process,)
+    gateway = max(layout.gateways, key=lambda gateway: (gateway.streams, gateway.name))
+    processes = (gateway.process,)
     name = gateway.name
-    return Hit(fault, f"gateway/{name}", hit, (), (), (name,), True, gateway.streams, _undo(fault))
+    return Hit(fault, f"gateway/{name}", processes, (), (), (name,), True, gateway.streams, _undo_for(fault))
 
 
-def _at_etcd(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
-    if fault.act is Act.KILL and len(scene.etcd) < 3:
+def _aim_at_etcd(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:
+    if fault.act is Act.KILL and len(layout.etcd) < 3:
         return PlanRefusal("etcd would lose quorum without this member", "infctl dev up --etcd 3")
-    if not scene.etcd:
+    if not layout.etcd:
         return PlanRefusal("no etcd of this cluster runs here")
-    hit: Sequence[Process] = scene.etcd if fault.act is Act.FREEZE else scene.etcd[:1]
-    what = f"{hit[0].title}" if len(hit) == 1 else f"all {len(hit)} members of etcd"
-    return Hit(fault, what, tuple(hit), undo=_undo(fault))
+    processes: Sequence[Process] = layout.etcd if fault.act is Act.FREEZE else layout.etcd[:1]
+    target = f"{processes[0].title}" if len(processes) == 1 else f"all {len(processes)} members of etcd"
+    return Hit(fault, target, tuple(processes), undo=_undo_for(fault))

@@ -98,22 +98,22 @@ def skipped_check(name: str, reason: str) -> Check:
     return Check(name, True, reason, skipped=True)
 
 
-_MOST = 5  # examples for one failed check
+_MAX_EXAMPLES = 5  # examples for one failed check
 
 
-def judge(promise: Expectations, facts: Observations) -> list[Check]:
+def judge(expectations: Expectations, facts: Observations) -> list[Check]:
     """Run all checks, in display order."""
     checks = [Check("the drill ran to completion", not facts.stopped, facts.stopped or "yes")]
     if facts.stopped:  # the other checks would be meaningless
         return [*checks, Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")]
-    for hit, felt in zip(facts.hits, facts.felt, strict=True):
-        checks.append(replace(_effect(hit, felt, facts), effect=True))
+    for hit, effect in zip(facts.hits, facts.felt, strict=True):
+        checks.append(replace(_check_effect(hit, effect, facts), effect=True))
     checks += [
-        *_tokens(promise, facts),
-        *_ends(promise, facts),
-        *_moves(promise, facts),
-        *_times(promise, facts),
-        *_after(promise, facts),
+        *_check_tokens(expectations, facts),
+        *_check_endings(expectations, facts),
+        *_check_migrations(expectations, facts),
+        *_check_times(expectations, facts),
+        *_check_cleanup(expectations, facts),
     ]
     if any(hit.fault.act is Act.BURST for hit in facts.hits):
         checks.append(_check_overtaking("interactive requests overtake the burst", Sender.INTERACTIVE, facts.answers))
@@ -142,111 +142,121 @@ def _check_overtaking(name: str, sender: Sender, answers: Sequence[RequestResult
     return Check(name, share >= MIN_OVERTAKEN, f"{len(requests)} served, ahead of {share:.0%} of those waiting")
 
 
-def _effect(hit: Hit, felt: str, facts: Observations) -> Check:
+def _check_effect(hit: Hit, effect: str, facts: Observations) -> Check:
     """Check that the fault had an observable effect."""
     name = f"{hit.fault} took effect"
     if hit.launches:
-        gone = [launch for launch in hit.launches if launch in facts.replaced]
+        replaced = [launch for launch in hit.launches if launch in facts.replaced]
         moved = sum(answer.recomputed > 0 for answer in facts.answers)
-        holds = len(gone) == len(hit.launches) and (moved > 0 or not hit.moves)
-        seen = f"{len(gone)} of {len(hit.launches)} launches replaced, {moved} streams moved"
+        holds = len(replaced) == len(hit.launches) and (moved > 0 or not hit.moves)
+        summary = f"{len(replaced)} of {len(hit.launches)} launches replaced, {moved} streams moved"
         if hit.source:  # requests without a token recompute nothing that their clients could see
-            return Check(name, holds and bool(felt), f"{len(gone)} launch replaced, {felt or 'but not in a transfer'}")
+            return Check(
+                name, holds and bool(effect), f"{len(replaced)} launch replaced, {effect or 'but not in a transfer'}"
+            )
         if hit.pool:  # a host that comes back relaunches its groups too, but the controller must have done it
-            return Check(name, holds and bool(felt), f"{seen}, {felt or 'but not by the controller'}")
-        return Check(name, holds, seen)
+            return Check(name, holds and bool(effect), f"{summary}, {effect or 'but not by the controller'}")
+        return Check(name, holds, summary)
     if hit.gateways:
-        back = sum(answer.came_back > 0 for answer in facts.answers)
-        return Check(name, back > 0, f"{back} clients had to reconnect")
+        reconnected = sum(answer.came_back > 0 for answer in facts.answers)
+        return Check(name, reconnected > 0, f"{reconnected} clients had to reconnect")
     if hit.fault.act is Act.LEAVE:
-        left = sum(answer.ended == "left" for answer in facts.answers)
-        return Check(name, left >= hit.fault.count, f"{left} clients disconnected mid-stream")
+        disconnected = sum(answer.ended == "left" for answer in facts.answers)
+        return Check(name, disconnected >= hit.fault.count, f"{disconnected} clients disconnected mid-stream")
     if hit.fault.act is Act.BURST:
         refused = sum(answer.ended == "refused" for answer in facts.answers)
         return Check(name, refused > 0, f"{refused} of {len(facts.answers)} requests were rejected")
-    return Check(name, bool(felt), felt or "no effect was observed")
+    return Check(name, bool(effect), effect or "no effect was observed")
 
 
-def _tokens(promise: Expectations, facts: Observations) -> Iterator[Check]:
+def _check_tokens(expectations: Expectations, facts: Observations) -> Iterator[Check]:
     lost = sum(answer.lost for answer in facts.answers)
     repeated = sum(answer.repeated for answer in facts.answers)
     wrong = [f"request {a.number}: {text}" for a in facts.answers for text in a.wrong]
-    seen = f"{sum(a.tokens for a in facts.answers)} tokens, {lost} lost, {repeated} repeated"
-    yield Check("no token is lost or repeated", not (lost or repeated or wrong), seen, tuple(wrong[:_MOST]))
-    if not promise.exact:
+    summary = f"{sum(a.tokens for a in facts.answers)} tokens, {lost} lost, {repeated} repeated"
+    yield Check("no token is lost or repeated", not (lost or repeated or wrong), summary, tuple(wrong[:_MAX_EXAMPLES]))
+    if not expectations.exact:
         return
     compared = [answer for answer in facts.answers if answer.compared]
-    other = [a for a in compared if a.differs >= 0]
-    detail = tuple(f"request {a.number} ({a.stream}) differs from token {a.differs} onward" for a in other[:_MOST])
-    seen = f"{len(compared) - len(other)} of {len(compared)} equal"
-    yield Check("output matches an uninterrupted run", bool(compared) and not other, seen, detail)
+    differing = [a for a in compared if a.differs >= 0]
+    detail = tuple(
+        f"request {a.number} ({a.stream}) differs from token {a.differs} onward" for a in differing[:_MAX_EXAMPLES]
+    )
+    summary = f"{len(compared) - len(differing)} of {len(compared)} equal"
+    yield Check("output matches an uninterrupted run", bool(compared) and not differing, summary, detail)
 
 
-def _ends(promise: Expectations, facts: Observations) -> Iterator[Check]:
+def _check_endings(expectations: Expectations, facts: Observations) -> Iterator[Check]:
     counts: dict[str, int] = {}
     for answer in facts.answers:
-        word = f"{answer.ended} {answer.type}".strip()
-        counts[word] = counts.get(word, 0) + 1
+        ending = f"{answer.ended} {answer.type}".strip()
+        counts[ending] = counts.get(ending, 0) + 1
     short = [a for a in facts.answers if a.ended == "done" and a.tokens != facts.tokens]
-    bad = [a for a in facts.answers if a.ended == "cut" or (a.type and a.type not in promise.errors)]
+    bad = [a for a in facts.answers if a.ended == "cut" or (a.type and a.type not in expectations.errors)]
     detail = [f"request {a.number} ended as {a.ended} {a.type} after {a.tokens} tokens" for a in [*bad, *short]]
-    seen = ", ".join(f"{count} {word}" for word, count in sorted(counts.items())) or "no request"
-    allowed = f" or {', '.join(sorted(promise.errors))}" if promise.errors else ""
+    summary = ", ".join(f"{count} {ending}" for ending, count in sorted(counts.items())) or "no request"
+    allowed = f" or {', '.join(sorted(expectations.errors))}" if expectations.errors else ""
     done = any(answer.ended == "done" for answer in facts.answers)
-    yield Check(f"every request completes{allowed}", done and not detail, seen, tuple(detail[:_MOST]))
+    yield Check(f"every request completes{allowed}", done and not detail, summary, tuple(detail[:_MAX_EXAMPLES]))
 
 
-def _moves(promise: Expectations, facts: Observations) -> Iterator[Check]:
+def _check_migrations(expectations: Expectations, facts: Observations) -> Iterator[Check]:
     """Check the limit on migrations: a drained worker should finish its own streams."""
-    if promise.moved is None:
+    if expectations.moved is None:
         return
     moved = [answer for answer in facts.answers if answer.recomputed]
-    detail = tuple(f"request {a.number} had {a.recomputed} tokens recomputed" for a in moved[:_MOST])
-    name = "no stream migrates" if not promise.moved else f"at most {promise.moved} streams migrate"
-    yield Check(name, len(moved) <= promise.moved, f"{len(moved)} moved", detail)
+    detail = tuple(f"request {a.number} had {a.recomputed} tokens recomputed" for a in moved[:_MAX_EXAMPLES])
+    name = "no stream migrates" if not expectations.moved else f"at most {expectations.moved} streams migrate"
+    yield Check(name, len(moved) <= expectations.moved, f"{len(moved)} moved", detail)
 
 
-def _times(promise: Expectations, facts: Observations) -> Iterator[Check]:
-    if not promise.timed:
-        yield from _unenforced(facts)
+def _check_times(expectations: Expectations, facts: Observations) -> Iterator[Check]:
+    if not expectations.timed:
+        yield from _report_times(facts)
         return
     slack = f" + {facts.late:.1f} s of local scheduling lag" if facts.late >= 0.1 else ""
     pause = max((answer.pause for answer in facts.answers), default=0.0)
-    yield Check(f"no pause over {promise.pause:g} s{slack}", pause <= promise.pause + facts.late, f"{pause:.2f} s")
+    yield Check(
+        f"no pause over {expectations.pause:g} s{slack}", pause <= expectations.pause + facts.late, f"{pause:.2f} s"
+    )
     waits = [answer.first - answer.at for answer in facts.answers if answer.first is not None]
-    first = max(waits, default=0.0)
-    name = f"TTFT at most {promise.first_token:g} s{slack}"
-    yield Check(name, bool(waits) and first <= promise.first_token + facts.late, f"{first:.2f} s")
-    after = facts.ready_after
-    name = f"every group ready within {promise.ready:g} s{slack}"
-    yield Check(name, after is not None and after <= promise.ready + facts.late, _seconds(after))
+    worst_ttft = max(waits, default=0.0)
+    name = f"TTFT at most {expectations.first_token:g} s{slack}"
+    yield Check(name, bool(waits) and worst_ttft <= expectations.first_token + facts.late, f"{worst_ttft:.2f} s")
+    ready_after = facts.ready_after
+    name = f"every group ready within {expectations.ready:g} s{slack}"
+    yield Check(
+        name, ready_after is not None and ready_after <= expectations.ready + facts.late, _format_seconds(ready_after)
+    )
 
 
-def _unenforced(facts: Observations) -> Iterator[Check]:
+def _report_times(facts: Observations) -> Iterator[Check]:
     """Report times without enforcing limits; recovery itself is still required."""
     pause = max((answer.pause for answer in facts.answers), default=0.0)
     yield Check("longest pause (not enforced)", True, f"{pause:.2f} s")
     waits = [answer.first - answer.at for answer in facts.answers if answer.first is not None]
-    yield Check("every group is ready again", facts.ready_after is not None, _seconds(facts.ready_after))
+    yield Check("every group is ready again", facts.ready_after is not None, _format_seconds(facts.ready_after))
     yield Check("a first token arrived", bool(waits), f"after {max(waits, default=0.0):.2f} s at worst")
 
 
-def _seconds(after: float | None) -> str:
-    return "never" if after is None else f"{after:.1f} s"
+def _format_seconds(seconds: float | None) -> str:
+    return "never" if seconds is None else f"{seconds:.1f} s"
 
 
-def _after(promise: Expectations, facts: Observations) -> Iterator[Check]:
+def _check_cleanup(expectations: Expectations, facts: Observations) -> Iterator[Check]:
     expected = {launch for hit in facts.hits for launch in hit.launches}
     others = sorted(facts.replaced - expected)
     yield Check("nothing else was restarted", not others, f"{len(facts.kept)} kept", tuple(others))
-    if promise.alone:
+    if expectations.alone:
         busy = "not known" if facts.busy is None else f"{facts.busy} requests"
         yield Check("no orphaned request on an engine", facts.busy == 0, busy)
-        if promise.kv_released:
+        if expectations.kv_released:
             used = "not known" if facts.kv_used is None else f"{facts.kv_used} tokens in use"
             yield Check("KV usage is back at its baseline", facts.kv_used == 0, used)
     if any(hit.fault.part is Part.KV_STORE for hit in facts.hits):
-        left = "not known" if facts.kv_left is None else f"{facts.kv_left} left"
-        yield Check("no orphan or corrupt block in the KV store", facts.kv_left == 0, left)
-    yield Check("ended launches left nothing behind", not facts.left, f"{len(facts.left)} left", facts.left[:_MOST])
+        blocks_left = "not known" if facts.kv_left is None else f"{facts.kv_left} left"
+        yield Check("no orphan or corrupt block in the KV store", facts.kv_left == 0, blocks_left)
+    yield Check(
+        "ended launches left nothing behind", not facts.left, f"{len(facts.left)} left", facts.left[:_MAX_EXAMPLES]
+    )
     yield Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")

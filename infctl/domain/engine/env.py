@@ -9,20 +9,20 @@ import re
 
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
-_DYING = "the daemon sets it: by default a crashing engine keeps its sockets open for up to 100 s"
+_SLOW_CRASH = "the daemon sets it: by default a crashing engine keeps its sockets open for up to 100 s"
 _GPUS = "use spec.hosts[].gpus"
 _SYSTEMD = "systemd would mistake the engine for the daemon"
 _CUT = "a planned stop would interrupt the engine's running streams"
 
-OURS = {
-    "SGLANG_PYSPY_DUMP_BEFORE_CRASH": _DYING,
-    "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": _DYING,
+RESERVED = {
+    "SGLANG_PYSPY_DUMP_BEFORE_CRASH": _SLOW_CRASH,
+    "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": _SLOW_CRASH,
     "PYTHONUNBUFFERED": "the daemon sets it, so that an engine's final output reaches its log",
     "CUDA_VISIBLE_DEVICES": _GPUS,
     "NVIDIA_VISIBLE_DEVICES": _GPUS,
     "CUDA_DEVICE_ORDER": _GPUS,
 }
-BREAKS = {
+BREAKS_RECOVERY = {
     "PROMETHEUS_MULTIPROC_DIR": "two engines that share it merge their metrics",
     "NOTIFY_SOCKET": _SYSTEMD,
     "WATCHDOG_PID": _SYSTEMD,
@@ -35,20 +35,20 @@ BREAKS = {
     "SGLANG_FORCE_SHUTDOWN": _CUT,
     "SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES": "a header could override the request id used by aborts and replays",
 }
-_SECRET = frozenset({"SECRET", "PASSWORD", "PASSWD", "PASSPHRASE", "CREDENTIAL", "CREDENTIALS", "APIKEY"})
-_SECRET_ENDS = ("TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY", "PRIVATE_KEY", "AUTH_KEY")
+_SECRET_WORDS = frozenset({"SECRET", "PASSWORD", "PASSWD", "PASSPHRASE", "CREDENTIAL", "CREDENTIALS", "APIKEY"})
+_SECRET_SUFFIXES = ("TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY", "PRIVATE_KEY", "AUTH_KEY")
 
 
 def refusal(name: str) -> str:
     """Return why a group may not set this variable, or "" if it may."""
     if not NAME.fullmatch(name):
         return "not a valid environment variable name"
-    if name in OURS:
-        return OURS[name]
+    if name in RESERVED:
+        return RESERVED[name]
     if name.startswith("INFCTL_"):
         return "the INFCTL_ prefix is reserved"
-    if name in BREAKS:
-        return f"breaks recovery: {BREAKS[name]}"
+    if name in BREAKS_RECOVERY:
+        return f"breaks recovery: {BREAKS_RECOVERY[name]}"
     if is_secret(name):
         return "looks like a secret, and specs are stored and shown in plain text; put it in a file"
     return ""
@@ -57,5 +57,5 @@ def refusal(name: str) -> str:
 def is_secret(name: str) -> bool:
     """Match whole words: HF_TOKEN is a secret, TOKENIZERS_PARALLELISM is not."""
     upper = name.upper()
-    ends = any(upper == end or upper.endswith(f"_{end}") for end in _SECRET_ENDS)
-    return ends or not _SECRET.isdisjoint(upper.split("_"))
+    has_secret_suffix = any(upper == end or upper.endswith(f"_{end}") for end in _SECRET_SUFFIXES)
+    return has_secret_suffix or not _SECRET_WORDS.isdisjoint(upper.split("_"))

@@ -122,8 +122,8 @@ def meanings(argument: str) -> list[str]:
 
     A flag wins over those that it is a prefix of, which older engines may not have.
     """
-    found = [flag for flag in (*OURS, *BREAKS) if spells(_SHORT.get(argument, argument), flag)]
-    return [flag for flag in found if not any(other != flag and flag.startswith(other) for other in found)]
+    matches = [flag for flag in (*OURS, *BREAKS) if spells(_SHORT.get(argument, argument), flag)]
+    return [flag for flag in matches if not any(other != flag and flag.startswith(other) for other in matches)]
 
 
 def refusal(argument: str) -> str:
@@ -131,42 +131,42 @@ def refusal(argument: str) -> str:
     if flag_name(argument) == "--":
         return "-- would turn every flag after it into a value"
     for flag in meanings(argument):
-        given = argument.split("=", 1)[0]
-        meant = "" if flag == flag_name(given) else f" ({flag})"
+        spelling = argument.split("=", 1)[0]
+        full_name = "" if flag == flag_name(spelling) else f" ({flag})"
         why = f"is set by infctl: {OURS[flag]}" if flag in OURS else f"breaks recovery: {BREAKS[flag]}"
-        return f"{given}{meant} {why}"
+        return f"{spelling}{full_name} {why}"
     return ""
 
 
 def refused(arguments: Sequence[str]) -> list[tuple[int, str]]:
     """Return the index and reason of each rejected argument."""
-    return [(i, why) for i, argument in enumerate(arguments) if (why := refusal(argument))]
+    return [(index, why) for index, argument in enumerate(arguments) if (why := refusal(argument))]
 
 
 def rewritten(arguments: Sequence[str], flag: str, change: Callable[[str], str]) -> list[str]:
     """Return the arguments with `change` applied to each value of `flag`."""
-    result = list(arguments)
-    for i, argument in enumerate(arguments):
+    changed = list(arguments)
+    for index, argument in enumerate(arguments):
         name, equals, value = argument.partition("=")
         if spells(argument, flag):
             if equals:
-                result[i] = f"{name}={change(value)}"
-            elif i + 1 < len(arguments):
-                result[i + 1] = change(arguments[i + 1])
-    return result
+                changed[index] = f"{name}={change(value)}"
+            elif index + 1 < len(arguments):
+                changed[index + 1] = change(arguments[index + 1])
+    return changed
 
 
 def values_of(arguments: Sequence[str], flag: str) -> list[str]:
     """Return all values of a flag; as in the engine, its last occurrence wins."""
-    found: list[str] = []
-    here = False
+    values: list[str] = []
+    is_in_flag = False
     for argument in arguments:
         if argument.startswith("--"):
-            if here := spells(argument, flag):
-                found = [argument.split("=", 1)[1]] if "=" in argument else []
-        elif here:
-            found.append(argument)
-    return found
+            if is_in_flag := spells(argument, flag):
+                values = [argument.split("=", 1)[1]] if "=" in argument else []
+        elif is_in_flag:
+            values.append(argument)
+    return values
 
 
 def value_of(arguments: Sequence[str], flag: str) -> str | None:

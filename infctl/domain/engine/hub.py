@@ -38,23 +38,23 @@ class Repo:
 
 def repo_of(model_path: str, engine_args: Sequence[str] = ()) -> Repo | None:
     """Parse `owner/name[@ref]`; return None for anything else. SGLang's `--revision` is the default ref."""
-    found = _ID.fullmatch(model_path)
-    if found is None or ".." in model_path:
+    match = _ID.fullmatch(model_path)
+    if match is None or ".." in model_path:
         return None
-    return Repo(found[1], found[2] or value_of(engine_args, "--revision") or "main")
+    return Repo(match[1], match[2] or value_of(engine_args, "--revision") or "main")
 
 
 def weight_files(names: Collection[str], load_format: str = "") -> list[str]:
     """Select the files that SGLang loads weights from, given its `--load-format`."""
-    top = sorted(name for name in names if "/" not in name and name not in _TRAINING_STATE)
+    top_level = sorted(name for name in names if "/" not in name and name not in _TRAINING_STATE)
     for pattern in (_WEIGHTS_OF_FORMAT.get(load_format, ""), *_WEIGHTS):
-        if found := [name for name in top if fnmatchcase(name, pattern)]:
-            return [name for name in found if not fnmatchcase(name, _MISTRAL)] or found
+        if weights := [name for name in top_level if fnmatchcase(name, pattern)]:
+            return [name for name in weights if not fnmatchcase(name, _MISTRAL)] or weights
     return []
 
 
 def needed_files(names: Collection[str], load_format: str = "") -> list[str]:
     """Select what to download: configuration, tokenizer, templates and code, then one copy of the weights."""
-    nearby = (name for name in names if "/" not in name.removeprefix("additional_chat_templates/"))
-    support = sorted(name for name in nearby if name.endswith(_SUPPORT) or name.startswith("tokenizer."))
+    candidates = (name for name in names if "/" not in name.removeprefix("additional_chat_templates/"))
+    support = sorted(name for name in candidates if name.endswith(_SUPPORT) or name.startswith("tokenizer."))
     return [*support, *weight_files(names, load_format)]

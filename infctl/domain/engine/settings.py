@@ -35,21 +35,21 @@ def token_limit(settings: Settings) -> int:
     SGLang derives `max_req_input_len` from the smaller of its context and its KV pool. In 1.0.1, which also reports
     `max_req_len`, that already excludes the tokens reserved for EAGLE's drafts; in 0.5.23 it does not.
     """
-    longest_prompt = _count(settings, "max_req_input_len")
+    longest_prompt = _read_int(settings, "max_req_input_len")
     if not longest_prompt:
         return 0
     limit = longest_prompt + PROMPT_MARGIN
-    room = _count(settings, "max_req_len") or limit
+    room = _read_int(settings, "max_req_len") or limit
     if "max_req_len" not in settings:
         limit -= _draft_reserve(settings)
     # The scheduler rounds a prompt up to whole pages and keeps one page free; it silently cuts the output to fit.
-    pool = max(_count(settings, "max_total_num_tokens"), room)
-    return max(1, min(limit, pool - 2 * max(0, _count(settings, "page_size") - 1)))
+    pool = max(_read_int(settings, "max_total_num_tokens"), room)
+    return max(1, min(limit, pool - 2 * max(0, _read_int(settings, "page_size") - 1)))
 
 
 def kv_tokens(settings: Settings) -> int:
     """Return the size of one scheduler's KV cache; 0 if the engine does not say."""
-    return _count(settings, "max_total_num_tokens")
+    return _read_int(settings, "max_total_num_tokens")
 
 
 def running_limit(settings: Settings, replicas: int) -> int:
@@ -58,19 +58,21 @@ def running_limit(settings: Settings, replicas: int) -> int:
     SGLang lowers `--max-running-requests` to what its KV pool, or a Mamba model's state cache, can hold. Gateways give
     each rank an equal share, so the lowest counts. With DP attention there are more ranks than `replicas`.
     """
-    limits = [_count(rank, "effective_max_running_requests_per_dp") for rank in settings.get("internal_states") or ()]
+    limits = [
+        _read_int(rank, "effective_max_running_requests_per_dp") for rank in settings.get("internal_states") or ()
+    ]
     return min(limits, default=0) * max(len(limits), replicas)
 
 
 def _draft_reserve(settings: Settings) -> int:
     if settings.get("speculative_algorithm") not in _EAGLE:
         return 0
-    tree = _count(settings, "speculative_eagle_topk") * _count(settings, "speculative_num_steps")
+    tree = _read_int(settings, "speculative_eagle_topk") * _read_int(settings, "speculative_num_steps")
     adaptive = _ADAPTIVE_RESERVE if settings.get("speculative_adaptive") else 0
-    return max(tree, _count(settings, "speculative_num_draft_tokens"), adaptive)
+    return max(tree, _read_int(settings, "speculative_num_draft_tokens"), adaptive)
 
 
-def _count(settings: Settings, name: str) -> int:
+def _read_int(settings: Settings, name: str) -> int:
     value = settings.get(name)
     return value if isinstance(value, int) else 0
 

@@ -38,16 +38,16 @@ def every(gpus: Sequence[GpuSample]) -> list[Device]:
 
 def named(gpus: Sequence[GpuSample], name: str) -> Device | None:
     """Find a device by index, PCI address, UUID or unique prefix of a UUID."""
-    word = name.strip().lower()
-    if word.startswith("mig-"):
-        found = [one for one in every(gpus) if one.name.lower().startswith(word)]
-    elif word.startswith("gpu-"):
-        exact = [gpu for gpu in gpus if gpu.uuid.lower() == word]
-        found = [of_gpu(gpu) for gpu in exact or gpus if gpu.uuid.lower().startswith(word)]
+    alias = name.strip().lower()
+    if alias.startswith("mig-"):
+        matches = [device for device in every(gpus) if device.name.lower().startswith(alias)]
+    elif alias.startswith("gpu-"):
+        exact = [gpu for gpu in gpus if gpu.uuid.lower() == alias]
+        matches = [of_gpu(gpu) for gpu in exact or gpus if gpu.uuid.lower().startswith(alias)]
     else:
-        pci = normal_pci(word)
-        found = [of_gpu(gpu) for gpu in gpus if word == str(gpu.index) or (pci and pci == normal_pci(gpu.pci))][:1]
-    return found[0] if len(found) == 1 else None
+        pci = normal_pci(alias)
+        matches = [of_gpu(gpu) for gpu in gpus if alias == str(gpu.index) or (pci and pci == normal_pci(gpu.pci))][:1]
+    return matches[0] if len(matches) == 1 else None
 
 
 def by_default(gpus: Sequence[GpuSample], visible: str | None) -> list[Device]:
@@ -62,4 +62,4 @@ def by_default(gpus: Sequence[GpuSample], visible: str | None) -> list[Device]:
     if visible is None:
         return list(numbered.values())
     listed = (numbered.get(name.strip()) or named(gpus, name) for name in visible.split(","))
-    return [one for one in takewhile(bool, listed) if one]
+    return [device for device in takewhile(bool, listed) if device]

@@ -12,7 +12,7 @@ from infctl.domain.gpu.sample import GpuSample
 from infctl.domain.gpu.status import GpuView
 from infctl.domain.gpu.types import FaultClass
 
-_BY_RESET = frozenset({FaultClass.DRAIN_RESET, FaultClass.RESET})
+_FIXED_BY_RESET = frozenset({FaultClass.DRAIN_RESET, FaultClass.RESET})
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,30 +32,32 @@ class ResetConditions:
 
 def wanted(view: GpuView) -> str:
     """Return the id of the finding that a reset would fix; "" if there is none, or a worse one is open."""
-    open_ = [one for one in view.findings if one.fault_class.holds]
-    if not open_ or any(one.fault_class not in _BY_RESET or not one.settled or not one.pci for one in open_):
+    holding = [finding for finding in view.findings if finding.fault_class.holds]
+    if not holding or any(
+        finding.fault_class not in _FIXED_BY_RESET or not finding.settled or not finding.pci for finding in holding
+    ):
         return ""
-    return max(open_, key=lambda one: (one.fault_class.weight, one.last_at)).id
+    return max(holding, key=lambda finding: (finding.fault_class.weight, finding.last_at)).id
 
 
-def refuse(sample: GpuSample | None, grounds: ResetConditions) -> str:
+def refuse(sample: GpuSample | None, conditions: ResetConditions) -> str:
     """Return why the GPU may not be reset, or "" if it may."""
-    if not grounds.enabled:
+    if not conditions.enabled:
         return "the policy leaves resets to the operator"
-    if grounds.done >= grounds.per_day:
-        return f"it was reset {grounds.done} times within a day"
-    if grounds.used:
-        return f"{', '.join(grounds.used)} is still using it"
+    if conditions.done >= conditions.per_day:
+        return f"it was reset {conditions.done} times within a day"
+    if conditions.used:
+        return f"{', '.join(conditions.used)} is still using it"
     if sample is None or sample.owners is None:
         return "it is unknown whether a process is using it"
     if sample.owners:
         return f"process {sample.owners[0].pid} is still using it"
     if sample.mig:
         return "it is partitioned (MIG)"
-    if grounds.virtual:
+    if conditions.virtual:
         return "this host is a virtual machine, so only the provider can reset it"
-    if grounds.switches and not grounds.idle:
+    if conditions.switches and not conditions.idle:
         return "its NVSwitches are shared, and other GPUs of the node are in use"
-    if not grounds.tool:
+    if not conditions.tool:
         return "nvidia-smi is not installed"
     return ""

@@ -17,7 +17,7 @@ from infctl.domain.gpu.status import GpuView
 from infctl.domain.gpu.types import FaultClass, GpuState, normal_pci
 
 MIB = 1 << 20
-_UNREPORTED = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
+_ASSUMED_PROCESS_BYTES = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
 _ABSENT = (9, 12)  # NVML return codes: no driver, no library
 NVML = "gpu.requireNvml: false"
 FABRIC = "gpu.requireFabric: false"
@@ -70,7 +70,7 @@ def chosen(sample: NodeSample, wanted: Sequence[str], ranks: int, rules: StartRu
     """Return the devices that a group's ranks will use here, without those that do not exist."""
     if not wanted:
         return devices.by_default(sample.gpus, rules.visible)[:ranks]
-    return [one for name in wanted if (one := devices.named(sample.gpus, name))]
+    return [device for name in wanted if (device := devices.named(sample.gpus, name))]
 
 
 def refuse(
@@ -90,7 +90,7 @@ def refuse(
     `several`: the group spans GPUs. `fresh`: the sample is recent.
     """
     if unmonitored(sample, rules, fresh=fresh):
-        return _held(views, wanted)
+        return _describe_known_fault(views, wanted)
     if sample is None or not fresh:
         return lifted_by("no fresh sample of the GPUs, so their state is unknown", NVML)
     if sample.error:
@@ -99,8 +99,8 @@ def refuse(
         return lifted_by("NVML reports no GPU on this host", NVML)
     for name in wanted:
         if devices.named(sample.gpus, name) is None:
-            there = ", ".join(map(str, devices.every(sample.gpus)))
-            return f"GPU {name} is not on this host: it has {there} (correct spec.hosts[].gpus, or set {WATCH})"
+            present = ", ".join(map(str, devices.every(sample.gpus)))
+            return f"GPU {name} is not on this host: it has {present} (correct spec.hosts[].gpus, or set {WATCH})"
     used = chosen(sample, wanted, ranks, rules)
     if not used:
         return f"the daemon's CUDA_VISIBLE_DEVICES={rules.visible!r} names no GPU (unset it, or set spec.hosts[].gpus)"
@@ -109,8 +109,8 @@ def refuse(
         if used.count(device) > 1:
             return f"{device} is requested twice (correct {'spec.hosts[].gpus' if wanted else 'CUDA_VISIBLE_DEVICES'})"
         fabric = rules.require_fabric and (several or len(used) > 1)
-        why = _unhealthy(device.gpu, by_pci.get(normal_pci(device.gpu.pci)), fabric, rules)
-        if why := why or occupied(device, rules, ours) or (_fabric(device.gpu) if fabric else ""):
+        why = _why_unhealthy(device.gpu, by_pci.get(normal_pci(device.gpu.pci)), fabric, rules)
+        if why := why or occupied(device, rules, ours) or (_why_fabric_unusable(device.gpu) if fabric else ""):
             return f"{device}: {why}"
     return ""
 
@@ -118,53 +118,61 @@ def refuse(
 def broken(gpu: GpuSample) -> str:
     """Return why the driver rules the GPU out, or ""."""
     if gpu.error:
-        words = {15: "it is lost", 16: "it needs a reset"}
-        return words.get(gpu.error, f"NVML return code {gpu.error}")
+        reasons = {15: "it is lost", 16: "it needs a reset"}
+        return reasons.get(gpu.error, f"NVML return code {gpu.error}")
     return f"the driver requests recovery action {gpu.recovery_action}" if gpu.recovery_action else ""
 
 
-def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] = frozenset()) -> str:
+def occupied(device: Device, rules: StartRules = DEFAULTS, own_pids: frozenset[int] = frozenset()) -> str:
     """Return what holds too much of the device's memory, or ""."""
     part = device.mig or device.gpu
     owners = part.owners or ()
     unified = device.gpu.unified_memory
     # unified memory also holds the page cache, and pages that no process needs stay in use until one asks for them
-    rest = None if part.memory_used is None or unified else part.memory_used - sum(one.memory or 0 for one in owners)
-    strangers = [one for one in owners if one.pid not in ours]
-    foreign = sum(one.memory or 0 for one in strangers)
-    if any(one.memory is None for one in strangers):
-        foreign += _UNREPORTED if rest is None else rest
-    if strangers and foreign >= rules.foreign_memory:
-        largest = sorted(strangers, key=lambda one: -(one.memory or 0))[:4]
-        named = ", ".join(f"{one.pid} with {_gib(one.memory)}" if one.memory else str(one.pid) for one in largest)
-        return lifted_by(f"process {named} is still using it", f"gpu.foreignMemoryMib above {foreign // MIB}")
-    if rest is not None and rest > rules.unowned_memory and all(one.memory is not None for one in owners):
-        why = f"{_gib(rest)} of its memory is in use, but by no visible process"
-        return lifted_by(why, f"gpu.unownedMemoryMib above {rest // MIB}")
+    unowned = (
+        None if part.memory_used is None or unified else part.memory_used - sum(owner.memory or 0 for owner in owners)
+    )
+    foreign_owners = [owner for owner in owners if owner.pid not in own_pids]
+    foreign = sum(owner.memory or 0 for owner in foreign_owners)
+    if any(owner.memory is None for owner in foreign_owners):
+        foreign += _ASSUMED_PROCESS_BYTES if unowned is None else unowned
+    if foreign_owners and foreign >= rules.foreign_memory:
+        largest = sorted(foreign_owners, key=lambda owner: -(owner.memory or 0))[:4]
+        processes = ", ".join(
+            f"{owner.pid} with {_format_gib(owner.memory)}" if owner.memory else str(owner.pid) for owner in largest
+        )
+        return lifted_by(f"process {processes} is still using it", f"gpu.foreignMemoryMib above {foreign // MIB}")
+    if unowned is not None and unowned > rules.unowned_memory and all(owner.memory is not None for owner in owners):
+        why = f"{_format_gib(unowned)} of its memory is in use, but by no visible process"
+        return lifted_by(why, f"gpu.unownedMemoryMib above {unowned // MIB}")
     return ""
 
 
-def _gib(size: int) -> str:
+def _format_gib(size: int) -> str:
     return f"{size / 2**30:.1f} GiB"
 
 
-def _held(views: Sequence[GpuView], wanted: Sequence[str]) -> str:
+def _describe_known_fault(views: Sequence[GpuView], wanted: Sequence[str]) -> str:
     """Describe a known fault of these GPUs, for when there is no sample."""
     names = {name.strip().lower() for name in wanted}
     for view in views:
         if not names or names & {str(view.index), view.uuid.lower()}:
-            for one in view.findings:
-                if one.fault_class.holds:
-                    return f"GPU {view.uuid or view.pci}: {_open(one)}"
+            for finding in view.findings:
+                if finding.fault_class.holds:
+                    return f"GPU {view.uuid or view.pci}: {_describe_finding(finding)}"
     return ""
 
 
-def _unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: StartRules) -> str:
+def _why_unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: StartRules) -> str:
     if why := broken(gpu):
         return lifted_by(why, WATCH)
-    for one in view.findings if view else ():
-        if fabric if one.key == "fabric" else one.fault_class.holds or not one.settled or one.blocks_start:
-            return _open(one)
+    for finding in view.findings if view else ():
+        if (
+            fabric
+            if finding.key == "fabric"
+            else finding.fault_class.holds or not finding.settled or finding.blocks_start
+        ):
+            return _describe_finding(finding)
     if rules.require_nvml:
         if view is None:
             return lifted_by("it has not been sampled yet", NVML)
@@ -177,15 +185,15 @@ def _unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: StartR
     return ""
 
 
-def _open(one: Finding) -> str:
-    why = f"{one.key} is open ({one.fault_class}): {one.evidence[:160]}"
-    if one.key == "fabric":
+def _describe_finding(finding: Finding) -> str:
+    why = f"{finding.key} is open ({finding.fault_class}): {finding.evidence[:160]}"
+    if finding.key == "fabric":
         return lifted_by(why, FABRIC)
-    setting = CANARY if one.key == "canary" else WATCH
+    setting = CANARY if finding.key == "canary" else WATCH
     return f"{why} (infctl gpu clear closes it; {setting} in node.yaml turns this check off)"
 
 
-def _fabric(gpu: GpuSample) -> str:
+def _why_fabric_unusable(gpu: GpuSample) -> str:
     if gpu.fabric_state in (None, 0):
         return ""
     if gpu.fabric_state != 3:

@@ -13,7 +13,7 @@ from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.types import FaultClass, GpuState
 
 PERIODS = 3.0  # samples that may be missed
-_ORDER = {word: weight for weight, word in enumerate(GpuState)}
+_ORDER = {state: weight for weight, state in enumerate(GpuState)}
 _STATES = {
     FaultClass.IGNORE: GpuState.OK,
     FaultClass.INFO: GpuState.OK,
@@ -64,7 +64,7 @@ def fresh(findings: Findings, pci: str, now_epoch: float) -> bool:
 
 
 def state_of(findings: Findings, pci: str, now_epoch: float) -> GpuState:
-    states = [_state(one) for one in findings.open.values() if one.pci in ("", pci)]
+    states = [_state_for(finding) for finding in findings.open.values() if finding.pci in ("", pci)]
     if not fresh(findings, pci, now_epoch):
         states.append(GpuState.UNKNOWN)
     return max(states, key=_ORDER.__getitem__, default=GpuState.OK)
@@ -72,43 +72,45 @@ def state_of(findings: Findings, pci: str, now_epoch: float) -> GpuState:
 
 def views(findings: Findings, now_epoch: float) -> tuple[GpuView, ...]:
     """Return all known GPUs, ordered by index and address."""
-    named = {one.pci for one in findings.open.values() if one.pci}
-    pcis = {*findings.gpus, *named, *findings.needs_canary, *(pci for pci, _, _ in findings.workers if pci)}
-    return tuple(sorted((_view(findings, pci, now_epoch) for pci in pcis), key=lambda v: (v.index < 0, v.index, v.pci)))
+    with_findings = {finding.pci for finding in findings.open.values() if finding.pci}
+    pcis = {*findings.gpus, *with_findings, *findings.needs_canary, *(pci for pci, _, _ in findings.workers if pci)}
+    return tuple(
+        sorted((_build_view(findings, pci, now_epoch) for pci in pcis), key=lambda v: (v.index < 0, v.index, v.pci))
+    )
 
 
-def _state(one: Finding) -> GpuState:
-    if one.lost:
+def _state_for(finding: Finding) -> GpuState:
+    if finding.lost:
         return GpuState.LOST
-    if one.fault_class is FaultClass.INFO and (one.source is Source.NVML or one.blocks_start):
+    if finding.fault_class is FaultClass.INFO and (finding.source is Source.NVML or finding.blocks_start):
         return GpuState.DEGRADED
-    return _STATES[one.fault_class]
+    return _STATES[finding.fault_class]
 
 
-def _view(findings: Findings, pci: str, now_epoch: float) -> GpuView:
+def _build_view(findings: Findings, pci: str, now_epoch: float) -> GpuView:
     sample = findings.gpus.get(pci)
-    mine = sorted(
-        (one for one in findings.open.values() if one.pci in ("", pci)),
-        key=lambda one: (-_ORDER[_state(one)], -one.fault_class.weight, one.first_at, one.id),
+    gpu_findings = sorted(
+        (finding for finding in findings.open.values() if finding.pci in ("", pci)),
+        key=lambda finding: (-_ORDER[_state_for(finding)], -finding.fault_class.weight, finding.first_at, finding.id),
     )
     state = state_of(findings, pci, now_epoch)
-    owed = findings.needs_canary.get(pci, 0)
+    canary_level = findings.needs_canary.get(pci, 0)
     uuid = sample.uuid if sample else ""
-    worst = mine[0] if mine and _ORDER[_state(mine[0])] > _ORDER[GpuState.OK] else None
+    worst = gpu_findings[0] if gpu_findings and _ORDER[_state_for(gpu_findings[0])] > _ORDER[GpuState.OK] else None
     reason = ""
     message = ""
     action = ""
-    if worst is not None and (worst.blocks_start or _ORDER[_state(worst)] >= _ORDER[state]):
+    if worst is not None and (worst.blocks_start or _ORDER[_state_for(worst)] >= _ORDER[state]):
         reason = worst.key
         message = worst.evidence
         action = advice(worst, uuid or pci, findings.node)
     elif state is GpuState.UNKNOWN:
         reason = "no-fresh-sample"
         message = "this GPU has not been sampled for more than three intervals"
-    elif owed:
+    elif canary_level:
         reason = "canary-due"
-        message = f"a level {owed} canary must pass first"
-    holds = any(_holds(one) for one in mine)
+        message = f"a level {canary_level} canary must pass first"
+    holds = any(_holds_gpu(finding) for finding in gpu_findings)
     return GpuView(
         pci=pci,
         uuid=uuid,
@@ -118,34 +120,34 @@ def _view(findings: Findings, pci: str, now_epoch: float) -> GpuView:
         reason=reason,
         message=message,
         action=action,
-        held=bool(owed) or holds,
-        findings=tuple(mine),
+        held=bool(canary_level) or holds,
+        findings=tuple(gpu_findings),
         memory_total=(sample.memory_total or 0) if sample else 0,
         recovery_action=sample.recovery_action if sample and sample.recovery_action is not None else -1,
-        needs_canary=owed,
-        check_due=bool(owed) and not holds,
+        needs_canary=canary_level,
+        check_due=bool(canary_level) and not holds,
     )
 
 
-def _holds(one: Finding) -> bool:
-    return one.fault_class.holds or not one.settled or (one.blocks_start and one.key != "fabric")
+def _holds_gpu(finding: Finding) -> bool:
+    return finding.fault_class.holds or not finding.settled or (finding.blocks_start and finding.key != "fabric")
 
 
-def advice(one: Finding, gpu: str, node: str) -> str:
+def advice(finding: Finding, gpu: str, node: str) -> str:
     """Return the recommended action for a finding, or ""."""
-    if one.key in _ADVICE:
-        return _ADVICE[one.key]
-    if one.lost:
+    if finding.key in _ADVICE:
+        return _ADVICE[finding.key]
+    if finding.lost:
         return f"reboot node {node}; if the GPU is lost again, have the hardware inspected"
-    match one.fault_class:
+    match finding.fault_class:
         case FaultClass.REBOOT:
             return f"reboot node {node}"
-        case FaultClass.RESET | FaultClass.DRAIN_RESET if not one.pci:
+        case FaultClass.RESET | FaultClass.DRAIN_RESET if not finding.pci:
             return f"reset every GPU of node {node} together, or reboot it"
         case FaultClass.RESET:
-            return _reset(gpu)
+            return _describe_reset(gpu)
         case FaultClass.DRAIN_RESET:
-            return f"once nothing runs on it, {_reset(gpu)}"
+            return f"once nothing runs on it, {_describe_reset(gpu)}"
         case FaultClass.HW:
             return "have the hardware inspected (field diagnostics)"
         case FaultClass.UNKNOWN:
@@ -153,7 +155,7 @@ def advice(one: Finding, gpu: str, node: str) -> str:
     return ""
 
 
-def _reset(gpu: str) -> str:
+def _describe_reset(gpu: str) -> str:
     """Describe a manual reset. The driver cannot reset an open GPU, and the daemon keeps all of them open."""
     stopped = "with infctl-noded stopped (its engines keep running) and persistence mode off"
     return f"reset it, {stopped}: nvidia-smi --gpu-reset -i {gpu}"

@@ -13,10 +13,10 @@ _PCI = re.compile(r"(?:PCI:)?(?:([0-9a-f]{1,8}):)?([0-9a-f]{1,2}):([0-9a-f]{1,2}
 
 def normal_pci(text: str) -> str:
     """Normalise to lower-case `dddddddd:bb:dd` without the function; return "" if `text` is not a PCI address."""
-    found = _PCI.fullmatch(text.strip())
-    if found is None:
+    match = _PCI.fullmatch(text.strip())
+    if match is None:
         return ""
-    domain, bus, device = (int(part or "0", 16) for part in found.groups())
+    domain, bus, device = (int(part or "0", 16) for part in match.groups())
     return f"{domain:08x}:{bus:02x}:{device:02x}"
 
 
@@ -52,7 +52,7 @@ class FaultClass(StrEnum):
         return self.weight >= FaultClass.RESET.weight
 
 
-_WEIGHT = {word: weight for weight, word in enumerate(FaultClass)}
+_WEIGHT = {fault_class: weight for weight, fault_class in enumerate(FaultClass)}
 
 
 class GpuState(StrEnum):
@@ -94,5 +94,5 @@ _ACTIONS = {
 
 def class_of_action(action: int) -> FaultClass:
     """Map the driver's recovery action to a fault class; an unknown action drains."""
-    known: dict[int, FaultClass] = {int(word): verdict for word, verdict in _ACTIONS.items()}
-    return known.get(action, FaultClass.DRAIN_RESET)
+    classes: dict[int, FaultClass] = {int(number): verdict for number, verdict in _ACTIONS.items()}
+    return classes.get(action, FaultClass.DRAIN_RESET)

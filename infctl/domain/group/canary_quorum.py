@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-ENOUGH = 2
-MOST_REFUSED = 16
+VOTES_TO_CONFIRM = 2
+MAX_REFUSED_VOTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Quorum:
         """Where the answer comes from, for messages."""
         if self.by_operator:
             return "given by the operator"
-        names = " and ".join(f"group/{voice.group}" for voice in self.voices)
+        names = " and ".join(f"group/{vote.group}" for vote in self.voices)
         return f"{'agreed by' if self.confirmed else 'given only by'} {names or 'a group that is no longer known'}"
 
 
@@ -60,61 +60,63 @@ class VoteResult:
     right: bool
 
 
-def candidate_answers(known: Quorum | None, group: str, operator: tuple[int, ...]) -> list[tuple[int, ...]]:
+def candidate_answers(quorum: Quorum | None, group: str, operator: tuple[int, ...]) -> list[tuple[int, ...]]:
     """List the answers with which the group would pass, the expected one first."""
     if operator:
         return [operator]
-    if known is None or known.by_operator:
+    if quorum is None or quorum.by_operator:
         return []
-    if known.confirmed:
-        return [known.ids]
-    return [known.ids, *(vote.ids for vote in known.refused if vote.group != group)]
+    if quorum.confirmed:
+        return [quorum.ids]
+    return [quorum.ids, *(vote.ids for vote in quorum.refused if vote.group != group)]
 
 
-def count_vote(known: Quorum | None, voice: Vote, operator: tuple[int, ...] = ()) -> VoteResult:
+def count_vote(quorum: Quorum | None, vote: Vote, operator: tuple[int, ...] = ()) -> VoteResult:
     """Count a vote. `operator` is the answer in the pool spec, which overrides all votes."""
-    new = False
-    if operator and (known is None or not known.by_operator or known.ids != operator):
-        known = Quorum(operator, confirmed=True, by_operator=True)
-        new = True
-    elif not operator and known is not None and known.by_operator:
-        known = None  # the operator removed the answer
-    if known is None:
-        return VoteResult(Quorum(voice.ids, voices=(voice,)), VoteEffect.RECORDED, True)
-    if voice.ids == known.ids:
-        verdict = _agrees(known, voice)
-        return replace(verdict, heard=VoteEffect.RECORDED) if new else verdict
-    return _differs(known, voice)
+    is_new_answer = False
+    if operator and (quorum is None or not quorum.by_operator or quorum.ids != operator):
+        quorum = Quorum(operator, confirmed=True, by_operator=True)
+        is_new_answer = True
+    elif not operator and quorum is not None and quorum.by_operator:
+        quorum = None  # the operator removed the answer
+    if quorum is None:
+        return VoteResult(Quorum(vote.ids, voices=(vote,)), VoteEffect.RECORDED, True)
+    if vote.ids == quorum.ids:
+        verdict = _count_agreeing(quorum, vote)
+        return replace(verdict, heard=VoteEffect.RECORDED) if is_new_answer else verdict
+    return _count_differing(quorum, vote)
 
 
-def _agrees(known: Quorum, voice: Vote) -> VoteResult:
-    heard = replace(known, refused=_without(known.refused, voice.group))
-    if known.confirmed or any(v.group == voice.group for v in known.voices):
-        return VoteResult(heard, VoteEffect.NOTHING, True)
-    voices = (*known.voices, voice)
-    confirmed = len(voices) >= ENOUGH
+def _count_agreeing(quorum: Quorum, vote: Vote) -> VoteResult:
+    updated = replace(quorum, refused=_without_group(quorum.refused, vote.group))
+    if quorum.confirmed or any(v.group == vote.group for v in quorum.voices):
+        return VoteResult(updated, VoteEffect.NOTHING, True)
+    votes = (*quorum.voices, vote)
+    confirmed = len(votes) >= VOTES_TO_CONFIRM
     return VoteResult(
-        replace(heard, voices=voices, confirmed=confirmed),
+        replace(updated, voices=votes, confirmed=confirmed),
         VoteEffect.CONFIRMED if confirmed else VoteEffect.NOTHING,
         True,
     )
 
 
-def _differs(known: Quorum, voice: Vote) -> VoteResult:
-    if any(v.group == voice.group and v.ids == voice.ids for v in known.refused):
-        refused, heard = known.refused, VoteEffect.NOTHING  # a repeated vote
+def _count_differing(quorum: Quorum, vote: Vote) -> VoteResult:
+    if any(v.group == vote.group and v.ids == vote.ids for v in quorum.refused):
+        refused, effect = quorum.refused, VoteEffect.NOTHING  # a repeated vote
     else:
-        refused = (*_without(known.refused, voice.group), voice)[-MOST_REFUSED:]
-        heard = VoteEffect.DIFFERS
-    if known.confirmed:
-        return VoteResult(replace(known, refused=refused), heard, False)
-    same = tuple(v for v in refused if v.ids == voice.ids)
-    left = _without(known.voices, voice.group)
-    if len(same) >= ENOUGH:
-        others = (*(v for v in refused if v.ids != voice.ids), *left)[-MOST_REFUSED:]
-        return VoteResult(Quorum(voice.ids, confirmed=True, voices=same, refused=others), VoteEffect.CONFIRMED, True)
-    return VoteResult(replace(known, voices=left, refused=refused), heard, False)
+        refused = (*_without_group(quorum.refused, vote.group), vote)[-MAX_REFUSED_VOTES:]
+        effect = VoteEffect.DIFFERS
+    if quorum.confirmed:
+        return VoteResult(replace(quorum, refused=refused), effect, False)
+    agreeing = tuple(v for v in refused if v.ids == vote.ids)
+    supporters = _without_group(quorum.voices, vote.group)
+    if len(agreeing) >= VOTES_TO_CONFIRM:
+        overruled = (*(v for v in refused if v.ids != vote.ids), *supporters)[-MAX_REFUSED_VOTES:]
+        return VoteResult(
+            Quorum(vote.ids, confirmed=True, voices=agreeing, refused=overruled), VoteEffect.CONFIRMED, True
+        )
+    return VoteResult(replace(quorum, voices=supporters, refused=refused), effect, False)
 
 
-def _without(voices: tuple[Vote, ...], group: str) -> tuple[Vote, ...]:
-    return tuple(v for v in voices if v.group != group)
+def _without_group(votes: tuple[Vote, ...], group: str) -> tuple[Vote, ...]:
+    return tuple(v for v in votes if v.group != group)

@@ -23,7 +23,7 @@ from infctl.domain.group.heartbeat import STOPPED_SECONDS, Heartbeat, StoppedRan
 from infctl.domain.group.restart import chance
 from infctl.domain.model import Limits
 
-CONFIRMING = 2  # wrong answers that end a launch, and correct ones that clear a first wrong one
+CONFIRMING_ANSWERS = 2  # wrong answers that end a launch, and correct ones that clear a first wrong one
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,40 +142,44 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
     match event:
         case ev.Began():
             health, effects = _start_checks(health, now, Layer.PROCESS)
-            return health, (*effects, _wait(health, Layer.MODEL), _wait(health, Layer.CANARY))
+            return health, (*effects, _schedule_check(health, Layer.MODEL), _schedule_check(health, Layer.CANARY))
         case ev.Due(layer):
             health, effects = _start_checks(health, now, layer)
         case ev.Polled():
-            health, effects = _polled(health, event, now)
+            health, effects = _on_poll(health, event, now)
         case ev.ModelSeen(problem, why):
             policy = health.policy.model
-            seen = health.model.failed(policy, problem, why) if problem else _pass(health, Layer.MODEL, Reason.SERVES)
-            health, effects = _answered(replace(health, model=seen), Layer.MODEL)
+            streak = (
+                health.model.failed(policy, problem, why)
+                if problem
+                else _record_pass(health, Layer.MODEL, Reason.SERVES)
+            )
+            health, effects = _finish_check(replace(health, model=streak), Layer.MODEL)
         case ev.CanaryAnswered():
-            health, effects = _canary(replace(health, answered_at=now, silent_since=None), event, now)
+            health, effects = _on_canary_answer(replace(health, answered_at=now, silent_since=None), event, now)
         case ev.CanaryShed():
-            health, effects = _answered(replace(health, answered_at=now, silent_since=None), Layer.CANARY)
+            health, effects = _finish_check(replace(health, answered_at=now, silent_since=None), Layer.CANARY)
         case ev.Unasked(layer):
-            health, effects = _answered(health, layer)
+            health, effects = _finish_check(health, layer)
         case ev.CanarySilent(why):
-            health, effects = _silent(health, why, now)
+            health, effects = _on_canary_timeout(health, why, now)
         case ev.Suspected(by):
             layers = (Layer.PROCESS, Layer.CANARY) if set(by) - set(health.suspected) else ()
             health, effects = _start_checks(replace(health, suspected=by), now, *layers)
         case ev.HostsSeen(lost):
             layers = (Layer.PROCESS, Layer.CANARY) if set(lost) - set(health.lost) else ()
             health, effects = _start_checks(replace(health, lost=lost), now, *layers)
-    return _judge(health, effects, now)
+    return _update_routing(health, effects, now)
 
 
-def _polled(health: Health, event: ev.Polled, now: float) -> Step:
+def _on_poll(health: Health, event: ev.Polled, now: float) -> Step:
     if event.stamps is None:
         process = health.process.failed(health.policy.process, Reason.LOOP_SILENT, event.why)
     else:
-        process = _pass(health, Layer.PROCESS, Reason.ANSWERS)
-    ours = 1 if health.canary.asking else 0
-    others = event.running + event.waiting - ours
-    full = event.waiting > ours or others >= health.policy.room or (event.cramped and others > 0)
+        process = _record_pass(health, Layer.PROCESS, Reason.ANSWERS)
+    canaries = 1 if health.canary.asking else 0
+    other_requests = event.running + event.waiting - canaries
+    full = event.waiting > canaries or other_requests >= health.policy.room or (event.cramped and other_requests > 0)
     progress = health.progress.polled(event.stamps, now, event.why)
     # the engine's counter leaves out decode steps that take seconds
     worked = not progress.unmoved and (event.work != health.work or event.running > 0)
@@ -186,28 +190,28 @@ def _polled(health: Health, event: ev.Polled, now: float) -> Step:
         stopped=health.stopped.seen(event.stopped, now),
         work=event.work if worked else health.work,
         worked_at=now if worked else health.worked_at,
-        busy_at=now if others > 0 else health.busy_at,
+        busy_at=now if other_requests > 0 else health.busy_at,
         full_at=now if full else health.full_at,
         hold=event.hold,
     )
-    if evidence := _hung(health, now):
+    if evidence := _find_hang_evidence(health, now):
         return _end(health, Cause.HANG, evidence)
-    return _answered(health, Layer.PROCESS)
+    return _finish_check(health, Layer.PROCESS)
 
 
-def _hung(health: Health, now: float) -> str:
+def _find_hang_evidence(health: Health, now: float) -> str:
     """Return the evidence that ends the launch after a poll, or "" if there is none."""
     progress = health.progress
     stall = progress.evidence(now) if progress.suspect(now) else ""
     if stopped := health.stopped.evidence(now):
         return "; ".join(filter(None, (stall, stopped)))
     if stall and health.lost and not health.hold:
-        return f"{stall}; {_membership(health)}"
+        return f"{stall}; {_describe_lost_hosts(health)}"
     deadline = kill_deadline(health, now)
     if deadline is None or now < deadline:
         return ""
-    what = stall or f"no canary answer ({health.canary.why})"
-    return f"{what}; the hang deadline of {health.policy.hang:g} s has passed"
+    symptom = stall or f"no canary answer ({health.canary.why})"
+    return f"{symptom}; the hang deadline of {health.policy.hang:g} s has passed"
 
 
 def kill_deadline(health: Health, now: float) -> float | None:
@@ -224,55 +228,55 @@ def kill_deadline(health: Health, now: float) -> float | None:
     return min(deadlines, default=None)
 
 
-def _canary(health: Health, event: ev.CanaryAnswered, now: float) -> Step:
-    right = event.agreed >= event.length
-    if not right and event.agreed > 0 and not health.policy.exact and _lately(health, health.busy_at, now):
+def _on_canary_answer(health: Health, event: ev.CanaryAnswered, now: float) -> Step:
+    is_right = event.agreed >= event.length
+    if not is_right and event.agreed > 0 and not health.policy.exact and _is_recent(health, health.busy_at, now):
         # only in older recordings (see `CanaryAnswered`), which must replay to the same effects
-        return _answered(health, Layer.CANARY)
-    if right:
-        needed = CONFIRMING if health.wrong else health.policy.canary.successes
+        return _finish_check(health, Layer.CANARY)
+    if is_right:
+        needed = CONFIRMING_ANSWERS if health.wrong else health.policy.canary.successes
         canary = health.canary.passed(needed, Reason.RIGHT)
         wrong = 0 if canary.good else health.wrong
-        return _answered(replace(health, canary=canary, wrong=wrong), Layer.CANARY)
+        return _finish_check(replace(health, canary=canary, wrong=wrong), Layer.CANARY)
     wrong = health.wrong + 1
     canary = replace(health.canary, good=False, reason=Reason.WRONG, why=event.why, successes=0, failures=wrong)
     health = replace(health, wrong=wrong, canary=canary)
-    if wrong >= CONFIRMING and not health.hold:
+    if wrong >= CONFIRMING_ANSWERS and not health.hold:
         return _end(health, Cause.CANARY_FAILED, f"{wrong} wrong answers while serving: {event.why}")
-    return _answered(health, Layer.CANARY)
+    return _finish_check(health, Layer.CANARY)
 
 
-def _silent(health: Health, why: str, now: float) -> Step:
+def _on_canary_timeout(health: Health, why: str, now: float) -> Step:
     """Count a canary timeout only if the scheduler is alive and has nothing else to do."""
     recently = now - health.policy.canary.timeout / 2  # the canary's own work is done before that
     working = health.worked_at is not None and health.worked_at > recently
     stalled = health.progress.moved_at is None or health.progress.moved_at <= recently
-    if working or stalled or _lately(health, health.full_at, now) or health.canary.reason is Reason.WRONG:
-        return _answered(replace(health, silent_since=None), Layer.CANARY)
+    if working or stalled or _is_recent(health, health.full_at, now) or health.canary.reason is Reason.WRONG:
+        return _finish_check(replace(health, silent_since=None), Layer.CANARY)
     canary = health.canary.failed(health.policy.canary, Reason.CANARY_SILENT, why)
     health = replace(health, canary=canary, silent_since=now if health.silent_since is None else health.silent_since)
     if health.lost and not canary.good and not health.hold:
-        return _end(health, Cause.HOST_LOST, f"{_membership(health)}; canary: {why}")
-    return _answered(health, Layer.CANARY)
+        return _end(health, Cause.HOST_LOST, f"{_describe_lost_hosts(health)}; canary: {why}")
+    return _finish_check(health, Layer.CANARY)
 
 
-def _membership(health: Health) -> str:
+def _describe_lost_hosts(health: Health) -> str:
     return f"membership: the store has lost the rank key of {', '.join(health.lost)}" if health.lost else ""
 
 
-def _lately(health: Health, at: float | None, now: float) -> bool:
+def _is_recent(health: Health, at: float | None, now: float) -> bool:
     return at is not None and now - at <= 3.0 * health.policy.process.interval
 
 
-def _pass(health: Health, layer: Layer, reason: Reason) -> Streak:
-    return _of(health, layer).passed(health.policy.of(layer).successes, reason)
+def _record_pass(health: Health, layer: Layer, reason: Reason) -> Streak:
+    return _streak_of(health, layer).passed(health.policy.of(layer).successes, reason)
 
 
-def _of(health: Health, layer: Layer) -> Streak:
+def _streak_of(health: Health, layer: Layer) -> Streak:
     return {Layer.PROCESS: health.process, Layer.MODEL: health.model, Layer.CANARY: health.canary}[layer]
 
 
-def _with(health: Health, layer: Layer, streak: Streak) -> Health:
+def _with_streak(health: Health, layer: Layer, streak: Streak) -> Health:
     match layer:
         case Layer.PROCESS:
             return replace(health, process=streak)
@@ -286,26 +290,26 @@ def _start_checks(health: Health, now: float, *layers: Layer) -> Step:
     """Start a check of each layer that has none in flight."""
     effects = []
     for layer in layers:
-        streak = _of(health, layer)
+        streak = _streak_of(health, layer)
         timeout = health.policy.of(layer).timeout
         if streak.asking:
             continue
         if layer is Layer.CANARY and health.progress.suspect(now):
             timeout = max(timeout, health.policy.hang)  # canaries that time out would fill the engine's queue
-        health = _with(health, layer, replace(streak, asking=True, turn=streak.turn + 1))
+        health = _with_streak(health, layer, replace(streak, asking=True, turn=streak.turn + 1))
         effects.append(ev.Ask(layer, timeout))
     return health, tuple(effects)
 
 
-def _answered(health: Health, layer: Layer) -> Step:
-    health = _with(health, layer, replace(_of(health, layer), asking=False))
-    return health, (_wait(health, layer),)
+def _finish_check(health: Health, layer: Layer) -> Step:
+    health = _with_streak(health, layer, replace(_streak_of(health, layer), asking=False))
+    return health, (_schedule_check(health, layer),)
 
 
-def _wait(health: Health, layer: Layer) -> ev.Wait:
+def _schedule_check(health: Health, layer: Layer) -> ev.Wait:
     """Schedule the next check: with jitter, or soon if a failure needs confirming."""
     policy = health.policy.of(layer)
-    streak = _of(health, layer)
+    streak = _streak_of(health, layer)
     if layer is not Layer.PROCESS and not streak.good:
         return ev.Wait(layer, health.policy.process.interval)
     spread = chance(f"{health.launch} {layer} {streak.turn}") - 0.5
@@ -325,7 +329,7 @@ def suspicion(health: Health, now: float) -> tuple[Reason, str] | None:
             return Reason.RANK_STOPPED, f"stopped by a signal: {health.stopped.titles}"
         return Reason.STANDS_STILL, health.progress.why
     if health.lost:
-        return Reason.HOST_LOST, _membership(health)
+        return Reason.HOST_LOST, _describe_lost_hosts(health)
     for streak in (health.model, health.canary, health.process):
         if not streak.good:
             return streak.reason, streak.why
@@ -337,16 +341,16 @@ def bad(health: Health, now: float) -> bool:
     return suspicion(health, now) is not None
 
 
-def _judge(health: Health, effects: tuple[HealthEffect, ...], now: float) -> Step:
+def _update_routing(health: Health, effects: tuple[HealthEffect, ...], now: float) -> Step:
     """Emit `Doubt` or `Trust` if the routing verdict changed."""
     if health.over:
         return health, effects
-    found = None if health.hold else suspicion(health, now)
-    reason = found[0] if found else None
+    doubt = None if health.hold else suspicion(health, now)
+    reason = doubt[0] if doubt else None
     if reason is health.told:
         return health, effects
-    said: HealthEffect = ev.Doubt(*found) if found else ev.Trust()
-    return replace(health, told=reason), (*effects, said)
+    effect: HealthEffect = ev.Doubt(*doubt) if doubt else ev.Trust()
+    return replace(health, told=reason), (*effects, effect)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,10 +365,10 @@ class HealthCondition:
 
 def findings(health: Health, now: float) -> tuple[HealthCondition, ...]:
     """Return the liveness and readiness conditions. Their messages change only when a verdict does."""
-    still = health.progress.suspect(now)
-    found = None if health.hold else suspicion(health, now)
-    if found:
-        ready = HealthCondition("Ready", False, *found)
+    is_stalled = health.progress.suspect(now)
+    doubt = None if health.hold else suspicion(health, now)
+    if doubt:
+        ready = HealthCondition("Ready", False, *doubt)
     elif suspicion(health, now):
         ready = HealthCondition(
             "Ready", True, Reason.HELD, "half of the groups look unhealthy at once, so routing is left unchanged"
@@ -373,7 +377,7 @@ def findings(health: Health, now: float) -> tuple[HealthCondition, ...]:
         ready = HealthCondition("Ready", True, Reason.SERVES)
     return (
         HealthCondition("Live", health.process.good, health.process.reason, health.process.why),
-        HealthCondition("Progressing", not still, Reason.STANDS_STILL if still else Reason.MOVES),
+        HealthCondition("Progressing", not is_stalled, Reason.STANDS_STILL if is_stalled else Reason.MOVES),
         HealthCondition("ModelServed", health.model.good, health.model.reason, health.model.why),
         HealthCondition("AnswersRight", health.canary.good, health.canary.reason, health.canary.why),
         ready,

@@ -23,7 +23,7 @@ class Heartbeat:
 
     def polled(self, stamps: tuple[float, ...] | None, now: float, why: str = "") -> Heartbeat:
         """Update with one poll's timestamps, or None and the reason without an answer. All ranks must have advanced."""
-        if stamps and _all_moved(stamps, self.stamps):
+        if stamps and _have_all_advanced(stamps, self.stamps):
             return replace(self, stamps=stamps, moved_at=now, unmoved=0, why="")
         return replace(
             self,
@@ -36,12 +36,12 @@ class Heartbeat:
         return self.unmoved >= 2 and self.moved_at is not None and now - self.moved_at >= self.stall
 
     def evidence(self, now: float) -> str:
-        still = now - self.moved_at if self.moved_at is not None else 0.0
-        return f"no engine progress for {still:.1f} s ({self.why})"
+        stalled_seconds = now - self.moved_at if self.moved_at is not None else 0.0
+        return f"no engine progress for {stalled_seconds:.1f} s ({self.why})"
 
 
-def _all_moved(now: tuple[float, ...], before: tuple[float, ...]) -> bool:
-    return len(now) != len(before) or all(a != b for a, b in zip(now, before, strict=True))
+def _have_all_advanced(stamps: tuple[float, ...], before: tuple[float, ...]) -> bool:
+    return len(stamps) != len(before) or all(a != b for a, b in zip(stamps, before, strict=True))
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +53,8 @@ class StoppedRanks:
 
     def seen(self, ranks: tuple[tuple[str, int], ...], now: float) -> StoppedRanks:
         """Update with the ranks that are stopped now. One that ran in between, as under a CPU limiter, starts over."""
-        still = tuple(rank for rank in self.ranks if rank in ranks)
-        return StoppedRanks(still, self.since) if still else StoppedRanks(ranks, now)
+        still_stopped = tuple(rank for rank in self.ranks if rank in ranks)
+        return StoppedRanks(still_stopped, self.since) if still_stopped else StoppedRanks(ranks, now)
 
     @property
     def titles(self) -> str:

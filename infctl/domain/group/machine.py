@@ -36,24 +36,24 @@ def step(group: Group, event: GroupEvent, now: float) -> Step:
     """Return the next state and its effects. An event that does not apply changes nothing."""
     match event:
         case ev.SpecApplied(digest):
-            return _spec(group, digest)
+            return _on_spec_applied(group, digest)
         case ev.SpecDeleted(reason):
-            return _unwanted(group, reason)
+            return _on_unwanted(group, reason)
         case ev.GroupHeld(reason):
-            return (replace(group, wanted=""), ()) if group.phase in ALIVE else _unwanted(group, reason)
+            return (replace(group, wanted=""), ()) if group.phase in ALIVE else _on_unwanted(group, reason)
         case ev.LaunchFound(launch) if group.phase is Phase.IDLE and launch:
-            return _found(group, event, now)
+            return _on_launch_found(group, event, now)
         case ev.LaunchAdopted(launch) if group.phase is Phase.IDLE and launch:
-            return _adopted(group, event)
+            return _on_launch_adopted(group, event)
         case ev.LeaseHeld(lease):
-            return _lease_held(group, lease)
+            return _on_lease_held(group, lease)
         case ev.LeaseEnded():
             return replace(group, leased=False, kept_lease=0), ()
         case ev.LaunchClaimed(launch, generation):
             if generation <= group.generation:
                 return group, ()
             if group.phase is not Phase.CLAIMING:
-                return _superseded(group, launch, generation, now)
+                return _on_stale_claim(group, launch, generation, now)
             claimed = replace(
                 group,
                 launch=launch,
@@ -75,17 +75,17 @@ def step(group: Group, event: GroupEvent, now: float) -> Step:
                 ev.Announce("launch.claimed", launch, f"generation {generation}"),
             )
         case ev.TimerFired(name, launch):
-            return _timer(group, name, launch, now)
+            return _on_timer(group, name, launch, now)
         case ev.ClaimRefused(launch, why) if group.phase is Phase.CLAIMING:
             return group, (ev.SetTimer("claim", "", STORE_RETRY), ev.Announce("claim.refused", launch, why))
         case ev.StoreFailed("ClaimLaunch", _) | ev.ClaimDeferred() if group.phase is Phase.CLAIMING:
             return group, (ev.SetTimer("claim", "", STORE_RETRY),)
     if isinstance(event, ev.ClaimDeferred) or event.launch != group.launch or not group.launch:
         return group, ()
-    return _of_launch(group, event, now)
+    return _on_launch_event(group, event, now)
 
 
-def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
+def _on_launch_event(group: Group, event: GroupEvent, now: float) -> Step:
     """Handle an event of the current launch."""
     launch = group.launch
     match event:
@@ -100,18 +100,18 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
         case ev.CanaryPassed() if group.phase is Phase.CANARY:
             passed = replace(group, phase=Phase.PUBLISHING)
             return passed, _register(passed)
-        case ev.EndpointPublished(_, generation, state) if _publishable(group) and generation == group.generation:
-            return _published(group, state, now) if not group.reclaim else (group, ())
-        case ev.HealthDoubted(_, reason, why) if _publishable(group) and (reason, why) != (
+        case ev.EndpointPublished(_, generation, state) if _is_publishable(group) and generation == group.generation:
+            return _on_published(group, state, now) if not group.reclaim else (group, ())
+        case ev.HealthDoubted(_, reason, why) if _is_publishable(group) and (reason, why) != (
             group.doubt,
             group.doubt_why,
         ):
             doubted = replace(group, doubt=reason, doubt_why=why)
             # the endpoint also says whether a rank is stopped, which can change while it stays suspect
-            flips = (reason == Reason.RANK_STOPPED) != (group.doubt == Reason.RANK_STOPPED)
-            writes = _publish(doubted) if flips and group.phase is Phase.READY else _republish(doubted)
+            stopped_changed = (reason == Reason.RANK_STOPPED) != (group.doubt == Reason.RANK_STOPPED)
+            writes = _publish(doubted) if stopped_changed and group.phase is Phase.READY else _republish(doubted)
             return doubted, (*writes, ev.Announce("group.doubted", launch, f"{reason}: {why}"))
-        case ev.HealthTrusted() if _publishable(group) and group.doubt:
+        case ev.HealthTrusted() if _is_publishable(group) and group.doubt:
             trusted = replace(group, doubt="", doubt_why="")
             return trusted, (*_republish(trusted), ev.Announce("group.trusted", launch, f"{group.doubt} has cleared"))
         case ev.DeviceDoubted(_, why, fault) if group.phase in ALIVE and why and why != group.device:
@@ -121,16 +121,16 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
             trusted = replace(group, device="")
             return trusted, (*_republish(trusted), ev.Announce("group.trusted", launch, "its GPUs are healthy again"))
         case ev.DeviceFailed() if group.phase in ALIVE:
-            return _device_end(group, event, now)
+            return _on_device_failed(group, event, now)
         case ev.DeviceFailed(_, cause) if explains(cause, group.end_reason):
-            return _explained(group, event)
-        case ev.GenerationClaimed(_, generation) if _publishable(group) and generation > group.generation:
+            return _blame_device(group, event)
+        case ev.GenerationClaimed(_, generation) if _is_publishable(group) and generation > group.generation:
             # also when ready: an endpoint below the stored generation is ignored
             raised = replace(group, phase=Phase.PUBLISHING, generation=generation, reclaim=False)
             return raised, _publish(raised)
         case ev.GenerationRaised(_, generation) if group.phase in ALIVE and generation > group.generation:
             raised = replace(group, reclaim=True)
-            if not _publishable(group):
+            if not _is_publishable(group):
                 return raised, ()  # registered again after its canary
             raised = replace(raised, phase=Phase.PUBLISHING)
             return raised, _register(raised)
@@ -139,7 +139,7 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
         case ev.ClaimRefused() if group.fault_pending:
             # the store has another launch or already has the notice: nothing is left to remove
             return _settle(replace(group, fault_pending=False), now)
-        case ev.StoreFailed("PublishEndpoint" | "ClaimGeneration", _) if _publishable(group):
+        case ev.StoreFailed("PublishEndpoint" | "ClaimGeneration", _) if _is_publishable(group):
             return group, (ev.SetTimer("publish", launch, STORE_RETRY),)
         case ev.StoreFailed("RunCanary", _) if group.phase is Phase.CANARY:
             # the store could not supply the expected answer, which is not the engine's fault (R5)
@@ -151,7 +151,7 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
             return group, (ev.SetTimer("fault", launch, STORE_RETRY),)
         case ev.SpawnFailed(_, why, cause) if group.phase in ALIVE:
             return _end(group, now, cause, why)
-        case ev.CanaryFailed(_, why) if group.phase is Phase.CANARY or _publishable(group):
+        case ev.CanaryFailed(_, why) if group.phase is Phase.CANARY or _is_publishable(group):
             return _end(group, now, Cause.CANARY_FAILED, why)
         case ev.ProcessExited(_, pid, title, status, cause) if group.phase in ALIVE:
             evidence = f"{title} (pid {pid}) ended" + (f": {status}" if status else "")
@@ -163,7 +163,7 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
         case ev.HangConfirmed(_, evidence) if group.phase in ALIVE:
             return _end(group, now, Cause.HANG, evidence)
         case ev.LaunchDrained(_, reason, grace) if group.phase in ALIVE:
-            return _planned_end(group, reason, grace)
+            return _stop_launch(group, reason, grace)
         case ev.FaultSeen(_, reason) if group.phase in ALIVE:
             ended, effects = _end(group, now, reason, "fault notice by another member")
             # the notice already exists; only kill
@@ -178,23 +178,23 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
     return group, ()
 
 
-def _spec(group: Group, digest: str) -> Step:
+def _on_spec_applied(group: Group, digest: str) -> Step:
     wanted = replace(group, wanted=digest)
     if digest and group.phase in (Phase.IDLE, Phase.FAILED) and (digest != group.wanted or group.phase is Phase.IDLE):
         return _claim(replace(wanted, failures=(), vain=(), own=(), gave_up=""))
     return wanted, ()
 
 
-def _unwanted(group: Group, reason: str) -> Step:
+def _on_unwanted(group: Group, reason: str) -> Step:
     unwanted = replace(group, wanted="")
     if group.phase in ALIVE:
-        return _planned_end(group, reason, group.policy.kill_deadline)
+        return _stop_launch(group, reason, group.policy.kill_deadline)
     if group.phase is Phase.ENDING:
         return unwanted, ()
     return replace(unwanted, phase=Phase.IDLE), ()
 
 
-def _planned_end(group: Group, reason: str, grace: float) -> Step:
+def _stop_launch(group: Group, reason: str, grace: float) -> Step:
     """Emit SIGTERM and the notice in one step; this does not count as a failure."""
     ending = replace(
         group,
@@ -212,70 +212,70 @@ def _planned_end(group: Group, reason: str, grace: float) -> Step:
     )
 
 
-def _found(group: Group, found: ev.LaunchFound, now: float) -> Step:
+def _on_launch_found(group: Group, event: ev.LaunchFound, now: float) -> Step:
     """End an unusable launch from before a daemon restart. The restart itself does not count as a failure."""
-    failures = _failures(group).with_end(group.policy, found.reason, now, 0.0)
+    failures = _failures_of(group).with_end(group.policy, event.reason, now, 0.0)
     ending = replace(
         group,
-        launch=found.launch,
-        generation=max(group.generation, found.generation),
+        launch=event.launch,
+        generation=max(group.generation, event.generation),
         phase=Phase.ENDING,
         fault_pending=True,
         gone=False,
-        end_reason=found.reason,
-        end_evidence=found.evidence,
+        end_reason=event.reason,
+        end_evidence=event.evidence,
         failures=failures.at,
         vain=failures.vain,
         own=failures.own,
     )
     return ending, (
-        ev.KillLaunch(found.launch, found.reason),
-        ev.WriteFault(found.launch, found.reason, found.evidence),
-        ev.Announce("launch.found", found.launch, f"{found.reason}: {found.evidence}"),
+        ev.KillLaunch(event.launch, event.reason),
+        ev.WriteFault(event.launch, event.reason, event.evidence),
+        ev.Announce("launch.found", event.launch, f"{event.reason}: {event.evidence}"),
     )
 
 
-def _adopted(group: Group, found: ev.LaunchAdopted) -> Step:
+def _on_launch_adopted(group: Group, event: ev.LaunchAdopted) -> Step:
     """Continue an adopted launch. Publish nothing until the lease shows whether its registration is still valid."""
     adopted = replace(
         group,
-        launch=found.launch,
-        generation=max(group.generation, found.generation),
-        phase=Phase.PUBLISHING if found.checked else Phase.LOADING,
+        launch=event.launch,
+        generation=max(group.generation, event.generation),
+        phase=Phase.PUBLISHING if event.checked else Phase.LOADING,
         gone=False,
-        running=found.digest,
-        kept_lease=found.lease,
+        running=event.digest,
+        kept_lease=event.lease,
     )
-    said = ev.Announce("launch.adopted", found.launch, f"generation {adopted.generation}")
-    if not found.checked:
+    announcement = ev.Announce("launch.adopted", event.launch, f"generation {adopted.generation}")
+    if not event.checked:
         return adopted, (
-            ev.AwaitLoad(found.launch),
-            ev.SetTimer("load", found.launch, group.policy.load_deadline),
-            said,
+            ev.AwaitLoad(event.launch),
+            ev.SetTimer("load", event.launch, group.policy.load_deadline),
+            announcement,
         )
     if not group.leased:
-        return adopted, (said,)
-    return replace(adopted, reclaim=True), (ev.ClaimGeneration(found.launch, adopted.generation), said)
+        return adopted, (announcement,)
+    return replace(adopted, reclaim=True), (ev.ClaimGeneration(event.launch, adopted.generation), announcement)
 
 
-def _lease_held(group: Group, lease: int) -> Step:
+def _on_lease_held(group: Group, lease: int) -> Step:
     held = replace(group, leased=True)
     if group.phase is Phase.CLAIMING and not group.leased:
         return held, (ev.ClaimLaunch(group.generation),)
-    if _publishable(group) and not group.leased:
-        again = replace(held, phase=Phase.PUBLISHING)
+    if _is_publishable(group) and not group.leased:
+        publishing = replace(held, phase=Phase.PUBLISHING)
         if lease and lease == group.kept_lease:
-            return again, _register(again)
+            return publishing, _register(publishing)
         # the endpoint expired with the old lease, but the launch kept running (R7)
-        return replace(again, reclaim=True), (ev.ClaimGeneration(group.launch, group.generation),)
+        return replace(publishing, reclaim=True), (ev.ClaimGeneration(group.launch, group.generation),)
     return held, ()
 
 
-def _publishable(group: Group) -> bool:
+def _is_publishable(group: Group) -> bool:
     return group.phase in (Phase.PUBLISHING, Phase.READY)
 
 
-def _standing(group: Group) -> str:
+def _wanted_endpoint_state(group: Group) -> str:
     """Return the state that the endpoint should have."""
     if group.device:
         return EndpointState.UNFIT
@@ -285,7 +285,7 @@ def _standing(group: Group) -> str:
 
 
 def _publish(group: Group) -> tuple[GroupEffect, ...]:
-    return (ev.PublishEndpoint(group.launch, group.generation, _standing(group)),) if group.leased else ()
+    return (ev.PublishEndpoint(group.launch, group.generation, _wanted_endpoint_state(group)),) if group.leased else ()
 
 
 def _register(group: Group) -> tuple[GroupEffect, ...]:
@@ -297,20 +297,20 @@ def _register(group: Group) -> tuple[GroupEffect, ...]:
 
 def _republish(group: Group) -> tuple[GroupEffect, ...]:
     """Rewrite a published endpoint whose state is out of date."""
-    stands = group.phase is Phase.READY and group.published != _standing(group)
-    return _publish(group) if stands else ()
+    is_outdated = group.phase is Phase.READY and group.published != _wanted_endpoint_state(group)
+    return _publish(group) if is_outdated else ()
 
 
-def _published(group: Group, state: str, now: float) -> Step:
+def _on_published(group: Group, state: str, now: float) -> Step:
     ready_at = now if group.ready_at is None else group.ready_at
     ready = replace(group, phase=Phase.READY, published=state, ready_at=ready_at)
     if ready == group:
         return group, ()
-    said = ev.Announce("endpoint.published", group.launch, f"generation {group.generation}, {state}")
-    return ready, (said, *_republish(ready))
+    announcement = ev.Announce("endpoint.published", group.launch, f"generation {group.generation}, {state}")
+    return ready, (announcement, *_republish(ready))
 
 
-def _superseded(group: Group, launch: str, generation: int, now: float) -> Step:
+def _on_stale_claim(group: Group, launch: str, generation: int, now: float) -> Step:
     """Handle a stale claim: the store now registers a launch that will never run."""
     raised = replace(group, generation=generation)
     if group.phase in ALIVE and launch != group.launch:
@@ -323,13 +323,13 @@ def _claim(group: Group) -> Step:
     return claiming, (ev.ClaimLaunch(group.generation),) if group.leased else ()
 
 
-def _failures(group: Group) -> Failures:
+def _failures_of(group: Group) -> Failures:
     return Failures(group.failures, group.vain, group.own)
 
 
-def _ended(group: Group, now: float, reason: str, evidence: str) -> Group:
+def _mark_ending(group: Group, now: float, reason: str, evidence: str) -> Group:
     served = now - group.ready_at if group.ready_at is not None else 0.0
-    failures = _failures(group).with_end(group.policy, reason, now, served)
+    failures = _failures_of(group).with_end(group.policy, reason, now, served)
     return replace(
         group,
         phase=Phase.ENDING,
@@ -343,36 +343,36 @@ def _ended(group: Group, now: float, reason: str, evidence: str) -> Group:
     )
 
 
-def _device_end(group: Group, failed: ev.DeviceFailed, now: float) -> Step:
+def _on_device_failed(group: Group, event: ev.DeviceFailed, now: float) -> Step:
     """End the launch for a GPU fault. The group stays wanted; its GPUs are checked before the next claim."""
     launch = group.launch
-    why = f"{failed.cause}: {failed.evidence}"
-    end = ev.StopLaunch(launch, failed.grace) if failed.grace > 0 else ev.KillLaunch(launch, failed.cause)
-    return _ended(group, now, failed.cause, failed.evidence), (
+    why = f"{event.cause}: {event.evidence}"
+    end = ev.StopLaunch(launch, event.grace) if event.grace > 0 else ev.KillLaunch(launch, event.cause)
+    return _mark_ending(group, now, event.cause, event.evidence), (
         end,
-        ev.WriteFault(launch, failed.cause, failed.evidence, failed.fault_id),
+        ev.WriteFault(launch, event.cause, event.evidence, event.fault_id),
         ev.Announce("launch.failed", launch, why),
     )
 
 
-def _explained(group: Group, failed: ev.DeviceFailed) -> Step:
+def _blame_device(group: Group, event: ev.DeviceFailed) -> Step:
     """Correct the notice and the failure count when a GPU fault is reported after the exit that it caused (R8)."""
-    last = group.failures[-1:]
-    what = traits(failed.cause)
+    last_failure = group.failures[-1:]
+    cause_traits = traits(event.cause)
     explained = replace(
         group,
-        end_reason=failed.cause,
-        end_evidence=failed.evidence,
+        end_reason=event.cause,
+        end_evidence=event.evidence,
         fault_pending=True,
         failures=group.failures[:-1],
-        own=(*group.own, *last) if what.own_budget else group.own,
+        own=(*group.own, *last_failure) if cause_traits.own_budget else group.own,
     )
-    return explained, (ev.WriteFault(group.launch, failed.cause, failed.evidence, failed.fault_id),)
+    return explained, (ev.WriteFault(group.launch, event.cause, event.evidence, event.fault_id),)
 
 
 def _end(group: Group, now: float, reason: str, evidence: str) -> Step:
     """End the launch: emit the kill and the notice in one step."""
-    ending = _ended(group, now, reason, evidence)
+    ending = _mark_ending(group, now, reason, evidence)
     return ending, (
         ev.KillLaunch(group.launch, reason),
         ev.WriteFault(group.launch, reason, evidence),
@@ -386,18 +386,18 @@ def _settle(group: Group, now: float) -> Step:
         return group, ()
     if not group.wanted:
         return replace(group, phase=Phase.IDLE), (ev.Announce("group.stopped", group.launch, group.end_reason),)
-    match verdict(group.policy, _failures(group), group.launch, group.end_reason):
+    match verdict(group.policy, _failures_of(group), group.launch, group.end_reason):
         case GiveUp(why):
             gave_up = f"gave up after {why}; {what_clears(group.name)}"
-            last = f"{group.end_reason}: {group.end_evidence}"
+            last_failure = f"{group.end_reason}: {group.end_evidence}"
             return replace(group, phase=Phase.FAILED, gave_up=gave_up), (
-                ev.Announce("group.failed", group.launch, f"{gave_up}; last failure: {last}"),
+                ev.Announce("group.failed", group.launch, f"{gave_up}; last failure: {last_failure}"),
             )
-        case again:
-            return replace(group, phase=Phase.BACKOFF), (ev.SetTimer("relaunch", "", again.delay),)
+        case retry:
+            return replace(group, phase=Phase.BACKOFF), (ev.SetTimer("relaunch", "", retry.delay),)
 
 
-def _timer(group: Group, name: str, launch: str, now: float) -> Step:
+def _on_timer(group: Group, name: str, launch: str, now: float) -> Step:
     if name == "relaunch" and group.phase is Phase.BACKOFF:
         return _claim(group) if group.wanted else (replace(group, phase=Phase.IDLE), ())
     if name == "claim" and group.phase is Phase.CLAIMING and group.leased:

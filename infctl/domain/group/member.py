@@ -21,9 +21,9 @@ from infctl.domain.group.member_events import MemberEffect, MemberEvent
 from infctl.domain.group.restart import describe_load_timeout
 
 STORE_RETRY = 0.5
-PROBE_EVERY = 1.0
-UNREACHED = 3  # failed probes in a row that confirm a lost owner
-REMEMBERED = 8  # finished launches
+PROBE_INTERVAL_SECONDS = 1.0
+MAX_FAILED_PROBES = 3  # failed probes in a row that confirm a lost owner
+MAX_CLOSED_LAUNCHES = 8  # finished launches
 
 
 class Phase(StrEnum):
@@ -71,14 +71,14 @@ def step(member: Member, event: MemberEvent, now: float) -> Step:
     """Return the next state and its effects. An event that does not apply changes nothing."""
     match event:
         case ev.PlanSeen():
-            return _planned(member, event)
+            return _on_plan(member, event)
         case ev.PartFound(launch, reason, evidence) if member.phase is Phase.IDLE and launch:
-            found = replace(member, launch=launch, phase=Phase.SPAWNING, gone=False)
-            return _end(found, reason, evidence)
+            leftover = replace(member, launch=launch, phase=Phase.SPAWNING, gone=False)
+            return _end(leftover, reason, evidence)
         case ev.PartAdopted(launch) if member.phase is Phase.IDLE and launch:
-            return _adopted(member, event)
+            return _on_part_adopted(member, event)
         case ev.LaunchClosed(launch) | ev.FaultSeen(launch) if launch != member.launch:
-            return _closed_before(member, launch), ()
+            return _cancel_planned(member, launch), ()
     if member.planned is not None and event.launch == member.planned.launch:
         match event:
             case ev.OwnerAway():
@@ -87,22 +87,22 @@ def step(member: Member, event: MemberEvent, now: float) -> Step:
                 return replace(member, awaited=False), ()
     if event.launch != member.launch or not member.launch:
         return member, ()
-    return _of_launch(member, event)
+    return _on_launch_event(member, event)
 
 
-def _of_launch(member: Member, event: MemberEvent) -> Step:
+def _on_launch_event(member: Member, event: MemberEvent) -> Step:
     """Handle an event of the current launch."""
     launch = member.launch
     phase = member.phase
     alive = phase in ALIVE
-    there = phase in ALIVE or phase is Phase.LEAVING
+    has_processes = phase in ALIVE or phase is Phase.LEAVING
     match event:
         case ev.PartSpawned() if phase is Phase.SPAWNING:
             return replace(member, phase=Phase.LOADING), (ev.AwaitPart(launch), ev.SayPart(launch, "loading"))
         case ev.PartLoaded(_, ranks) if phase is Phase.LOADING:
-            said = ev.Announce("part.loaded", launch, f"{ranks} ranks")
+            announcement = ev.Announce("part.loaded", launch, f"{ranks} ranks")
             serving = replace(member, phase=Phase.SERVING)
-            return serving, (ev.SayPart(launch, "loaded"), said, *_probe_owner(serving))
+            return serving, (ev.SayPart(launch, "loaded"), announcement, *_probe_owner(serving))
         case ev.PartRefused(_, why, cause, fault) if alive:
             return _end(member, cause, why, fault)
         case ev.ProcessExited(_, pid, title, status, cause) if alive:
@@ -114,11 +114,11 @@ def _of_launch(member: Member, event: MemberEvent) -> Step:
             if member.owner_lost:
                 return _kill(leaving, reason)
             return leaving, (ev.SetTimer("leave", launch, member.leave), ev.Announce("part.leaving", launch, reason))
-        case ev.FaultSeen(_, reason) if there and not traits(reason).planned:
+        case ev.FaultSeen(_, reason) if has_processes and not traits(reason).planned:
             return _kill(member, reason)
         case ev.FaultSeen() if member.fault_pending:
             return _settle(replace(member, fault_pending=False))
-        case ev.LaunchClosed(_, why) if there:
+        case ev.LaunchClosed(_, why) if has_processes:
             return _kill(replace(member, end_evidence=why), Cause.SUPERSEDED)
         case ev.LaunchClosed() if member.fault_pending:
             return _settle(replace(member, fault_pending=False))
@@ -132,21 +132,21 @@ def _of_launch(member: Member, event: MemberEvent) -> Step:
         case ev.OwnerBack() if member.owner_away:
             return replace(member, owner_away=False, owner_lost=False, unreached=0), ()
         case ev.LeaderProbed(_, reached, why) if phase is Phase.SERVING and member.owner_away:
-            return _probed(member, reached, why)
+            return _on_leader_probed(member, reached, why)
         case ev.PartGone() if phase is Phase.ENDING and not member.gone:
             return _settle(replace(member, gone=True))
-        case ev.PartGone() if there:
+        case ev.PartGone() if has_processes:
             return _end(member, Cause.CRASH, "every process is gone")
         case ev.FaultWritten() if member.fault_pending:
             return _settle(replace(member, fault_pending=False))
         case ev.StoreFailed() if member.fault_pending:
             return member, (ev.SetTimer("fault", launch, STORE_RETRY),)
         case ev.TimerFired(name):
-            return _timer(member, name)
+            return _on_timer(member, name)
     return member, ()
 
 
-def _planned(member: Member, plan: ev.PlanSeen) -> Step:
+def _on_plan(member: Member, plan: ev.PlanSeen) -> Step:
     if plan.launch in (*member.closed, member.launch):
         return member, ()
     if member.phase is Phase.IDLE:
@@ -159,59 +159,64 @@ def _planned(member: Member, plan: ev.PlanSeen) -> Step:
 
 
 def _spawn(member: Member, plan: ev.PlanSeen) -> Step:
-    over = _over(member, member.launch) if member.launch else member
+    closed = _mark_closed(member, member.launch) if member.launch else member
     spawning = replace(
-        over, phase=Phase.SPAWNING, launch=plan.launch, load=plan.load, leave=plan.leave, gone=False,
+        closed, phase=Phase.SPAWNING, launch=plan.launch, load=plan.load, leave=plan.leave, gone=False,
         owner_away=False, owner_lost=False, unreached=0, fault_pending=False, end_reason="", end_evidence="",
     )  # fmt: skip
     return spawning, (ev.SpawnPart(plan.launch), ev.SetTimer("load", plan.launch, plan.load))
 
 
-def _adopted(member: Member, found: ev.PartAdopted) -> Step:
+def _on_part_adopted(member: Member, event: ev.PartAdopted) -> Step:
     adopted = replace(
-        member, phase=Phase.SERVING if found.loaded else Phase.LOADING, launch=found.launch, gone=False,
-        load=found.load, leave=found.leave,
+        member, phase=Phase.SERVING if event.loaded else Phase.LOADING, launch=event.launch, gone=False,
+        load=event.load, leave=event.leave,
     )  # fmt: skip
-    said = ev.Announce("part.adopted", found.launch, "loaded" if found.loaded else "still loading")
-    say = ev.SayPart(found.launch, "loaded" if found.loaded else "loading")
-    if found.loaded:
-        return adopted, (say, said)
-    return adopted, (say, ev.AwaitPart(found.launch), ev.SetTimer("load", found.launch, found.load), said)
+    announcement = ev.Announce("part.adopted", event.launch, "loaded" if event.loaded else "still loading")
+    publish_state = ev.SayPart(event.launch, "loaded" if event.loaded else "loading")
+    if event.loaded:
+        return adopted, (publish_state, announcement)
+    return adopted, (
+        publish_state,
+        ev.AwaitPart(event.launch),
+        ev.SetTimer("load", event.launch, event.load),
+        announcement,
+    )
 
 
-def _closed_before(member: Member, launch: str) -> Member:
+def _cancel_planned(member: Member, launch: str) -> Member:
     """Prevent the start of a launch that ended before it started here."""
     if member.planned is not None and member.planned.launch == launch:
         member = replace(member, planned=None)
-    return _over(member, launch)
+    return _mark_closed(member, launch)
 
 
-def _over(member: Member, launch: str) -> Member:
+def _mark_closed(member: Member, launch: str) -> Member:
     if launch in member.closed:
         return member
-    return replace(member, closed=(*member.closed, launch)[-REMEMBERED:])
+    return replace(member, closed=(*member.closed, launch)[-MAX_CLOSED_LAUNCHES:])
 
 
 def _probe_owner(member: Member) -> tuple[MemberEffect, ...]:
     """Probe the engine of an owner that the store has lost, once it has loaded."""
     if not member.owner_away or member.phase is not Phase.SERVING:
         return ()
-    said = ev.Announce("owner.away", member.launch, "the owner's rank key is missing from the store")
-    return ev.ProbeLeader(member.launch), said
+    announcement = ev.Announce("owner.away", member.launch, "the owner's rank key is missing from the store")
+    return ev.ProbeLeader(member.launch), announcement
 
 
-def _probed(member: Member, reached: bool, why: str) -> Step:
-    again = ev.SetTimer("probe", member.launch, PROBE_EVERY)
+def _on_leader_probed(member: Member, reached: bool, why: str) -> Step:
+    next_probe = ev.SetTimer("probe", member.launch, PROBE_INTERVAL_SECONDS)
     if reached:
-        return replace(member, unreached=0), (again,)
+        return replace(member, unreached=0), (next_probe,)
     unreached = member.unreached + 1
-    if unreached < UNREACHED:
-        return replace(member, unreached=unreached), (again,)
-    both = f"the store has lost the owner's host, and its engine is unreachable: {why}"
-    return _end(member, Cause.HOST_LOST, both)
+    if unreached < MAX_FAILED_PROBES:
+        return replace(member, unreached=unreached), (next_probe,)
+    evidence = f"the store has lost the owner's host, and its engine is unreachable: {why}"
+    return _end(member, Cause.HOST_LOST, evidence)
 
 
-def _timer(member: Member, name: str) -> Step:
+def _on_timer(member: Member, name: str) -> Step:
     launch = member.launch
     phase = member.phase
     if name == "load" and phase in (Phase.SPAWNING, Phase.LOADING):
@@ -229,8 +234,12 @@ def _end(member: Member, reason: str, evidence: str, fault: str = "") -> Step:
     """End the launch for a local failure: emit the kill and the notice in one step."""
     ended, effects = _kill(replace(member, end_evidence=evidence), reason)
     kill = effects[0]
-    said = ev.Announce("part.failed", member.launch, f"{reason}: {evidence}")
-    return replace(ended, fault_pending=True), (kill, ev.WriteFault(member.launch, reason, evidence, fault), said)
+    announcement = ev.Announce("part.failed", member.launch, f"{reason}: {evidence}")
+    return replace(ended, fault_pending=True), (
+        kill,
+        ev.WriteFault(member.launch, reason, evidence, fault),
+        announcement,
+    )
 
 
 def _kill(member: Member, reason: str) -> Step:
@@ -244,8 +253,8 @@ def _settle(member: Member) -> Step:
     if member.phase is not Phase.ENDING or not member.gone or member.fault_pending:
         return member, ()
     idle = replace(member, phase=Phase.IDLE)
-    said = (ev.SayPart(member.launch, ""), ev.Announce("part.gone", member.launch, member.end_reason))
+    gone_effects = (ev.SayPart(member.launch, ""), ev.Announce("part.gone", member.launch, member.end_reason))
     if member.planned is None:
-        return idle, said
+        return idle, gone_effects
     spawning, effects = _spawn(replace(idle, planned=None, awaited=False), member.planned)
-    return replace(spawning, owner_away=member.awaited), (*said, *effects)
+    return replace(spawning, owner_away=member.awaited), (*gone_effects, *effects)

@@ -40,8 +40,8 @@ class RestartPolicy:
 
         `chance` (0…1) selects the jitter, which is centred on the delay.
         """
-        plain = min(self.max_delay, self.first_delay * 2.0 ** min(max(0, failures - 1), 16))
-        return min(self.max_delay, plain * (1.0 + self.jitter * (chance - 0.5)))
+        backoff = min(self.max_delay, self.first_delay * 2.0 ** min(max(0, failures - 1), 16))
+        return min(self.max_delay, backoff * (1.0 + self.jitter * (chance - 0.5)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Failures:
 
     def with_end(self, policy: RestartPolicy, reason: str, now: float, served: float) -> Failures:
         """Record the end of a launch that was ready for `served` seconds."""
-        what = traits(reason)
+        cause_traits = traits(reason)
         if served >= policy.good_life:
             recent = Failures()
         elif not served and policy.count_in_a_row:
@@ -65,11 +65,11 @@ class Failures:
                 tuple(t for t in self.vain if now - t < policy.interval),
                 tuple(t for t in self.own if now - t < policy.interval),
             )
-        if what.recovery is Recovery.NONE:
+        if cause_traits.recovery is Recovery.NONE:
             return recent
-        if what.own_budget:
+        if cause_traits.own_budget:
             return replace(recent, own=(*recent.own, now))
-        vain = (*recent.vain, now) if what.recovery is Recovery.CHANGE else recent.vain
+        vain = (*recent.vain, now) if cause_traits.recovery is Recovery.CHANGE else recent.vain
         return Failures((*recent.at, now), vain, recent.own)
 
 
@@ -87,16 +87,16 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
     """Decide what to do after `launch` has ended for `reason`."""
     if traits(reason).recovery is Recovery.NEVER:
         return GiveUp("an error that a restart would repeat")
-    vain = len(failures.vain)
-    if vain > min(policy.attempts, policy.change_attempts):
+    needing_change = len(failures.vain)
+    if needing_change > min(policy.attempts, policy.change_attempts):
         return GiveUp(f"{_describe(policy, failures.vain)} that a restart does not fix")
     count = len(failures.at)
-    own = len(failures.own)
+    gpu_failures = len(failures.own)
     if count > policy.attempts:
         return GiveUp(_describe(policy, failures.at))
-    if own > policy.own_attempts:
+    if gpu_failures > policy.own_attempts:
         return GiveUp(f"{_describe(policy, failures.own)} caused by a GPU")
-    return Again(policy.delay(count + own, chance(launch)))
+    return Again(policy.delay(count + gpu_failures, chance(launch)))
 
 
 def _describe(policy: RestartPolicy, times: tuple[float, ...]) -> str:

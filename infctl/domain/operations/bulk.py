@@ -23,7 +23,7 @@ class Fate(StrEnum):
 
 
 # the worst first
-_CODES = ((Fate.FAILED, 1), (Fate.OPEN, 4), (Fate.OVERTAKEN, 6), (Fate.REFUSED, 6), (Fate.ENDED, 6))
+_EXIT_CODES = ((Fate.FAILED, 1), (Fate.OPEN, 4), (Fate.OVERTAKEN, 6), (Fate.REFUSED, 6), (Fate.ENDED, 6))
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Outcome:
 def exit_code(outcomes: Iterable[Outcome], *, named: bool) -> int:
     """Return the exit code. A stream that had already ended counts as a failure only if it was `named`."""
     fates = {outcome.fate for outcome in outcomes}
-    good = {Fate.DONE} if named else {Fate.DONE, Fate.ENDED}
-    if fates <= good:
+    successes = {Fate.DONE} if named else {Fate.DONE, Fate.ENDED}
+    if fates <= successes:
         return 0
-    return 7 if Fate.DONE in fates else next(code for fate, code in _CODES if fate in fates - good)
+    return 7 if Fate.DONE in fates else next(code for fate, code in _EXIT_CODES if fate in fates - successes)

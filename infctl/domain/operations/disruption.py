@@ -53,7 +53,7 @@ def judge(
     if len(others) >= budget:
         names = ", ".join(f"group/{name}" for name in sorted(others))
         return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows {budget} disrupted at once: {names}")
-    left = len(ready - others - {group})
-    if left < min_ready and not below_min:
-        return DisruptionBlock(Rule.MIN_READY, f"pool/{pool} needs {min_ready} ready, {left} would be left")
+    ready_after = len(ready - others - {group})
+    if ready_after < min_ready and not below_min:
+        return DisruptionBlock(Rule.MIN_READY, f"pool/{pool} needs {min_ready} ready, {ready_after} would be left")
     return None

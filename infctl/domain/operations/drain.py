@@ -19,9 +19,9 @@ from infctl.domain.operations import drain_events as ev
 from infctl.domain.operations.disruption import Rule
 from infctl.domain.operations.drain_events import DrainEffect, DrainEvent, GatewayLoad
 
-STORE_RETRY = 0.5
-RECOUNT = 1.0  # an idle scheduler rewrites its counts about once a second
-ASK_AGAIN = 5.0  # the rules' inputs are watched, except for an expired node lease
+STORE_RETRY_SECONDS = 0.5
+RECOUNT_SECONDS = 1.0  # an idle scheduler rewrites its counts about once a second
+ASK_AGAIN_SECONDS = 5.0  # the rules' inputs are watched, except for an expired node lease
 
 
 class Stage(StrEnum):
@@ -43,7 +43,7 @@ class Result(StrEnum):
 
 
 BEFORE_STOP = frozenset({Stage.ASKING, Stage.WITHDRAWING, Stage.SEEING, Stage.FINISHING})
-_COUNTED = frozenset({Stage.SEEING, Stage.FINISHING})
+_COUNTING_STAGES = frozenset({Stage.SEEING, Stage.FINISHING})
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +119,12 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.Permitted() if not drain.permitted:
             return drain, (ev.GiveBackPermission(),)
         case ev.Blocked(rule, why) if drain.stage is Stage.ASKING:
-            again = min(ASK_AGAIN, max(0.0, drain.replace_by - now)) if rule == Rule.REPLACEMENT else ASK_AGAIN
-            return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", again),)
+            delay = (
+                min(ASK_AGAIN_SECONDS, max(0.0, drain.replace_by - now))
+                if rule == Rule.REPLACEMENT
+                else ASK_AGAIN_SECONDS
+            )
+            return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", delay),)
         case ev.RulesChanged() if drain.stage is Stage.ASKING and drain.blocked:
             return drain, (ev.AskPermission(),)
         case ev.Withdrawn(revision) if drain.stage is Stage.WITHDRAWING:
@@ -129,10 +133,10 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
             return _advance_if_seen(seeing, (ev.CountEngine(drain.launch), *hand_over), now)
         case ev.GatewaysTold(gateways):
             return _advance_if_seen(replace(drain, gateways=gateways), (), now)
-        case ev.EngineCounted() if drain.stage in _COUNTED:
-            return _counted(drain, event, now)
-        case ev.StoreFailed(what):
-            return drain, (ev.SetTimer(what, STORE_RETRY),)
+        case ev.EngineCounted() if drain.stage in _COUNTING_STAGES:
+            return _on_engine_counted(drain, event, now)
+        case ev.StoreFailed(effect_name):
+            return drain, (ev.SetTimer(effect_name, STORE_RETRY_SECONDS),)
         case ev.UndrainAsked(by) if drain.stage is Stage.ASKING:
             return _finish(drain, Result.UNDRAINED, f"by {by}, before anything was changed")
         case ev.UndrainAsked(by) if drain.stage in BEFORE_STOP:
@@ -140,13 +144,13 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.Returned() if drain.stage is Stage.RETURNING:
             return _finish(drain, Result.FAILED if drain.gave_up else Result.UNDRAINED, drain.why)
         case ev.LaunchEnded(why):
-            return _ended(drain, why)
+            return _on_launch_ended(drain, why)
         case ev.GroupReady(launch) if drain.stage is Stage.RELAUNCHING and launch != drain.launch:
             return _finish(drain, Result.RESTARTED, f"launch {launch}")
         case ev.GroupFailed(why) if drain.stage is Stage.RELAUNCHING:
             return _finish(drain, Result.FAILED, f"the group failed to restart: {why}")
         case ev.TimerFired(name):
-            return _timer(drain, name, now)
+            return _on_timer(drain, name, now)
     return drain, ()
 
 
@@ -157,7 +161,7 @@ def _begin(drain: Drain, serving: bool, ending: bool, now: float) -> Step:
         ev.SetTimer("stop", max(0.0, drain.began + drain.instants.stop - now)),
     )
     if not drain.launch:
-        ended, effects = _ended(drain, "nothing ran")
+        ended, effects = _on_launch_ended(drain, "nothing ran")
         return ended, (ev.HoldGroup(), *effects)
     if ending:
         return replace(drain, stage=Stage.STOPPING), timers[:1]
@@ -171,50 +175,50 @@ def _withdraw(drain: Drain) -> Step:
     return replace(drain, stage=Stage.WITHDRAWING), (ev.Withdraw(drain.launch),)
 
 
-def _advance_if_seen(drain: Drain, also: tuple[DrainEffect, ...], now: float) -> Step:
+def _advance_if_seen(drain: Drain, effects: tuple[DrainEffect, ...], now: float) -> Step:
     """Advance once every live gateway has seen the drain; from then on no new streams arrive."""
-    known = drain.gateways is not None and all(g.revision >= drain.revision for g in drain.gateways)
-    if drain.stage is Stage.SEEING and known:
-        return replace(drain, stage=Stage.FINISHING, idle_stamps=()), also
+    all_have_seen = drain.gateways is not None and all(g.revision >= drain.revision for g in drain.gateways)
+    if drain.stage is Stage.SEEING and all_have_seen:
+        return replace(drain, stage=Stage.FINISHING, idle_stamps=()), effects
     if drain.stage is Stage.FINISHING and any(g.streams for g in drain.gateways or ()):
-        return replace(drain, idle_stamps=()), also
-    return drain, also
+        return replace(drain, idle_stamps=()), effects
+    return drain, effects
 
 
-def _counted(drain: Drain, event: ev.EngineCounted, now: float) -> Step:
+def _on_engine_counted(drain: Drain, event: ev.EngineCounted, now: float) -> Step:
     counted = replace(drain, requests=event.requests)
-    again = (ev.SetTimer("count", RECOUNT),)
+    recount = (ev.SetTimer("count", RECOUNT_SECONDS),)
     busy = event.requests != 0 or not event.stamps or any(g.streams for g in drain.gateways or ())
     if drain.stage is not Stage.FINISHING or busy:
-        return replace(counted, idle_stamps=()), again
+        return replace(counted, idle_stamps=()), recount
     if not drain.idle_stamps or len(drain.idle_stamps) != len(event.stamps):
-        return replace(counted, idle_stamps=event.stamps), again
+        return replace(counted, idle_stamps=event.stamps), recount
     if all(a != b for a, b in zip(drain.idle_stamps, event.stamps, strict=True)):
         # every scheduler reported idle at two different times
         return _stop(counted, now)
-    return counted, again
+    return counted, recount
 
 
 def _stop(drain: Drain, now: float) -> Step:
     """Stop the launch; this cannot be undone."""
     grace = drain.instants.kill - drain.instants.stop
-    left = drain.began + drain.instants.kill - now
+    until_kill = drain.began + drain.instants.kill - now
     stopping = replace(drain, stage=Stage.STOPPING, cut=drain.streams)
-    return stopping, (ev.StopLaunch(drain.launch, 0.0 if drain.at_once else max(0.0, min(grace, left))),)
+    return stopping, (ev.StopLaunch(drain.launch, 0.0 if drain.at_once else max(0.0, min(grace, until_kill))),)
 
 
-def _ended(drain: Drain, why: str) -> Step:
+def _on_launch_ended(drain: Drain, why: str) -> Step:
     if drain.stage is Stage.RELAUNCHING:
         return drain, ()
-    early = drain.stage in (*BEFORE_STOP, Stage.RETURNING) and drain.launch
-    note = f"its launch exited during the drain: {why}" if early else ("" if drain.launch else why)
+    ended_early = drain.stage in (*BEFORE_STOP, Stage.RETURNING) and drain.launch
+    note = f"its launch exited during the drain: {why}" if ended_early else ("" if drain.launch else why)
     if drain.stage is Stage.RETURNING:
         return _finish(drain, Result.FAILED if drain.gave_up else Result.UNDRAINED, f"{drain.why}; {note}")
-    cut = drain.streams if early else drain.cut
+    cut = drain.streams if ended_early else drain.cut
     if drain.restart:
         # the permission is kept until the group serves again
-        again = replace(drain, stage=Stage.RELAUNCHING, cut=cut, why=note)
-        return again, (ev.Relaunch(), ev.SetTimer("relaunch", drain.relaunch))
+        relaunching = replace(drain, stage=Stage.RELAUNCHING, cut=cut, why=note)
+        return relaunching, (ev.Relaunch(), ev.SetTimer("relaunch", drain.relaunch))
     return _finish(replace(drain, cut=cut), Result.DRAINED, note)
 
 
@@ -223,7 +227,7 @@ def _finish(drain: Drain, result: Result, why: str) -> Step:
     return over, (*((ev.GiveBackPermission(),) if drain.permitted else ()), ev.Finish())
 
 
-def _timer(drain: Drain, name: str, now: float) -> Step:
+def _on_timer(drain: Drain, name: str, now: float) -> Step:
     match name, drain.stage:
         case "ask" | "AskPermission", Stage.ASKING:
             return drain, (ev.AskPermission(),)

@@ -35,21 +35,21 @@ class Forecast:
 
 def forecast(streams: Sequence[RunningStream], instants: DrainSchedule, tokens: int, room: int) -> Forecast:
     """Forecast a drain. `tokens` is the streams' total output so far, which gives their speed."""
-    ages = sum(stream.age for stream in streams)
-    speed = tokens / ages if ages > 0 else 0.0
+    total_age = sum(stream.age for stream in streams)
+    speed = tokens / total_age if total_age > 0 else 0.0
     finish = move = cut = replayed = 0
 
-    def ends(stream: RunningStream) -> float:
-        rest = (stream.asked - speed * stream.age) / speed if speed and stream.asked else stream.left
-        return max(0.0, min(rest, stream.left))
+    def seconds_to_end(stream: RunningStream) -> float:
+        seconds_to_limit = (stream.asked - speed * stream.age) / speed if speed and stream.asked else stream.left
+        return max(0.0, min(seconds_to_limit, stream.left))
 
-    for stream in sorted(streams, key=ends):
-        if ends(stream) <= instants.hand_over:
+    for stream in sorted(streams, key=seconds_to_end):
+        if seconds_to_end(stream) <= instants.hand_over:
             finish += 1
         elif stream.movable and move < room:
             move += 1
             replayed += stream.prompt + round(speed * stream.age)
-        elif ends(stream) <= instants.stop:
+        elif seconds_to_end(stream) <= instants.stop:
             finish += 1
         else:
             cut += 1

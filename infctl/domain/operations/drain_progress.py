@@ -22,20 +22,20 @@ class Progress:
 
 def progress(drain: Drain) -> Progress:
     gateways = drain.gateways or ()
-    ages = [g.oldest_at for g in gateways if g.streams]
-    name, at = _next(drain)
+    start_times = [g.oldest_at for g in gateways if g.streams]
+    next_step, next_at = _next_deadline(drain)
     return Progress(
         stage=drain.stage,
         streams=0 if drain.stage is Stage.OVER else drain.streams,
         tokens=sum(g.tokens for g in gateways),
-        oldest_at=min(ages, default=0.0),
-        waits_for=_waits_for(drain),
-        next=name,
-        next_at=at,
+        oldest_at=min(start_times, default=0.0),
+        waits_for=_describe_wait(drain),
+        next=next_step,
+        next_at=next_at,
     )
 
 
-def _waits_for(drain: Drain) -> str:
+def _describe_wait(drain: Drain) -> str:
     match drain.stage:
         case Stage.ASKING:
             return f"{drain.rule}: {drain.blocked}" if drain.blocked else "permission"
@@ -58,7 +58,7 @@ def _waits_for(drain: Drain) -> str:
     return ""
 
 
-def _next(drain: Drain) -> tuple[str, float]:
+def _next_deadline(drain: Drain) -> tuple[str, float]:
     if drain.stage is Stage.STOPPING:
         return "SIGKILL", drain.began + drain.instants.kill
     if drain.stage in BEFORE_STOP:

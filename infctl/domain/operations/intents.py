@@ -75,16 +75,18 @@ def judge(
     if state == State.RUNNING:
         # a daemon that returns late must not stop a group that has long since moved on
         if deadline_ms and now_ms > deadline_ms:
-            return Expire(f"its deadline passed {_ago(now_ms - deadline_ms)} ago while it was not being executed")
+            return Expire(
+                f"its deadline passed {_format_duration(now_ms - deadline_ms)} ago while it was not being executed"
+            )
         return Resume()
     if now_ms > not_after_ms:
-        return Expire(f"its start deadline passed {_ago(now_ms - not_after_ms)} ago")
+        return Expire(f"its start deadline passed {_format_duration(now_ms - not_after_ms)} ago")
     if generation != current:
         return Expire(f"it targets generation {generation}, but the current one is {current}")
     return Begin()
 
 
-def _ago(ms: float) -> str:
+def _format_duration(ms: float) -> str:
     seconds = max(0.0, ms / 1000.0)
     for size, unit in ((86400.0, "d"), (3600.0, "h"), (60.0, "min")):
         if seconds >= size:

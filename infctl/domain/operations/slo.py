@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 LONGEST = 7 * 86400.0  # seconds for which a fault's impact is retained
-_STEP = math.log(1.02)
+_LOG_BUCKET_RATIO = math.log(1.02)
 
 
 class Indicator(StrEnum):
@@ -114,59 +114,61 @@ class ObjectiveResult:
 def step_of(seconds: float) -> int:
     """Round a gap up to its histogram bucket in milliseconds, the next power of 1.02."""
     ms = max(1.0, seconds * 1000.0)
-    return math.ceil(math.exp(_STEP * math.ceil(math.log(ms) / _STEP - 1e-9)) - 1e-6)
+    return math.ceil(math.exp(_LOG_BUCKET_RATIO * math.ceil(math.log(ms) / _LOG_BUCKET_RATIO - 1e-9)) - 1e-6)
 
 
-def merged(damages: Iterable[FaultImpact]) -> list[FaultImpact]:
+def merged(impacts: Iterable[FaultImpact]) -> list[FaultImpact]:
     """Merge the gateways' reports into one per fault, newest first."""
-    found: dict[str, FaultImpact] = {}
-    for one in damages:
-        before = found.get(one.fault)
-        found[one.fault] = one if before is None else _both(before, one)
-    return sorted(found.values(), key=lambda one: (-one.at_ms, one.fault))
+    by_fault: dict[str, FaultImpact] = {}
+    for impact in impacts:
+        before = by_fault.get(impact.fault)
+        by_fault[impact.fault] = impact if before is None else _merge_pair(before, impact)
+    return sorted(by_fault.values(), key=lambda impact: (-impact.at_ms, impact.fault))
 
 
-def _both(a: FaultImpact, b: FaultImpact) -> FaultImpact:
+def _merge_pair(first: FaultImpact, second: FaultImpact) -> FaultImpact:
     return replace(
-        a,
-        at_ms=min(a.at_ms, b.at_ms),
-        group=a.group or b.group,
-        cause=a.cause or b.cause,
-        late=max((late for late in (a.late, b.late) if late is not None), default=None),
-        gaps=dict(Counter(a.gaps) + Counter(b.gaps)),
-        ended=a.ended + b.ended,
-        tokens=a.tokens + b.tokens,
-        lost=a.lost + b.lost,
-        bound=a.bound + b.bound,
+        first,
+        at_ms=min(first.at_ms, second.at_ms),
+        group=first.group or second.group,
+        cause=first.cause or second.cause,
+        late=max((late for late in (first.late, second.late) if late is not None), default=None),
+        gaps=dict(Counter(first.gaps) + Counter(second.gaps)),
+        ended=first.ended + second.ended,
+        tokens=first.tokens + second.tokens,
+        lost=first.lost + second.lost,
+        bound=first.bound + second.bound,
     )
 
 
-def measure(objectives: Sequence[Objective], damages: Sequence[FaultImpact], now_ms: float) -> list[ObjectiveResult]:
-    """Evaluate each objective over the merged `damages` in its window."""
-    limit = next((one.limit for one in objectives if one.aim is Indicator.REQUEST_RTO), None)
-    found = []
+def measure(objectives: Sequence[Objective], impacts: Sequence[FaultImpact], now_ms: float) -> list[ObjectiveResult]:
+    """Evaluate each objective over the merged `impacts` in its window."""
+    limit = next((objective.limit for objective in objectives if objective.aim is Indicator.REQUEST_RTO), None)
+    results = []
     for objective in objectives:
-        shared = objective.aim is Indicator.GOODPUT and objective.limit is None
-        own = replace(objective, limit=limit) if shared else objective
-        within = [one for one in damages if one.at_ms >= now_ms - objective.window * 1000.0]
-        counted = [(one, *_count(own, one)) for one in within]
-        spent = sorted((Spent(one, bad) for one, _, bad in counted if bad), key=lambda s: (-s.bad, -s.damage.at_ms))
+        inherits_limit = objective.aim is Indicator.GOODPUT and objective.limit is None
+        effective = replace(objective, limit=limit) if inherits_limit else objective
+        in_window = [impact for impact in impacts if impact.at_ms >= now_ms - objective.window * 1000.0]
+        counted = [(impact, *_count_units(effective, impact)) for impact in in_window]
+        spent = sorted(
+            (Spent(impact, bad) for impact, _, bad in counted if bad), key=lambda s: (-s.bad, -s.damage.at_ms)
+        )
         total = sum(total for _, total, _ in counted)
         bad = sum(bad for _, _, bad in counted)
-        found.append(ObjectiveResult(own, total, bad, tuple(spent)))
-    return found
+        results.append(ObjectiveResult(effective, total, bad, tuple(spent)))
+    return results
 
 
-def _count(objective: Objective, damage: FaultImpact) -> tuple[int, int]:
+def _count_units(objective: Objective, impact: FaultImpact) -> tuple[int, int]:
     """Return the total and the bad units of one fault."""
     limit = objective.limit if objective.limit is not None else math.inf
-    slow = sum(count for ms, count in damage.gaps.items() if ms > step_of(limit)) if limit < math.inf else 0
+    slow = sum(count for ms, count in impact.gaps.items() if ms > step_of(limit)) if limit < math.inf else 0
     match objective.aim:
         case Indicator.SERVICE_RTO:
-            return (0, 0) if damage.late is None else (1, int(damage.late > limit))
+            return (0, 0) if impact.late is None else (1, int(impact.late > limit))
         case Indicator.REQUEST_RTO:
-            return damage.went_on, slow
+            return impact.went_on, slow
         case Indicator.TOKEN_RPO:
-            return damage.tokens, damage.lost
+            return impact.tokens, impact.lost
         case Indicator.GOODPUT:
-            return damage.went_on + damage.ended, damage.ended + slow
+            return impact.went_on + impact.ended, impact.ended + slow

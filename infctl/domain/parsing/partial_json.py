@@ -35,12 +35,12 @@ class JsonValue:
         size = len(text)
         while at < size and not self.done:
             if not self._quoted:
-                at += self._outside(text[at])
+                at += self._take_outside_string(text[at])
             elif self.held:
-                at += self._escaped(text[at])
+                at += self._take_escaped(text[at])
             else:
-                found = _PLAIN.match(text, at)
-                at = found.end() if found else at
+                match = _PLAIN.match(text, at)
+                at = match.end() if match else at
                 if at < size:
                     self._quoted = text[at] != '"'
                     self.held = "\\" if self._quoted else ""
@@ -48,7 +48,7 @@ class JsonValue:
                     at += 1
         return at
 
-    def _outside(self, char: str) -> bool:
+    def _take_outside_string(self, char: str) -> bool:
         """Consume a character outside strings; return whether it belongs to the value."""
         if char in "{[":
             self._depth += 1
@@ -66,19 +66,19 @@ class JsonValue:
             return False
         return True
 
-    def _escaped(self, char: str) -> bool:
+    def _take_escaped(self, char: str) -> bool:
         held = self.held + char
         size = len(held)
         if size == 7 and char != "\\":
             self.held = ""  # a lone surrogate; this character is ordinary string content
             return False
-        whole = (
+        is_complete = (
             (size == 2 and char != "u")
             or (size == 6 and not _HIGH_SURROGATE.match(held))
             or (size == 8 and char != "u")
             or size == 12
         )
-        self.held = "" if whole else held
+        self.held = "" if is_complete else held
         return True
 
 
@@ -88,82 +88,93 @@ class CallObject:
     `other` is set by a key that a tool call does not have.
     """
 
-    __slots__ = ("_found", "_fresh", "_in_arguments", "_key", "_next", "_value", "_word", "done", "name", "other")
+    __slots__ = (
+        "_expected",
+        "_has_arguments",
+        "_in_arguments",
+        "_key",
+        "_literal",
+        "_new_arguments",
+        "_value",
+        "done",
+        "name",
+        "other",
+    )
 
     def __init__(self) -> None:
         self.done = False
         self.name: str | None = None
         self.other = False
-        self._fresh = ""  # argument text not yet returned
+        self._new_arguments = ""  # argument text not yet returned
         self._key = ""
-        self._next = "{"
+        self._expected = "{"
         self._in_arguments = False  # from the key of the arguments to the end of their value
-        self._found = False  # whether that key has occurred
+        self._has_arguments = False  # whether that key has occurred
         self._value: JsonValue | None = None
-        self._word = ""
+        self._literal = ""
 
     def take(self, text: str, at: int) -> int:
         """Consume from `text[at]`; return the index after the last character that belongs to the object."""
         while at < len(text) and not self.done:
             if self._value is None:
-                at += self._between(text[at])
+                at += self._take_punctuation(text[at])
                 continue
             held = self._value.held
             end = self._value.take(text, at)
-            if self._in_arguments and self._next == "value":
+            if self._in_arguments and self._expected == "value":
                 piece = held + text[at:end]
-                self._fresh += piece[: len(piece) - len(self._value.held)]
+                self._new_arguments += piece[: len(piece) - len(self._value.held)]
             else:
-                self._word += text[at:end]
+                self._literal += text[at:end]
             at = end
             if self._value.done:
-                self._ended()
+                self._finish_value()
         return at
 
-    def _between(self, char: str) -> bool:
+    def _take_punctuation(self, char: str) -> bool:
         """Handle a character between keys and values; return whether it was consumed."""
         if char.isspace():
             return True
-        if self._next in "{:" and char == self._next:
-            self._next = "key" if char == "{" else "value"
+        if self._expected in "{:" and char == self._expected:
+            self._expected = "key" if char == "{" else "value"
             return True
-        if self._next == "key" and char in ",}":
+        if self._expected == "key" and char in ",}":
             self.done = char == "}"
             return True
-        if self._next == "value" or (self._next == "key" and char == '"'):
+        if self._expected == "value" or (self._expected == "key" and char == '"'):
             self._value = JsonValue()
-            self._word = ""
+            self._literal = ""
             return False
         self.done = True
         return False
 
-    def _ended(self) -> None:
+    def _finish_value(self) -> None:
         """Finish a key or a value."""
-        if self._next == "key":
-            self._key = _string(self._word)
-            self._next = ":"
-            self._in_arguments = not self._found and self._key in ("arguments", "parameters")
-            self._found = self._found or self._in_arguments
+        if self._expected == "key":
+            self._key = _decode_string(self._literal)
+            self._expected = ":"
+            self._in_arguments = not self._has_arguments and self._key in ("arguments", "parameters")
+            self._has_arguments = self._has_arguments or self._in_arguments
             self.other = self.other or self._key not in ("name", "arguments", "parameters", "type", "id")
         else:
             if self._key == "name" and self.name is None:
-                self.name = _string(self._word)
-            self._next = "key"
+                self.name = _decode_string(self._literal)
+            self._expected = "key"
             self._in_arguments = False
         self._value = None
 
     def arguments(self) -> str:
         """Return the new argument text verbatim, or `{}` at the end of a call without arguments."""
-        if self.done and not self._found:
+        if self.done and not self._has_arguments:
             return "{}"
-        fresh = self._fresh
-        self._fresh = ""
-        return fresh
+        new_arguments = self._new_arguments
+        self._new_arguments = ""
+        return new_arguments
 
 
-def _string(word: str) -> str:
+def _decode_string(literal: str) -> str:
     try:
-        value = json.loads(word)
+        value = json.loads(literal)
     except (ValueError, RecursionError):
-        value = word.strip('"')
+        value = literal.strip('"')
     return value if isinstance(value, str) else ""

@@ -16,7 +16,7 @@ from infctl.domain.parsing.tool_calls import overlap
 class ReasoningFormat:
     """`broken_off_by` ends the reasoning without its closing marker.
 
-    `always`: output starts inside the reasoning, even if the prompt did not open it. `asked`: there is none unless the
+    `always`: output starts inside the reasoning, even if the prompt did not open it. `opt_in`: there is none unless the
     prompt opened it. `special`: the markers are special tokens, which decoding skips by default.
     """
 
@@ -24,7 +24,7 @@ class ReasoningFormat:
     closing: str = "</think>"
     broken_off_by: str = ""
     always: bool = False
-    asked: bool = False
+    opt_in: bool = False
     special: bool = False
     switch: str = ""  # the template argument that turns it on or off, where the prompt's end may not show that
 
@@ -41,7 +41,7 @@ FORMATS = {
     "qwen3-thinking": ReasoningFormat(broken_off_by="<tool_call>", always=True),
     "qwen4": ReasoningFormat(special=True, switch="enable_thinking"),
     "minimax": ReasoningFormat(broken_off_by="<tool_call>", always=True),
-    "deepseek-v3": ReasoningFormat(broken_off_by="<tool_call>", asked=True),
+    "deepseek-v3": ReasoningFormat(broken_off_by="<tool_call>", opt_in=True),
     "dots": _TAGGED,
     "glm45": _TAGGED,
     "interns1": _TAGGED,
@@ -50,7 +50,7 @@ FORMATS = {
     "nemotron_3": _TAGGED,
     "kimi_k2": ReasoningFormat(broken_off_by="<|tool_calls_section_begin|>"),
     "kimi": ReasoningFormat("◁think▷", "◁/think▷"),
-    "mistral": ReasoningFormat("[THINK]", "[/THINK]", asked=True, special=True),
+    "mistral": ReasoningFormat("[THINK]", "[/THINK]", opt_in=True, special=True),
 }
 
 # Parsers whose output only the engine splits. These entries tell only whether the output begins with reasoning.
@@ -59,25 +59,25 @@ _ENGINE_FORMATS = {
     **dict.fromkeys(
         ("granite_thinking_parser", "iquest_q1", "ling3", "xing4_0"), ReasoningFormat(switch="enable_thinking")
     ),
-    **dict.fromkeys(("deepseek-v4", "deepseek-v41"), ReasoningFormat(asked=True, switch="thinking")),
+    **dict.fromkeys(("deepseek-v4", "deepseek-v41"), ReasoningFormat(opt_in=True, switch="thinking")),
     "apertus2509": ReasoningFormat("<|inner_prefix|>", "<|inner_suffix|>", switch="enable_thinking"),
     "beam": ReasoningFormat("<|channel|>analysis<|message|>", "<|channel|>final<|message|>"),
     "cohere_command4": ReasoningFormat("<|START_THINKING|>", "<|END_THINKING|>", switch="reasoning"),
-    "ergo": ReasoningFormat("<ctrl1>", "<ctrl2>", asked=True, switch="thinking"),
+    "ergo": ReasoningFormat("<ctrl1>", "<ctrl2>", opt_in=True, switch="thinking"),
     "ernie55": ReasoningFormat("<ernie:think>", "</ernie:think>", switch="enable_thinking"),
-    "gemma4": ReasoningFormat("<|channel>", "<channel|>", asked=True, switch="enable_thinking"),
+    "gemma4": ReasoningFormat("<|channel>", "<channel|>", opt_in=True, switch="enable_thinking"),
     "gigachat4": ReasoningFormat(switch="reasoning"),
     "gpt-oss": ReasoningFormat("<|channel|>analysis<|message|>", "<|channel|>final<|message|>"),
-    "hunyuan": ReasoningFormat(asked=True, switch="thinking"),
+    "hunyuan": ReasoningFormat(opt_in=True, switch="thinking"),
     "inkling": ReasoningFormat("<|content_thinking|>", "<|content_text|>"),
     "k2_horizon": ReasoningFormat("<ifm|think>", "</ifm|think>"),
     "kimi_k3": ReasoningFormat("<|open|>think<|sep|>", "<|close|>think<|sep|>", switch="thinking"),
-    "minimax-m3": ReasoningFormat("<mm:think>", "</mm:think>", asked=True),
+    "minimax-m3": ReasoningFormat("<mm:think>", "</mm:think>", opt_in=True),
     "muse": ReasoningFormat("to=self<|message|>", "<|eom|>"),
-    "poolside_v1": ReasoningFormat(asked=True, switch="enable_thinking"),
+    "poolside_v1": ReasoningFormat(opt_in=True, switch="enable_thinking"),
 }
 # For any other parser a grammar waits only if the prompt opens the reasoning: one that waits in vain never applies.
-_UNKNOWN = ReasoningFormat(asked=True)
+_UNKNOWN = ReasoningFormat(opt_in=True)
 
 
 def reasoning_format(parser: str) -> ReasoningFormat:
@@ -89,10 +89,10 @@ def opened_by(form: ReasoningFormat, prompt: str, continued: str = "") -> bool:
 
     `continued` is the start of the response, if the client supplied one.
     """
-    began = continued.rfind(form.opening)
-    ended = continued.rfind(form.closing)
-    if began != ended:
-        return began > ended
+    opening_at = continued.rfind(form.opening)
+    closing_at = continued.rfind(form.closing)
+    if opening_at != closing_at:
+        return opening_at > closing_at
     end = prompt.rstrip()
     return end.endswith(form.opening) or (form.always and not end.endswith(form.closing))
 
@@ -108,7 +108,7 @@ def reasons_first(parser: str, prompt: str, continued: str, switches: Mapping[st
     if continued or prompt.rstrip().endswith(form.closing):
         return False
     switch = switches.get(form.switch)
-    return switch if isinstance(switch, bool) else not form.asked
+    return switch if isinstance(switch, bool) else not form.opt_in
 
 
 class ReasoningParser:
@@ -127,24 +127,24 @@ class ReasoningParser:
         if self.thinking is False:
             return "", text
         self._text += text
-        if self.thinking is None and not self._begun():
+        if self.thinking is None and not self._detect_start():
             return "", ""
         if not self.thinking:
             return "", self._take_text()
         text = self._text
         form = self._form
         marks = [mark for mark in (form.closing, form.broken_off_by) if mark]
-        found = min(((at, mark) for mark in marks if (at := text.find(mark)) >= 0), default=None)
-        if found is None:
+        first_mark = min(((at, mark) for mark in marks if (at := text.find(mark)) >= 0), default=None)
+        if first_mark is None:
             keep = max(overlap(text, mark) for mark in marks)
             self._text = text[len(text) - keep :]
             return text[: len(text) - keep], ""
         self.thinking = False
-        at, mark = found
+        at, mark = first_mark
         self._text = text[at + len(mark) :] if mark == form.closing else text[at:]
         return text[:at], self._take_text()
 
-    def _begun(self) -> bool:
+    def _detect_start(self) -> bool:
         """Decide whether reasoning has started; return False while the text may still become its opening marker."""
         while True:
             text = self._text.lstrip()

@@ -80,13 +80,13 @@ def structural_tag(syntax: CallSyntax, tools: Sequence[dict[str, Any]]) -> dict[
         structures = [{"begin": begin, "schema": schema, "end": syntax.end} for begin, schema in calls]
         return {"type": "structural_tag", "structures": structures, "triggers": [syntax.trigger]}
     tags = [
-        {"type": "tag", "begin": begin, "content": _content(syntax, schema), "end": syntax.end}
+        {"type": "tag", "begin": begin, "content": _content_grammar(syntax, schema), "end": syntax.end}
         for begin, schema in calls
     ]
     return {"type": "structural_tag", "format": {"type": "triggered_tags", "triggers": [syntax.trigger], "tags": tags}}
 
 
-def _content(syntax: CallSyntax, schema: dict[str, Any]) -> dict[str, Any]:
+def _content_grammar(syntax: CallSyntax, schema: dict[str, Any]) -> dict[str, Any]:
     arguments = {"type": "json_schema", "json_schema": schema or True, "style": syntax.style}
     if not syntax.header:
         return arguments

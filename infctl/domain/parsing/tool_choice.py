@@ -17,20 +17,20 @@ def schema_of_calls(tools: Sequence[dict[str, Any]], *, several: bool) -> dict[s
     schema: dict[str, Any] = {
         "type": "array",
         "minItems": 1,
-        "items": {"type": "object", "anyOf": [_call(*function) for function in functions]},
+        "items": {"type": "object", "anyOf": [_call_schema(*function) for function in functions]},
     }
     if not several:
         schema["maxItems"] = 1
     definitions: dict[str, Any] = {}
     for _, parameters in functions:
-        own = parameters.get("$defs")
-        for name, found in own.items() if isinstance(own, dict) else ():
-            if definitions.setdefault(name, found) != found:
+        tool_definitions = parameters.get("$defs")
+        for name, definition in tool_definitions.items() if isinstance(tool_definitions, dict) else ():
+            if definitions.setdefault(name, definition) != definition:
                 raise ValueError(f"two tools define {name!r} differently")
     return {**schema, "$defs": definitions} if definitions else schema
 
 
-def _call(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
+def _call_schema(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
     return {
         "properties": {
             "name": {"type": "string", "enum": [name]},

@@ -17,7 +17,7 @@ class ToolFormat:
     """`openings` start a call; `fillers` surround calls and are dropped; `separator` is between objects.
 
     `before_name` and `after_name` delimit a name that precedes its arguments. `bare`: output that starts with an object
-    may be a call. `any_name`: emit calls of unknown tools too, as SGLang does for this format. If not `ours`, the
+    may be a call. `any_name`: emit calls of unknown tools too, as SGLang does for this format. If not `is_local`, the
     engine must parse everything after an opening, or the whole text if there are no openings.
     """
 
@@ -28,7 +28,7 @@ class ToolFormat:
     separator: str = ""
     bare: bool = False
     any_name: bool = False
-    ours: bool = True
+    is_local: bool = True
 
 
 FORCED = ToolFormat(separator=",", bare=True)
@@ -37,7 +37,7 @@ FORCED = ToolFormat(separator=",", bare=True)
 _TAGGED = ToolFormat(("<tool_call>",), ("</tool_call>",))
 _DEEPSEEK = ("<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>", "<｜tool▁call▁end｜>")
 
-_OURS = {
+_LOCAL_FORMATS = {
     "qwen": _TAGGED,
     "qwen25": _TAGGED,
     "hermes": _TAGGED,
@@ -71,7 +71,9 @@ _OPENINGS = {
     "<｜tool_calls_begin｜>": ("step3",),
     "<|tool_call_start|>": ("lfm2",),
 }
-_THEIRS = {name: ToolFormat((opening,), ours=False) for opening, names in _OPENINGS.items() for name in names}
+_ENGINE_FORMATS = {
+    name: ToolFormat((opening,), is_local=False) for opening, names in _OPENINGS.items() for name in names
+}
 
 
 def current_name(parser: str) -> str:
@@ -86,7 +88,7 @@ def remote_name(parser: str) -> str:
 
 def format_of(parser: str) -> ToolFormat:
     """Return the format of an SGLang parser."""
-    return _OURS.get(parser) or _THEIRS.get(parser) or ToolFormat(ours=False)
+    return _LOCAL_FORMATS.get(parser) or _ENGINE_FORMATS.get(parser) or ToolFormat(is_local=False)
 
 
 def call_id(parser: str, stream: str, number: int, name: str, earlier: int) -> str:

@@ -1,4 +1,4 @@
-"""Mends a tool's parameters as SGLang does before it builds a grammar from them."""
+"""Normalises a tool's parameters as SGLang does before it builds a grammar from them."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _SINGLE = ("items", "additionalProperties", "not", "if", "then", "else", "contai
 
 def standard_type(name: Any) -> str | None:
     """Return JSON Schema's name for a type such as `varchar(20)` or `list[str]`, or None if it has none."""
-    found = _TYPES.fullmatch(name.partition("(")[0].strip().lower()) if isinstance(name, str) else None
-    return found.lastgroup if found else None
+    match = _TYPES.fullmatch(name.partition("(")[0].strip().lower()) if isinstance(name, str) else None
+    return match.lastgroup if match else None
 
 
 def subschemas(schema: dict[str, Any]) -> Iterator[Any]:
@@ -43,18 +43,23 @@ def subschemas(schema: dict[str, Any]) -> Iterator[Any]:
 
 def parameters_of(function: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a function's parameters with standard type names, and the definitions in use at the root."""
-    given = function.get("parameters")
-    root: dict[str, Any] = json.loads(json.dumps(given)) if isinstance(given, dict) else {}
+    parameters = function.get("parameters")
+    root: dict[str, Any] = json.loads(json.dumps(parameters)) if isinstance(parameters, dict) else {}
     schemas = [root]
     for schema in schemas:
-        schemas += [one for one in subschemas(schema) if isinstance(one, dict)]
+        schemas += [child for child in subschemas(schema) if isinstance(child, dict)]
         if isinstance(kind := schema.get("type"), list):
-            schema["type"] = [standard_type(one) or one for one in kind]
+            schema["type"] = [standard_type(name) or name for name in kind]
         elif kind is not None:
             schema["type"] = standard_type(kind) or kind
     references = {str(schema["$ref"]) for schema in schemas if "$ref" in schema}
     for key in _DEFINITIONS:
         nested = (schema[key] for schema in schemas if isinstance(schema.get(key), dict))
-        if used := {name: one for found in nested for name, one in found.items() if f"#/{key}/{name}" in references}:
+        if used := {
+            name: definition
+            for definitions in nested
+            for name, definition in definitions.items()
+            if f"#/{key}/{name}" in references
+        }:
             root.setdefault(key, used)
     return root

@@ -15,18 +15,18 @@ ALARM_AFTER = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Excess:
-    """An engine has run more requests than gateways claim since `since`; `told`: the alarm was raised."""
+    """An engine has run more requests than gateways claim since `since`; `alarmed`: the alarm was raised."""
 
     since: float | None = None
-    told: bool = False
+    alarmed: bool = False
 
     def step(self, requests: int, claimed: int, now: float, after: float = ALARM_AFTER) -> tuple[Excess, bool]:
         """Return the next state and whether to raise the alarm, which happens once per excess."""
         if requests <= claimed:
             return Excess(), False
         since = now if self.since is None else self.since
-        alarm = not self.told and now - since >= after
-        return Excess(since, self.told or alarm), alarm
+        alarm = not self.alarmed and now - since >= after
+        return Excess(since, self.alarmed or alarm), alarm
 
 
 def fresh(before: tuple[float, ...], after: tuple[float, ...]) -> bool:
@@ -39,24 +39,24 @@ class AbortLatency:
     """The last cancel-to-idle times, in seconds."""
 
     count: int = 0
-    most: float = 0.0
-    _last: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT))
+    longest: float = 0.0
+    _samples: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT))
 
     def add(self, seconds: float) -> None:
         self.count += 1
-        self.most = max(self.most, seconds)
-        self._last.append(seconds)
+        self.longest = max(self.longest, seconds)
+        self._samples.append(seconds)
 
     def summary(self) -> dict[str, float]:
         """Return percentiles of the last `KEPT` samples, and the count and maximum of all."""
-        ordered = sorted(self._last)
+        ordered = sorted(self._samples)
         return {
             "count": self.count,
-            "p50_ms": _at(ordered, 0.50),
-            "p99_ms": _at(ordered, 0.99),
-            "max_ms": round(self.most * 1000.0, 1),
+            "p50_ms": _percentile_ms(ordered, 0.50),
+            "p99_ms": _percentile_ms(ordered, 0.99),
+            "max_ms": round(self.longest * 1000.0, 1),
         }
 
 
-def _at(ordered: list[float], share: float) -> float:
+def _percentile_ms(ordered: list[float], share: float) -> float:
     return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))] * 1000.0, 1) if ordered else 0.0

@@ -6,7 +6,7 @@ from __future__ import annotations
 from infctl.domain.causes import Cause, named
 from infctl.domain.request.events import Break
 
-_SEEN = {
+_CAUSE_BY_BREAK = {
     Break.REFUSED: Cause.CONNECTION_CUT,
     Break.EOF: Cause.CONNECTION_CUT,
     Break.RESET: Cause.CONNECTION_CUT,
@@ -17,8 +17,8 @@ _SEEN = {
 }
 
 
-def cause_of(seen: Break | None, noticed: str = "") -> Cause:
-    """Return the cause. `seen`: how the attempt ended; `noticed`: the fault notice's reason, or ""."""
-    if noticed or seen is None:
-        return named(noticed)
-    return _SEEN.get(seen, Cause.OTHER)
+def cause_of(kind: Break | None, notice_reason: str = "") -> Cause:
+    """Return the cause. `kind`: how the attempt ended; `notice_reason`: the fault notice's reason, or ""."""
+    if notice_reason or kind is None:
+        return named(notice_reason)
+    return _CAUSE_BY_BREAK.get(kind, Cause.OTHER)

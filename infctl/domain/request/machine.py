@@ -24,17 +24,17 @@ from infctl.domain.request.phases import TERMINAL as TERMINAL
 from infctl.domain.request.phases import Phase as Phase
 from infctl.domain.value import replace, value
 
-RETRY_FIRST = 0.05
+FIRST_RETRY_SECONDS = 0.05
 RETRY_MOST = 1.0
-ABORT_WAIT = 2.0
+ABORT_WAIT_SECONDS = 2.0
 # seconds until a failed launch is tried again; a dead one has left the routing table by then
-REPRIEVE = 5.0
+EXCLUSION_SECONDS = 5.0
 
 _NO_GROUP = (ErrorType.UNAVAILABLE, ErrorType.MODEL_NOT_FOUND)
 # failures caused by the request, not by the worker
-_NOT_THE_WORKER = frozenset({Break.ERROR_FRAME})
+_REQUEST_ERRORS = frozenset({Break.ERROR_FRAME})
 # immediate failures: if a replacement fails like this, back off before the next one
-_HASTY = frozenset(
+_IMMEDIATE_FAILURES = frozenset(
     {Break.REFUSED, Break.EOF, Break.RESET, Break.OVERLOADED, Break.ENGINE_FAILED, Break.ABORTED, Break.NOT_RESTORED}
 ) | {Break.TRANSFER}
 
@@ -93,12 +93,12 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
     if type(event) is ev.TokensArrived:
         return _tokens(request, event, now)
     if type(event) is ev.Started:  # every request has these, so test them before the match
-        return _started(request, now)
+        return _on_started(request, now)
     if type(event) is ev.WorkerChosen:
-        return _chosen(request, event, now)
+        return _on_worker_chosen(request, event, now)
     match event:
         case ev.TermSeen(term):
-            return _term(request, term)
+            return _on_term_seen(request, term)
         case ev.ReaderJoined():
             if request.phase in TERMINAL:
                 return request, ()
@@ -116,27 +116,29 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
                 ev.Dispatch(epoch, request.committed, (), recovering=True),
                 ev.Announce("stream.taken-over", "", f"term {epoch.term} resumes at token {request.committed}"),
             )
-        case ev.TransferDone(epoch, launch) if request.phase is Phase.TRANSFERRING and _live(request, epoch, launch):
+        case ev.TransferDone(epoch, launch) if request.phase is Phase.TRANSFERRING and _is_live(request, epoch, launch):
             return replace(request, phase=Phase.PREFILLING, prefill=""), ()
-        case ev.Dequeued(epoch) if _searching(request, epoch):
+        case ev.Dequeued(epoch) if _is_searching(request, epoch):
             return _dequeue(request, now)
-        case ev.NothingLeft(epoch, reason) if _searching(request, epoch):
+        case ev.NothingLeft(epoch, reason) if _is_searching(request, epoch):
             return _complete(request, reason)
-        case ev.NoWorker(epoch, from_start=True) if _searching(request, epoch) and _may_restart(request):
+        case ev.NoWorker(epoch, from_start=True) if _is_searching(request, epoch) and _may_restart(request):
             return _restart(request), (ev.Rewind(), ev.Dispatch(epoch, 0, request.excluded, recovering=True))
-        case ev.NoWorker(epoch, error, message) if _searching(request, epoch):
-            return _no_worker(request, error, message, now)
-        case ev.LaunchAwaited(epoch, refusal) if _searching(request, epoch):
+        case ev.NoWorker(epoch, error, message) if _is_searching(request, epoch):
+            return _on_no_worker(request, error, message, now)
+        case ev.LaunchAwaited(epoch, refusal) if _is_searching(request, epoch):
             return _await_launch(request, refusal, now)
-        case ev.AttemptFinished(epoch, launch, reason, total) if _live(request, epoch, launch):
+        case ev.AttemptFinished(epoch, launch, reason, total) if _is_live(request, epoch, launch):
             if total != request.committed:
                 return _migrate(request, launch, Break.GAP, f"finished at {total}, committed {request.committed}", now)
             return _complete(request, reason)
-        case ev.AttemptBroken(epoch, launch, kind, why, spends) if epoch == request.epoch and _carries(request, launch):
-            if kind in _NOT_THE_WORKER and not event.try_peer:
+        case ev.AttemptBroken(epoch, launch, kind, why, spends) if epoch == request.epoch and _depends_on(
+            request, launch
+        ):
+            if kind in _REQUEST_ERRORS and not event.try_peer:
                 return _fail(request, ErrorType.INVALID_REQUEST, why)
             return _migrate(request, launch, kind, why, now, spends=spends)
-        case ev.LaunchLost(launch, kind, why, spends) if _carries(request, launch):
+        case ev.LaunchLost(launch, kind, why, spends) if _depends_on(request, launch):
             return _migrate(request, launch, kind, why, now, spends=spends)
         case ev.LaunchLost(launch) if request.phase in RUNNING and not request.launch:
             if launch in request.excluded:
@@ -149,7 +151,7 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
                 return replace(request, phase=Phase.CANCELLED), (ev.Record(),)
             return _fail(request, ErrorType.INTERNAL, why)
         case ev.ReaderLeft():
-            return _reader_left(request, now)
+            return _on_reader_left(request, now)
         case ev.OutputSeen():
             return replace(request, restartable=False), ()
         case ev.CancelRequested(by):
@@ -159,11 +161,11 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
         case ev.AbortSettled(epoch) if request.phase is Phase.CANCELLING and epoch == request.epoch:
             return replace(request, phase=Phase.CANCELLED), (ev.Record(),)
         case ev.TimerFired(name, epoch):
-            return _timer(request, name, epoch, now)
+            return _on_timer(request, name, epoch, now)
     return request, ()
 
 
-def _started(request: Request, now: float) -> Step:
+def _on_started(request: Request, now: float) -> Step:
     if request.phase is not Phase.ADMITTED or request.epoch.attempt:
         return request, ()
     epoch = FIRST if request.epoch.term == 1 else Epoch(request.epoch.term, 1)
@@ -180,32 +182,32 @@ def _dequeue(request: Request, now: float) -> Step:
     return replace(request, searching_since=now, dequeued=True), (dispatch,)
 
 
-def _chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:
+def _on_worker_chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:
     epoch = event.epoch
     launch = event.launch
     prefill = event.prefill
-    if not _searching(request, epoch):
-        if _live(request, epoch, launch):
+    if not _is_searching(request, epoch):
+        if _is_live(request, epoch, launch):
             return request, ()
         # dispatched before a cancel, deadline or takeover was known
         return request, (ev.AbortAttempt(epoch, launch, prefill),)
     chosen = replace(request, phase=Phase.TRANSFERRING if prefill else Phase.PREFILLING, launch=launch, prefill=prefill)
-    for lost in (launch, prefill):
-        if lost and lost in request.excluded:
-            return _migrate(chosen, lost, Break.FAULT, "the worker was lost during dispatch", now)
+    for lost_launch in (launch, prefill):
+        if lost_launch and lost_launch in request.excluded:
+            return _migrate(chosen, lost_launch, Break.FAULT, "the worker was lost during dispatch", now)
     return chosen, (ev.Record(),)
 
 
-def _live(request: Request, epoch: Epoch, launch: str) -> bool:
+def _is_live(request: Request, epoch: Epoch, launch: str) -> bool:
     return request.phase in ON_WORKER and epoch == request.epoch and launch == request.launch
 
 
-def _carries(request: Request, launch: str) -> bool:
+def _depends_on(request: Request, launch: str) -> bool:
     """Check whether the live attempt depends on this launch, as its worker or its prefill worker."""
     return request.phase in ON_WORKER and launch != "" and launch in (request.launch, request.prefill)
 
 
-def _searching(request: Request, epoch: Epoch) -> bool:
+def _is_searching(request: Request, epoch: Epoch) -> bool:
     """Check whether a dispatch for this epoch is in progress."""
     searching = request.phase in (Phase.ADMITTED, Phase.MIGRATING) and epoch.attempt > 0
     return searching and epoch == request.epoch and not request.waiting
@@ -214,24 +216,24 @@ def _searching(request: Request, epoch: Epoch) -> bool:
 def _tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
     """Handle a frame. This runs for every token: allocate only the new state and one effect."""
     phase = request.phase
-    ours = event.epoch is request.epoch or event.epoch == request.epoch
-    if not ours or event.launch != request.launch or phase not in ON_WORKER:
-        return request, (ev.Drop("of_launch" if ours else "of_epoch", event.count),)
+    is_current_epoch = event.epoch is request.epoch or event.epoch == request.epoch
+    if not is_current_epoch or event.launch != request.launch or phase not in ON_WORKER:
+        return request, (ev.Drop("of_launch" if is_current_epoch else "of_epoch", event.count),)
     committed = request.committed
     skip = committed - event.start
     if skip < 0:
         return _migrate(request, event.launch, Break.GAP, f"token {event.start} came after {committed}", now)
-    fresh = event.count - skip
-    if fresh <= 0:
+    new_tokens = event.count - skip
+    if new_tokens <= 0:
         return request, (ev.Drop("known", event.count),) if event.count else ()
     if phase is Phase.DECODING and not request.excluded and not request.retries:
-        return grown(request, committed + fresh), (ev.Deliver(skip, fresh),)
-    moved = replace(request, phase=Phase.DECODING, committed=committed + fresh, excluded=(), retries=0)
+        return grown(request, committed + new_tokens), (ev.Deliver(skip, new_tokens),)
+    decoding = replace(request, phase=Phase.DECODING, committed=committed + new_tokens, excluded=(), retries=0)
     if phase is not Phase.DECODING:
         if request.prefill:  # its response is still in flight
-            moved = replace(moved, prefill="")
-        return moved, (ev.Deliver(skip, fresh), *_first_token(request))
-    return moved, (ev.Deliver(skip, fresh),)
+            decoding = replace(decoding, prefill="")
+        return decoding, (ev.Deliver(skip, new_tokens), *_first_token_effects(request))
+    return decoding, (ev.Deliver(skip, new_tokens),)
 
 
 def straight(request: Request, epoch: Epoch, launch: str) -> bool:
@@ -253,7 +255,7 @@ def grown(request: Request, committed: int) -> Request:
     return replace(request, committed=committed)
 
 
-def _first_token(request: Request) -> tuple[RequestEffect, ...]:
+def _first_token_effects(request: Request) -> tuple[RequestEffect, ...]:
     """Record an attempt's first token, and announce it if the stream has resumed."""
     if request.epoch <= FIRST:
         return (ev.Record(),)
@@ -261,12 +263,12 @@ def _first_token(request: Request) -> tuple[RequestEffect, ...]:
     return ev.Record(), ev.Announce("stream.resumed", request.launch, message)
 
 
-def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, spends: bool = True) -> Step:
+def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: float, *, spends: bool = True) -> Step:
     """Leave a worker that failed the request. A rejection does not count as a migration."""
-    spoke = request.phase is Phase.DECODING
-    refused = kind in (Break.OVERLOADED, Break.ERROR_FRAME) and not spoke
-    again = request.epoch.attempt > 1 and not spoke  # still searching for a worker
-    since = request.searching_since if again and not request.awaited_at else now
+    was_decoding = request.phase is Phase.DECODING
+    refused = kind in (Break.OVERLOADED, Break.ERROR_FRAME) and not was_decoding
+    still_searching = request.epoch.attempt > 1 and not was_decoding  # still searching for a worker
+    since = request.searching_since if still_searching and not request.awaited_at else now
     restarts = _may_restart(request) and (not request.replayable or kind is Break.NOT_RESTORED)
     if request.committed and not request.replayable and not restarts:
         return _fail(request, ErrorType.NOT_RECOVERABLE, f"the worker was lost ({kind}): {why}")
@@ -282,7 +284,7 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
             f"migration limit reached ({request.migrations}); last failure: {kind}: {why}",
         )
     epoch = Epoch(request.epoch.term, request.epoch.attempt + 1)
-    excluded = (*(e for e in request.excluded if e != lost), lost)
+    excluded = (*(e for e in request.excluded if e != lost_launch), lost_launch)
     moving = replace(
         _restart(request) if restarts else request,
         phase=Phase.MIGRATING,
@@ -295,19 +297,19 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
         searching_since=since,
         awaiting_since=0.0,
         awaited_at=0.0,
-        retries=request.retries + 1 if again else 0,
-        waiting=again and kind in _HASTY,
+        retries=request.retries + 1 if still_searching else 0,
+        waiting=still_searching and kind in _IMMEDIATE_FAILURES,
         shed=refused and not request.committed,
     )
-    announcement = ev.Announce("stream.migrating", lost, f"{kind} at token {request.committed}: {why}", kind)
+    announcement = ev.Announce("stream.migrating", lost_launch, f"{kind} at token {request.committed}: {why}", kind)
     return moving, (
         *((ev.Rewind(),) if restarts else ()),
-        ev.SetTimer("retry", epoch, _pause(request))
+        ev.SetTimer("retry", epoch, _retry_delay(request))
         if moving.waiting
         else ev.Dispatch(epoch, moving.committed, excluded, recovering=True, retry=moving.shed),
         _abort(request),
         ev.Record(),
-        *(() if kind in _NOT_THE_WORKER else (announcement,)),  # or bad requests would count as failed migrations
+        *(() if kind in _REQUEST_ERRORS else (announcement,)),  # or bad requests would count as failed migrations
     )
 
 
@@ -332,7 +334,7 @@ def movable(request: Request) -> bool:
 
 def _move(request: Request, by: str, to: str, now: float) -> Step:
     """Start a planned migration. It is not counted (R8), and falls back to the old worker if no other is available."""
-    left = request.launch
+    old_launch = request.launch
     epoch = Epoch(request.epoch.term, request.epoch.attempt + 1)
     moving = replace(
         request,
@@ -350,14 +352,14 @@ def _move(request: Request, by: str, to: str, now: float) -> Step:
         shed=False,
     )
     return moving, (
-        ev.Dispatch(epoch, request.committed, (left,), recovering=True, to=to),
+        ev.Dispatch(epoch, request.committed, (old_launch,), recovering=True, to=to),
         _abort(request),
         ev.Record(),
-        ev.Announce("stream.moving", left, f"by {by} at token {request.committed}"),
+        ev.Announce("stream.moving", old_launch, f"by {by} at token {request.committed}"),
     )
 
 
-def _no_worker(request: Request, error: ErrorType, message: str, now: float) -> Step:
+def _on_no_worker(request: Request, error: ErrorType, message: str, now: float) -> Step:
     if request.shed:
         # no output yet and every worker is full: reject now instead of searching until the timeout (R11)
         return _fail(request, ErrorType.OVERLOADED, "every ready group is full")
@@ -371,7 +373,7 @@ def _no_worker(request: Request, error: ErrorType, message: str, now: float) -> 
         why = f"{request.lost}; no replacement within {request.patience:g} s: {message}"
         return _fail(request, ErrorType.UNAVAILABLE, why)
     waiting = replace(request, retries=request.retries + 1, waiting=True)
-    return waiting, (ev.SetTimer("retry", request.epoch, _pause(request)),)
+    return waiting, (ev.SetTimer("retry", request.epoch, _retry_delay(request)),)
 
 
 def _await_launch(request: Request, refusal: str, now: float) -> Step:
@@ -390,14 +392,14 @@ def _await_launch(request: Request, refusal: str, now: float) -> Step:
         awaiting_since=request.awaiting_since or now,
         awaited_at=now,
     )
-    timer = ev.SetTimer("retry", request.epoch, _pause(request))
+    timer = ev.SetTimer("retry", request.epoch, _retry_delay(request))
     return waiting, (timer, ev.Record()) if request.phase is Phase.ADMITTED else (timer,)
 
 
-def _pause(request: Request) -> float:
+def _retry_delay(request: Request) -> float:
     """Return an exponential backoff with per-request jitter."""
-    own = 0.5 + 0.5 * (crc32(request.id.encode()) & 0xFF) / 0xFF
-    return own * min(RETRY_MOST, RETRY_FIRST * 2.0 ** min(request.retries, 10))
+    jitter = 0.5 + 0.5 * (crc32(request.id.encode()) & 0xFF) / 0xFF
+    return jitter * min(RETRY_MOST, FIRST_RETRY_SECONDS * 2.0 ** min(request.retries, 10))
 
 
 def _complete(request: Request, reason: str) -> Step:
@@ -423,7 +425,7 @@ def _cancel(request: Request, by: str) -> Step:
     effects: tuple[RequestEffect, ...] = (
         ev.Fail(ErrorType.CANCELLED, f"cancelled by {by}"),
         ev.Record(),
-        ev.SetTimer("abort", epoch, ABORT_WAIT),
+        ev.SetTimer("abort", epoch, ABORT_WAIT_SECONDS),
         ev.Announce("stream.cancelled", request.launch, f"by {by} at token {request.committed}"),
     )
     if request.launch:
@@ -431,19 +433,19 @@ def _cancel(request: Request, by: str) -> Step:
     return cancelling, effects
 
 
-def _reader_left(request: Request, now: float) -> Step:
+def _on_reader_left(request: Request, now: float) -> Step:
     if not request.readers:
         return request, ()
-    left = replace(request, readers=max(0, request.readers - 1))
-    if left.readers or left.phase is Phase.CANCELLING:
-        return left, ()
-    if left.grace <= 0:
-        return _cancel(left, "client (gone)")
-    detached = replace(left, detached=True, grace_until=now + left.grace)
-    return detached, (ev.SetTimer("grace", left.epoch, left.grace), ev.Record())
+    updated = replace(request, readers=max(0, request.readers - 1))
+    if updated.readers or updated.phase is Phase.CANCELLING:
+        return updated, ()
+    if updated.grace <= 0:
+        return _cancel(updated, "client (gone)")
+    detached = replace(updated, detached=True, grace_until=now + updated.grace)
+    return detached, (ev.SetTimer("grace", updated.epoch, updated.grace), ev.Record())
 
 
-def _timer(request: Request, name: str, epoch: Epoch, now: float) -> Step:
+def _on_timer(request: Request, name: str, epoch: Epoch, now: float) -> Step:
     if name == "deadline":
         if request.phase is Phase.CANCELLING:
             return replace(request, phase=Phase.CANCELLED), (ev.Record(),)
@@ -452,25 +454,25 @@ def _timer(request: Request, name: str, epoch: Epoch, now: float) -> Step:
         why = f"no new token for {request.no_progress:g} s" if request.no_progress else "the request's deadline passed"
         return _fail(request, ErrorType.DEADLINE, f"{why} ({request.deadline_setting})".removesuffix(" ()"))
     if name == "grace" and request.detached and request.readers == 0:
-        if (left := request.grace_until - now) > 0:
+        if (grace_left := request.grace_until - now) > 0:
             # the timer is from an earlier disconnect
-            return request, (ev.SetTimer("grace", request.epoch, left),)
+            return request, (ev.SetTimer("grace", request.epoch, grace_left),)
         return _cancel(request, "grace")
     if epoch != request.epoch:
         return request, ()
     if name == "retry" and request.phase is Phase.MIGRATING and request.waiting:
         # a full round failed: retry the excluded launches, and later even the last one
         excluded = request.excluded if request.retries <= 1 else request.excluded[-1:]
-        if now - request.searching_since >= REPRIEVE:
+        if now - request.searching_since >= EXCLUSION_SECONDS:
             excluded = ()
-        again = replace(request, excluded=excluded, waiting=False)
-        return again, (ev.Dispatch(request.epoch, request.committed, excluded, recovering=True, retry=request.shed),)
+        retrying = replace(request, excluded=excluded, waiting=False)
+        return retrying, (ev.Dispatch(request.epoch, request.committed, excluded, recovering=True, retry=request.shed),)
     if name == "abort" and request.phase is Phase.CANCELLING:
         return replace(request, phase=Phase.CANCELLED), (ev.Record(),)
     return request, ()
 
 
-def _term(request: Request, term: int) -> Step:
+def _on_term_seen(request: Request, term: int) -> Step:
     """Give up the stream silently when the store shows a higher term: another gateway owns it (R3)."""
     if term <= request.epoch.term or request.phase in TERMINAL:
         return request, ()

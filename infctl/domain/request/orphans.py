@@ -42,15 +42,26 @@ def exact(work: EngineWork) -> bool:
 
 
 def judge(
-    left: EngineWork, recorded: EngineWork | None, *, since: float, now: float, window: float, back: bool, answers: bool
+    abandoned: EngineWork,
+    recorded: EngineWork | None,
+    *,
+    since: float,
+    now: float,
+    window: float,
+    back: bool,
+    answers: bool,
 ) -> OrphanAction:
-    """Compare the record `left` when the gateway vanished at `since` with the one `recorded` now (None: expired).
+    """Compare the record `abandoned` when the gateway vanished at `since` with the one `recorded` now (None: expired).
 
     `back`: the same incarnation is registered again. `answers`: it just responded to a probe. Times are seconds.
     """
-    if not exact(left) or left.state not in RUNNING or back:
+    if not exact(abandoned) or abandoned.state not in RUNNING or back:
         return OrphanAction.LEAVE
-    if recorded is not None and (recorded.owner, recorded.term, recorded.rid) != (left.owner, left.term, left.rid):
+    if recorded is not None and (recorded.owner, recorded.term, recorded.rid) != (
+        abandoned.owner,
+        abandoned.term,
+        abandoned.rid,
+    ):
         return OrphanAction.LEAVE
     if recorded is not None and recorded.state not in RUNNING:
         return OrphanAction.LEAVE

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import isqrt
 
-COHORT = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
+MIN_COHORT_SIZE = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
 TRIED = 2  # marks
 ALONE = 3
-PROOF = 8  # tokens required beyond the previous run
-SLOT = 0.5  # seconds; a gateway's report reaches its peers in half of that
-TURNS = 8  # further gateways share slots, to bound the wait
+PROOF_TOKENS = 8  # tokens required beyond the previous run
+SLOT_SECONDS = 0.5  # seconds; a gateway's report reaches its peers in half of that
+MAX_SLOTS = 8  # further gateways share slots, to bound the wait
 LONG = 64  # cap on the previous run's length, since others wait for their trial
 
 
@@ -39,15 +39,15 @@ class PoisonCounts:
     finished: int = 0
 
 
-def blame(marks: Mapping[str, int], aboard: Iterable[str], on_trial: Iterable[str], elsewhere: int = 0) -> Blame:
-    """Assign marks for an unexplained crash. `on_trial` is a subset of `aboard`.
+def blame(marks: Mapping[str, int], on_engine: Iterable[str], on_trial: Iterable[str], elsewhere: int = 0) -> Blame:
+    """Assign marks for an unexplained crash. `on_trial` is a subset of `on_engine`.
 
     `elsewhere` counts other gateways' streams on trial on that engine.
     """
-    suspects = tuple(on_trial) or (() if elsewhere else tuple(aboard))
-    after = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
+    suspects = tuple(on_trial) or (() if elsewhere else tuple(on_engine))
+    new_marks = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
     alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= ALONE
-    return Blame(after, suspects[0] if alone else "")
+    return Blame(new_marks, suspects[0] if alone else "")
 
 
 def may_board(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
@@ -58,7 +58,7 @@ def may_board(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
     others = tuple(on_trial)
     if marks < TRIED or not others:
         return True
-    return marks < ALONE and max(others) < ALONE and len(others) < max(COHORT, isqrt(suspects))
+    return marks < ALONE and max(others) < ALONE and len(others) < max(MIN_COHORT_SIZE, isqrt(suspects))
 
 
 def trial_delay(now: float, number: int, gateways: int) -> float:
@@ -67,16 +67,16 @@ def trial_delay(now: float, number: int, gateways: int) -> float:
     Gateways take turns, so that each knows the others' trials when it picks a worker. `now` is wall-clock time, which
     must agree between gateways to a fraction of a slot.
     """
-    turns = min(gateways, TURNS)
-    if turns <= 1:
+    slots = min(gateways, MAX_SLOTS)
+    if slots <= 1:
         return 0.0
-    since = (now / SLOT - number % turns) % turns
-    return 0.0 if since < 0.5 else (turns - since) * SLOT
+    since = (now / SLOT_SECONDS - number % slots) % slots
+    return 0.0 if since < 0.5 else (slots - since) * SLOT_SECONDS
 
 
-def proven(said: int, before: int) -> bool:
+def proven(generated: int, generated_before: int) -> bool:
     """Check whether a stream on trial has produced enough more tokens than in its crashed run to be cleared.
 
     It resumes where that run ended, so a content-dependent crash recurs soon.
     """
-    return said >= min(before, LONG) + PROOF
+    return generated >= min(generated_before, LONG) + PROOF_TOKENS

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 CHUNK = 16384  # tokens: the most that engines prefill in one step
-LONG = 1024  # tokens: below this the fixed cost of a step dominates
-MOST = 15.0  # seconds
-DOUBT = 1.5
+MIN_SAMPLE_TOKENS = 1024  # tokens: below this the fixed cost of a step dominates
+MAX_STEP_SECONDS = 15.0
+SAFETY_FACTOR = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,15 +25,17 @@ class PrefillRate:
     @property
     def rate(self) -> float | None:
         """Tokens per second; None until measured."""
-        return 1.0 / self.each if self.tokens >= LONG and self.each > 0 else None
+        return 1.0 / self.each if self.tokens >= MIN_SAMPLE_TOKENS and self.each > 0 else None
 
     def looked(self, tokens: float, seconds: float) -> PrefillRate:
         """Update with a new reading of the counters."""
-        more = tokens - self.tokens
-        if 0 <= more < LONG:
+        new_tokens = tokens - self.tokens
+        if 0 <= new_tokens < MIN_SAMPLE_TOKENS:
             return self
-        return PrefillRate(tokens, seconds, max(0.0, seconds - self.seconds) / more if more > 0 else self.each)
+        return PrefillRate(
+            tokens, seconds, max(0.0, seconds - self.seconds) / new_tokens if new_tokens > 0 else self.each
+        )
 
     def step(self, waiting: int) -> float:
         """Return the longest time that one step may take while `waiting` prompt tokens are pending."""
-        return min(MOST, DOUBT * self.each * min(waiting, CHUNK))
+        return min(MAX_STEP_SECONDS, SAFETY_FACTOR * self.each * min(waiting, CHUNK))

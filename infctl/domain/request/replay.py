@@ -67,21 +67,21 @@ _STATEFUL = {
 NO_CAPABILITIES: frozenset[str] = frozenset()
 
 
-def _state(sampling: Sampling) -> list[tuple[str, str]]:
+def _state_to_restore(sampling: Sampling) -> list[tuple[str, str]]:
     """Return the capability and the reason for each part of the request's state that only a worker can restore."""
-    found = [_STATEFUL[name] for name in sorted(sampling.extras) if name in _STATEFUL]
+    parts = [_STATEFUL[name] for name in sorted(sampling.extras) if name in _STATEFUL]
     if sampling.repetition_penalty != 1.0:
-        found.append(("penalties", "repetition-penalty"))
+        parts.append(("penalties", "repetition-penalty"))
     if sampling.presence_penalty != 0.0:
-        found.append(("penalties", "presence-penalty"))
-    if found and sampling.frequency_penalty:
-        found.append(("penalties", "frequency-penalty"))  # the plugin may count it too, so no bias can stand in
-    return found
+        parts.append(("penalties", "presence-penalty"))
+    if parts and sampling.frequency_penalty:
+        parts.append(("penalties", "frequency-penalty"))  # the plugin may count it too, so no bias can stand in
+    return parts
 
 
 def required(sampling: Sampling) -> frozenset[str]:
     """Return the capabilities without which a worker cannot continue the request."""
-    return frozenset(capability for capability, _ in _state(sampling))
+    return frozenset(capability for capability, _ in _state_to_restore(sampling))
 
 
 def preferred(sampling: Sampling) -> frozenset[str]:
@@ -103,13 +103,13 @@ def replayability(
     `adapter`: it is known which groups have the requested LoRA adapter. `capabilities` are those that the pool can
     promise. `unseen`: the client gets no output before the end.
     """
-    lost = Contract.RESTART_ONLY if unseen else Contract.NONE
+    fallback = Contract.RESTART_ONLY if unseen else Contract.NONE
     for name in sorted(sampling.extras):
         if name in _BLOCKERS and not (adapter and name == "lora_path"):
-            return lost, _BLOCKERS[name]
-    for capability, reason in _state(sampling):
+            return fallback, _BLOCKERS[name]
+    for capability, reason in _state_to_restore(sampling):
         if capability not in capabilities:
-            return lost, reason
+            return fallback, reason
     if not deterministic:
         return Contract.CONTINUABLE, "endpoint-not-deterministic"
     if sampling.temperature > 0 and sampling.seed is None:
@@ -123,12 +123,12 @@ def context_needed(sampling: Sampling, prompt_tokens: int, committed: int = 0, *
     """Return the `context_length` that a worker should have for the request; with `at_least`, must have."""
     if sampling.task:
         return 0  # the tokens are those of many inputs, and the engine checks each
-    whole = prompt_tokens + sampling.max_new
-    begin = prompt_tokens + committed + CONTEXT_RESERVE + 1  # the shortest context that accepts the input
+    full_length = prompt_tokens + sampling.max_new
+    shortest = prompt_tokens + committed + CONTEXT_RESERVE + 1  # the shortest context that accepts the input
     if not sampling.open_ended:
-        return max(whole, prompt_tokens + CONTEXT_RESERVE + 1)
-    needed = min(begin if at_least else begin + USEFUL_ANSWER, int(whole * NEARLY_ALL))
-    return max(needed, 0 if committed else begin, prompt_tokens + sampling.min_new)
+        return max(full_length, prompt_tokens + CONTEXT_RESERVE + 1)
+    needed = min(shortest if at_least else shortest + USEFUL_ANSWER, int(full_length * NEARLY_ALL))
+    return max(needed, 0 if committed else shortest, prompt_tokens + sampling.min_new)
 
 
 @value
@@ -162,31 +162,31 @@ def plan_replay(
     capabilities: frozenset[str] = NO_CAPABILITIES,
 ) -> Continue | FinishHere:
     """Plan the next attempt after the `committed` tokens, on a worker with these `capabilities`."""
-    k = len(committed)
-    needed = required(sampling) if k else NO_CAPABILITIES
+    generated = len(committed)
+    needed = required(sampling) if generated else NO_CAPABILITIES
     if "grammar" in needed and committed[-1] in eos_ids:
         return FinishHere("stop", committed[-1])  # a grammar's end counts even with `ignore_eos`
-    if k and (last := committed[-1]) in _stops(sampling, eos_ids) and k >= sampling.min_new:
+    if generated and (last := committed[-1]) in _stop_ids(sampling, eos_ids) and generated >= sampling.min_new:
         return FinishHere("stop", last)
-    left = sampling.max_new - k
-    if not k and sampling.max_new == 0:
+    max_new = sampling.max_new - generated
+    if not generated and sampling.max_new == 0:
         return Continue(0, 0, sampling.logit_bias)  # only the prompt is of interest
-    if left <= 0:
+    if max_new <= 0:
         return FinishHere("length")
-    if k and 0 < context_length <= prompt_tokens + k + CONTEXT_RESERVE:
+    if generated and 0 < context_length <= prompt_tokens + generated + CONTEXT_RESERVE:
         return FinishHere("length")
-    min_new = max(0, sampling.min_new - k)
+    min_new = max(0, sampling.min_new - generated)
     if sampling.open_ended and context_length:
-        left = max(min_new, min(left, context_length - ANSWER_RESERVE - prompt_tokens - k))
+        max_new = max(min_new, min(max_new, context_length - ANSWER_RESERVE - prompt_tokens - generated))
     if needed or (sampling.frequency_penalty and "penalties" in capabilities):
-        return Continue(left, min_new, sampling.logit_bias, carried=k)
+        return Continue(max_new, min_new, sampling.logit_bias, carried=generated)
     bias = dict(sampling.logit_bias)
     if sampling.frequency_penalty:
         for token in committed:
             bias[token] = bias.get(token, 0.0) - sampling.frequency_penalty
-    return Continue(left, min_new, tuple(bias.items()))
+    return Continue(max_new, min_new, tuple(bias.items()))
 
 
-def _stops(sampling: Sampling, eos_ids: frozenset[int]) -> frozenset[int]:
+def _stop_ids(sampling: Sampling, eos_ids: frozenset[int]) -> frozenset[int]:
     """Return the stop token ids; `ignore_eos` disables all of them in the engine, even the request's own."""
     return frozenset() if sampling.ignore_eos else sampling.stop_token_ids | eos_ids

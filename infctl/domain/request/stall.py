@@ -36,21 +36,21 @@ class WorkerActivity:
 
     def streams_now(self, count: int, now: float) -> WorkerActivity:
         """The number of streams on the launch changed; the silence of an idle worker is not counted."""
-        fresh = now if self.streams == 0 and count > 0 else self.last_token
-        return replace(self, streams=count, last_token=fresh, asked_at=None if count == 0 else self.asked_at)
+        silent_since = now if self.streams == 0 and count > 0 else self.last_token
+        return replace(self, streams=count, last_token=silent_since, asked_at=None if count == 0 else self.asked_at)
 
     def asked(self, now: float) -> WorkerActivity:
         return replace(self, asked_at=now)
 
-    def beat(self, value: float | None, now: float, stall: float) -> tuple[WorkerActivity, StallVerdict]:
-        """A probe ended: `value` is the newest `loads[].timestamp`, None when it did not answer in time."""
-        pulse = self if value is None else replace(self, answered_at=now)
-        if value is not None and value != self.heartbeat:
-            return replace(pulse, heartbeat=value, heartbeat_at=now, asked_at=None), StallVerdict.FINE
+    def beat(self, timestamp: float | None, now: float, stall: float) -> tuple[WorkerActivity, StallVerdict]:
+        """A probe ended: `timestamp` is the newest `loads[].timestamp`, None when it did not answer in time."""
+        activity = self if timestamp is None else replace(self, answered_at=now)
+        if timestamp is not None and timestamp != self.heartbeat:
+            return replace(activity, heartbeat=timestamp, heartbeat_at=now, asked_at=None), StallVerdict.FINE
         silent_since_asked = self.asked_at is not None and self.last_token <= self.asked_at
         if self.streams and silent_since_asked and now - self.heartbeat_at >= stall:
-            return pulse, StallVerdict.FROZEN
-        return replace(pulse, asked_at=None), StallVerdict.FINE
+            return activity, StallVerdict.FROZEN
+        return replace(activity, asked_at=None), StallVerdict.FINE
 
     def check(self, now: float, stall: float) -> StallVerdict:
         """Request a probe if all streams have been silent for `stall` seconds."""
@@ -88,11 +88,11 @@ class OutputStall:
     unheard: int = 0
     usual: int = 0
 
-    def looked(self, steps: float, heard: float, speaking: int, *, idle: bool = False) -> OutputStall:
-        """Update with a poll. `speaking` counts our streams that are decoding; `idle`: the engine has no requests."""
-        if heard != self.heard:
-            return OutputStall(steps, heard, 0, max(self.usual, self.unheard))
-        missed = speaking > 0 and (idle or steps > self.steps)
+    def looked(self, steps: float, frame_at: float, decoding: int, *, idle: bool = False) -> OutputStall:
+        """Update with a poll. `decoding` counts our streams that are decoding; `idle`: the engine has no requests."""
+        if frame_at != self.heard:
+            return OutputStall(steps, frame_at, 0, max(self.usual, self.unheard))
+        missed = decoding > 0 and (idle or steps > self.steps)
         return replace(self, steps=steps, unheard=self.unheard + 1 if missed else 0)
 
     def muted(self, now: float, stall: float) -> bool:

@@ -30,9 +30,9 @@ class TakeoverAction(StrEnum):
     WAIT = "wait"
 
 
-def judge(heard: OwnerProbe, *, leased: bool) -> TakeoverAction:
+def judge(probe: OwnerProbe, *, leased: bool) -> TakeoverAction:
     """Choose the action. `leased`: the owner's key is in the store."""
-    match heard:
+    match probe:
         case OwnerProbe.OWNER:
             return TakeoverAction.RELAY
         case OwnerProbe.SILENCE if leased:
@@ -45,11 +45,13 @@ def join_segments(segments: Iterable[tuple[int, int, Sequence[T]]], term: int) -
 
     Each term rewrites the stream from 0, so only the newest is used. Everything after a gap is dropped.
     """
-    known = [one for one in segments if one[0] <= term]
-    newest = max((one[0] for one in known), default=0)
+    up_to_term = [segment for segment in segments if segment[0] <= term]
+    newest = max((segment[0] for segment in up_to_term), default=0)
     ids: list[T] = []
-    for _, start, more in sorted((one for one in known if one[0] == newest), key=lambda one: one[1]):
+    for _, start, segment_ids in sorted(
+        (segment for segment in up_to_term if segment[0] == newest), key=lambda segment: segment[1]
+    ):
         if start > len(ids):
             break
-        ids[start:] = more
+        ids[start:] = segment_ids
     return ids

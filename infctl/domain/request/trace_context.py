@@ -31,8 +31,8 @@ def read_traceparent(text: str, state: str = "") -> TraceParent | None:
     match = _PARENT.fullmatch(text)
     if match is None:
         return None
-    version, trace, span, flags, more = match.groups()
-    if version == "ff" or (version == "00" and more) or not int(trace, 16) or not int(span, 16):
+    version, trace, span, flags, extra_fields = match.groups()
+    if version == "ff" or (version == "00" and extra_fields) or not int(trace, 16) or not int(span, 16):
         return None
     return TraceParent(trace, span, bool(int(flags, 16) & 1), state if _STATE.fullmatch(state) else "")
 
@@ -42,9 +42,9 @@ def trace_of(request: str) -> str:
     return blake2b(request.encode(), digest_size=16, person=b"infctl trace").hexdigest()
 
 
-def span_of(*what: object) -> str:
+def span_of(*subject: object) -> str:
     """Derive a span id from its subject, so that every process computes the same one."""
-    return blake2b("/".join(map(str, what)).encode(), digest_size=8, person=b"infctl span").hexdigest()
+    return blake2b("/".join(map(str, subject)).encode(), digest_size=8, person=b"infctl span").hexdigest()
 
 
 def in_share(trace: str, ratio: float) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 SLOW_TRANSFER = 1000.0  # tokens a second: about 2.5 Gbit/s for a model with 70B parameters
-STALLS = 2.5  # stall times that any transfer may take
-LOOKS = 3
+ALLOWED_STALL_TIMES = 2.5  # stall times that any transfer may take
+MIN_SNAPSHOTS = 3
 BACKOFF = 4.0  # each migration makes a request this much more patient, in case its links are only slow
 
 
@@ -39,5 +39,5 @@ class TransferStall:
 
     def stalled(self, now: float, stall: float, tokens: int, migrations: int) -> bool:
         """Check whether it is overdue. `tokens` includes earlier transfers that share the source's link."""
-        allowed = (STALLS * stall + tokens / SLOW_TRANSFER) * BACKOFF ** min(migrations, 8)
-        return self.looks >= LOOKS and now - self.since >= allowed
+        allowed = (ALLOWED_STALL_TIMES * stall + tokens / SLOW_TRANSFER) * BACKOFF ** min(migrations, 8)
+        return self.looks >= MIN_SNAPSHOTS and now - self.since >= allowed

@@ -17,7 +17,7 @@ from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.peer_load import share
 
-LATEST = 60  # seconds: the longest Retry-After, since the load may be gone by then
+MAX_RETRY_AFTER_SECONDS = 60  # seconds: the longest Retry-After, since the load may be gone by then
 
 
 class Priority(StrEnum):
@@ -69,37 +69,41 @@ def free(
     load: Mapping[str, int],
     priority: Priority,
     bounds: AdmissionLimits,
-    ours: Mapping[str, int] | None = None,
+    own_load: Mapping[str, int] | None = None,
     enough: float = math.inf,
 ) -> int:
     """Count the new requests of this priority that the endpoints have room for; may stop early at `enough`.
 
-    `load` counts requests by launch, and `ours` those of this gateway, which may always fill its own share of a group.
-    A request on a pair takes a place in both workers, of one template.
+    `load` counts requests by launch, and `own_load` those of this gateway, which may always fill its own share of a
+    group. A request on a pair takes a place in both workers, of one template.
     """
-    whole = 0
-    halves: dict[str, list[int]] = {}
-    for e in endpoints:
-        left = _open_to(priority, e.capacity, bounds) - load.get(e.launch, 0)
-        if ours is not None:
-            left = max(left, _open_to(priority, share(e.capacity, e.gateways), bounds) - ours.get(e.launch, 0))
-        if left <= 0:
+    unified_room = 0
+    pair_room: dict[str, list[int]] = {}
+    for endpoint in endpoints:
+        room = _capacity_for(priority, endpoint.capacity, bounds) - load.get(endpoint.launch, 0)
+        if own_load is not None:
+            room = max(
+                room,
+                _capacity_for(priority, share(endpoint.capacity, endpoint.gateways), bounds)
+                - own_load.get(endpoint.launch, 0),
+            )
+        if room <= 0:
             continue
-        if e.role is Role.UNIFIED:
-            whole += left
-            if whole >= enough:
+        if endpoint.role is Role.UNIFIED:
+            unified_room += room
+            if unified_room >= enough:
                 break
         else:
-            halves.setdefault(e.template_hash, [0, 0])[e.role is Role.DECODE] += left
-    return whole + sum(map(min, halves.values()))
+            pair_room.setdefault(endpoint.template_hash, [0, 0])[endpoint.role is Role.DECODE] += room
+    return unified_room + sum(map(min, pair_room.values()))
 
 
-def _open_to(priority: Priority, capacity: int, bounds: AdmissionLimits) -> int:
+def _capacity_for(priority: Priority, capacity: int, bounds: AdmissionLimits) -> int:
     """Return a group's capacity minus the reserves, which round down to zero in a small group."""
-    kept = math.floor(capacity * bounds.for_recovery)
+    reserved = math.floor(capacity * bounds.for_recovery)
     if priority is not Priority.INTERACTIVE:
-        kept += math.floor(capacity * bounds.for_interactive)
-    return capacity - kept
+        reserved += math.floor(capacity * bounds.for_interactive)
+    return capacity - reserved
 
 
 def expected_cost(prompt_tokens: int, max_new: int) -> int:
@@ -133,15 +137,17 @@ class Saturation:
 
 def may_wait(queue: FairQueue, waiter: Waiter, busy: Saturation, bounds: AdmissionLimits) -> QueueRejection | None:
     """Return why the request may not join the queue, or None if it may."""
-    turn = (queue.ahead(waiter.tenant) + waiter.count) * busy.life / max(1, busy.running)
-    after = max(1, min(LATEST, math.ceil(turn - bounds.wait)))
-    if turn > bounds.wait:
-        return QueueRejection(f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s", after)
+    expected_wait = (queue.ahead(waiter.tenant) + waiter.count) * busy.life / max(1, busy.running)
+    retry_after = max(1, min(MAX_RETRY_AFTER_SECONDS, math.ceil(expected_wait - bounds.wait)))
+    if expected_wait > bounds.wait:
+        return QueueRejection(
+            f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s", retry_after
+        )
     max_tokens = min(bounds.group_queued_tokens * busy.groups, bounds.queued_tokens - busy.tokens + queue.tokens)
     if queue.tokens + waiter.tokens > max_tokens:
         why = "every ready group is full, and too many prompt tokens are already queued"
-        return QueueRejection(why, after, is_full=waiter.tokens <= max_tokens)
+        return QueueRejection(why, retry_after, is_full=waiter.tokens <= max_tokens)
     if busy.queued >= bounds.queued or queue.queued >= bounds.group_queued * busy.groups:
         why = f"every ready group is full, and {queue.queued} requests are already queued"
-        return QueueRejection(why, after, is_full=True)
+        return QueueRejection(why, retry_after, is_full=True)
     return None

@@ -12,9 +12,9 @@ from infctl.domain.model import Endpoint, Role, Variant
 from infctl.domain.routing.pairs import Route, answering, route, serving, undivided
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.least_loaded import least_loaded
-from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, able, choose, never_busy
+from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, choose, find_eligible, never_busy
 
-KNOWN = 1024  # cache size; bounded because clients choose group and adapter names
+MAX_CACHE_ENTRIES = 1024  # cache size; bounded because clients choose group and adapter names
 
 Able = list[Endpoint] | NoRoute
 Key = TypeVar("Key")
@@ -30,26 +30,26 @@ class Candidates:
         self.shortest = min((e.context_length for e in endpoints), default=0)
         self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})
         self._serving: dict[tuple[object, ...], Able] = {}
-        self._able: dict[tuple[object, ...], Able] = {}
-        self._exact: dict[str, bool] = {}
+        self._eligible: dict[tuple[object, ...], Able] = {}
+        self._deterministic: dict[str, bool] = {}
         self._capabilities: dict[tuple[str, Variant], frozenset[str]] = {}
 
     def deterministic(self, model: str) -> bool:
         """Check that the model has endpoints and all are deterministic."""
-        if (known := self._exact.get(model)) is None:
+        if (cached := self._deterministic.get(model)) is None:
             serving = [e.deterministic for e in self.endpoints if e.model == model]
-            known = _remember(self._exact, model, bool(serving) and all(serving))
-        return known
+            cached = _remember(self._deterministic, model, bool(serving) and all(serving))
+        return cached
 
     def capabilities(self, model: str, variant: Variant) -> frozenset[str]:
         """Return what the variant can restore after losing any one worker: what the best two of each role share."""
-        if (known := self._capabilities.get((model, variant))) is None:
+        if (cached := self._capabilities.get((model, variant))) is None:
             workers = answering(e for e in self.endpoints if e.model == model and e.variant == variant)
             workers.sort(key=lambda e: len(e.capabilities), reverse=True)
-            best = [one for role in Role for one in [e.capabilities for e in workers if e.role is role][:2]]
+            best = [offered for role in Role for offered in [e.capabilities for e in workers if e.role is role][:2]]
             shared = best[0].intersection(*best) if best else frozenset()
-            known = _remember(self._capabilities, (model, variant), shared)
-        return known
+            cached = _remember(self._capabilities, (model, variant), shared)
+        return cached
 
     def undivided(self, model: str) -> Candidates:
         """As `pairs.undivided`."""
@@ -58,10 +58,10 @@ class Candidates:
     def serving(self, model: str, adapter: str = "", pin: str = "", unfit: frozenset[str] = frozenset()) -> Able:
         """Return the endpoints that can serve a new request, full or not, except the launches `unfit`."""
         key = model, adapter, pin, unfit
-        if (known := self._serving.get(key)) is None:
+        if (cached := self._serving.get(key)) is None:
             others = [e for e in self.endpoints if e.launch not in unfit]
-            known = _remember(self._serving, key, serving(others, Requirements(model, adapter=adapter), pin))
-        return known
+            cached = _remember(self._serving, key, serving(others, Requirements(model, adapter=adapter), pin))
+        return cached
 
     def route(
         self,
@@ -77,10 +77,10 @@ class Candidates:
     ) -> Route | NoRoute:
         """As `pairs.route`."""
         if self.whole:
-            found = self._fit(wanted, pin, last_resort=last_resort)
-            if not isinstance(found, NoRoute):
+            eligible = self._find_eligible(wanted, pin, last_resort=last_resort)
+            if not isinstance(eligible, NoRoute):
                 chosen = choose(
-                    found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon,
+                    eligible, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon,
                     policy=policy,
                 )  # fmt: skip
                 return chosen if isinstance(chosen, NoRoute) else Route(chosen)
@@ -89,14 +89,14 @@ class Candidates:
             soon=soon, policy=policy,
         )  # fmt: skip
 
-    def _fit(self, wanted: Requirements, pin: str, *, last_resort: bool) -> Able:
+    def _find_eligible(self, wanted: Requirements, pin: str, *, last_resort: bool) -> Able:
         """Filter the cached eligible endpoints by this request's exclusions and context length."""
         key = (
             wanted.model, wanted.revision, wanted.tokenizer_digest, wanted.deterministic, wanted.adapter,
             wanted.engine_version, wanted.capabilities, pin, last_resort,
         )  # fmt: skip
-        if (known := self._able.get(key)) is None:
-            alike = Requirements(
+        if (cached := self._eligible.get(key)) is None:
+            common = Requirements(
                 model=wanted.model,
                 revision=wanted.revision,
                 tokenizer_digest=wanted.tokenizer_digest,
@@ -105,19 +105,21 @@ class Candidates:
                 engine_version=wanted.engine_version,
                 capabilities=wanted.capabilities,
             )
-            named = [e for e in self.endpoints if pin in ("", e.group)]
-            known = _remember(self._able, key, able(named, alike, last_resort=last_resort))
+            pinned = [e for e in self.endpoints if pin in ("", e.group)]
+            cached = _remember(self._eligible, key, find_eligible(pinned, common, last_resort=last_resort))
         launches = wanted.exclude_launches
         groups = wanted.exclude_groups
         length = wanted.context_length
-        if isinstance(known, NoRoute) or not (launches or groups or length > self.shortest):
-            return known
-        left = [e for e in known if e.launch not in launches and e.group not in groups and e.context_length >= length]
-        return left or NoRoute.NONE_READY
+        if isinstance(cached, NoRoute) or not (launches or groups or length > self.shortest):
+            return cached
+        remaining = [
+            e for e in cached if e.launch not in launches and e.group not in groups and e.context_length >= length
+        ]
+        return remaining or NoRoute.NONE_READY
 
 
-def _remember(known: dict[Key, Value], key: Key, value: Value) -> Value:
-    if len(known) >= KNOWN:
-        known.clear()
-    known[key] = value
+def _remember(cache: dict[Key, Value], key: Key, value: Value) -> Value:
+    if len(cache) >= MAX_CACHE_ENTRIES:
+        cache.clear()
+    cache[key] = value
     return value

@@ -75,39 +75,43 @@ class FailoverEstimate:
         return sum(share.tokens for share in self.shares)
 
 
-def absorb(cargo: Iterable[LostStream], survivors: Iterable[Survivor]) -> FailoverEstimate:
+def absorb(lost_streams: Iterable[LostStream], survivors: Iterable[Survivor]) -> FailoverEstimate:
     """Assign each stream to the group that would resume it soonest, most constrained streams first."""
-    known = {one.group: one for one in survivors}
+    by_group = {survivor.group: survivor for survivor in survivors}
     streams: Counter[str] = Counter()
     tokens: Counter[str] = Counter()
     held: Counter[str] = Counter()
     bound: Counter[str] = Counter()
-    left: Counter[str] = Counter()
-    for one in sorted(cargo, key=lambda c: (len(c.able), -c.tokens, c.stream)):
-        able = [known[group] for group in sorted(one.able) if group in known]
-        if one.bound:
-            bound[one.bound] += 1
+    unplaced: Counter[str] = Counter()
+    for stream in sorted(lost_streams, key=lambda c: (len(c.able), -c.tokens, c.stream)):
+        able = [by_group[group] for group in sorted(stream.able) if group in by_group]
+        if stream.bound:
+            bound[stream.bound] += 1
         elif not able:
-            left["no group that is left can take it"] += 1
+            unplaced["no group that is left can take it"] += 1
         elif not (free := [s for s in able if streams[s.group] < s.places]):
-            left["every group that could take it is full"] += 1
-        elif not (fit := [s for s in free if s.room is None or held[s.group] + one.tokens <= s.room]):
-            left["no KV cache that is left has room for it"] += 1
+            unplaced["every group that could take it is full"] += 1
+        elif not (fit := [s for s in free if s.room is None or held[s.group] + stream.tokens <= s.room]):
+            unplaced["no KV cache that is left has room for it"] += 1
         else:
             best = min(
                 fit,
-                key=lambda s: (_seconds(tokens[s.group] + one.uncached(s.group), s.rate), streams[s.group], s.group),
+                key=lambda s: (
+                    _prefill_seconds(tokens[s.group] + stream.uncached(s.group), s.rate),
+                    streams[s.group],
+                    s.group,
+                ),
             )
             streams[best.group] += 1
-            tokens[best.group] += one.uncached(best.group)
-            held[best.group] += one.tokens
+            tokens[best.group] += stream.uncached(best.group)
+            held[best.group] += stream.tokens
     shares = tuple(
-        Share(group, count, tokens[group], tokens[group] / rate if (rate := known[group].rate) else None)
+        Share(group, count, tokens[group], tokens[group] / rate if (rate := by_group[group].rate) else None)
         for group, count in sorted(streams.items())
     )
-    return FailoverEstimate(shares, dict(bound), dict(left))
+    return FailoverEstimate(shares, dict(bound), dict(unplaced))
 
 
-def _seconds(tokens: int, rate: float | None) -> float:
+def _prefill_seconds(tokens: int, rate: float | None) -> float:
     """Estimate the prefill time; without a rate, rank by token count."""
     return tokens / rate if rate else float(tokens)

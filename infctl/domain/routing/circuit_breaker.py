@@ -1,21 +1,21 @@
 """Circuit breaker for a live worker that keeps failing requests. Times are monotonic seconds.
 
 Consecutive failures open the circuit. After the open period one trial request passes; others are routed elsewhere until
-its first token or for `TRIAL` seconds. Until a request completes, each open period doubles, up to `LONGEST`. The
-history expires after `FORGOTTEN` seconds. Callers do not report client errors.
+its first token or for `TRIAL_SECONDS`. Until a request completes, each open period doubles, up to `MAX_OPEN_SECONDS`.
+The history expires after `HISTORY_SECONDS`. Callers do not report client errors.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-FAILURES = 3
-AT_ONCE = 0.1  # failures this close count as one: a crash breaks all connections
+FAILURES_TO_OPEN = 3
+SAME_FAILURE_SECONDS = 0.1  # failures this close count as one: a crash breaks all connections
 APART = 10.0  # failures this far apart are unrelated
-FIRST = 1.0
-LONGEST = 16.0
-TRIAL = 10.0
-FORGOTTEN = 300.0
+FIRST_OPEN_SECONDS = 1.0
+MAX_OPEN_SECONDS = 16.0
+TRIAL_SECONDS = 10.0
+HISTORY_SECONDS = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,22 +33,22 @@ class CircuitBreaker:
 
     def forgotten(self, now: float) -> bool:
         """Check whether the last failure has expired."""
-        return now - self.at > FORGOTTEN
+        return now - self.at > HISTORY_SECONDS
 
     def failed(self, now: float) -> CircuitBreaker:
         """Record a failure that the request itself did not cause."""
-        if now - self.at < AT_ONCE and not self.on_trial:
+        if now - self.at < SAME_FAILURE_SECONDS and not self.on_trial:
             return self
         failures = 1 if now - self.at > APART and not self.on_trial else self.failures + 1
         failed = replace(self, failures=failures, at=now)
-        if failures < FAILURES and not self.on_trial:
+        if failures < FAILURES_TO_OPEN and not self.on_trial:
             return failed
-        rest = min(LONGEST, FIRST * 2.0 ** min(self.rests, 10))
-        return replace(failed, rests=self.rests + 1, closed_until=now + rest, on_trial=True)
+        open_seconds = min(MAX_OPEN_SECONDS, FIRST_OPEN_SECONDS * 2.0 ** min(self.rests, 10))
+        return replace(failed, rests=self.rests + 1, closed_until=now + open_seconds, on_trial=True)
 
     def sent(self, now: float) -> CircuitBreaker:
         """Record a dispatch; after an open period it is the trial."""
-        return replace(self, closed_until=now + TRIAL) if self.on_trial else self
+        return replace(self, closed_until=now + TRIAL_SECONDS) if self.on_trial else self
 
     def spoke(self) -> CircuitBreaker:
         """Record a first token, which ends the trial but keeps the backoff."""

@@ -71,21 +71,21 @@ class FairQueue:
 
     def join(self, waiter: Waiter) -> None:
         self._served[waiter.tenant] = self._counter(waiter.tenant, lambda other: other == waiter.destination)
-        place = waiter.tenant, waiter.destination
-        line = self._lines.setdefault(place, _Line(*place))
+        key = waiter.tenant, waiter.destination
+        line = self._lines.setdefault(key, _Line(*key))
         insort(line.waiters, waiter, key=attrgetter("arrived_at"))
         self._count(line, waiter, 1)
 
     def leave(self, waiter: Waiter) -> bool:
         """Remove the waiter; return False if it was not queued."""
-        place = waiter.tenant, waiter.destination
-        line = self._lines.get(place)
+        key = waiter.tenant, waiter.destination
+        line = self._lines.get(key)
         if line is None or waiter not in line.waiters:
             return False
         line.waiters.remove(waiter)
         self._count(line, waiter, -1)
         if not line.waiters:
-            del self._lines[place]
+            del self._lines[key]
         return True
 
     def serve(self, waiter: Waiter, tokens: int) -> None:

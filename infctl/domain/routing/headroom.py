@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-WITHIN = 10.0  # seconds for all streams to resume, as in `infctl plan`
+RESUME_WITHIN_SECONDS = 10.0  # seconds for all streams to resume, as in `infctl plan`
 
 
 class GroupUsage(NamedTuple):
@@ -32,21 +32,21 @@ class Headroom:
     seconds: float = 0.0
 
 
-def headroom(carriers: Iterable[GroupUsage]) -> Headroom:
+def headroom(usages: Iterable[GroupUsage]) -> Headroom:
     """Simulate losing the busiest group of each model and return the worst case."""
     by_model: dict[str, list[GroupUsage]] = defaultdict(list)
-    for one in carriers:
-        by_model[one.model].append(one)
+    for group in usages:
+        by_model[group.model].append(group)
     survives = True
     longest = 0.0
     for groups in by_model.values():
-        lost = max(groups, key=lambda one: (one.tokens, one.streams, one.places))
-        left = list(groups)
-        left.remove(lost)
-        known = [one.rate for one in groups if one.rate]
-        rate = sum(one.rate or min(known) for one in left) if known else 0.0
+        lost = max(groups, key=lambda group: (group.tokens, group.streams, group.places))
+        survivors = list(groups)
+        survivors.remove(lost)
+        rates = [group.rate for group in groups if group.rate]
+        rate = sum(group.rate or min(rates) for group in survivors) if rates else 0.0
         seconds = lost.tokens / rate if rate else 0.0
-        free = sum(max(0, one.places - one.streams) for one in left)
-        survives &= bool(left) and lost.streams <= free and seconds <= WITHIN
+        free = sum(max(0, group.places - group.streams) for group in survivors)
+        survives &= bool(survivors) and lost.streams <= free and seconds <= RESUME_WITHIN_SECONDS
         longest = max(longest, seconds)
     return Headroom(survives, longest)

@@ -32,8 +32,8 @@ class _Run:
     def after(self, pages: int) -> tuple[int, array[int]]:
         """Return the last whole block within so many pages, and the ids that follow it."""
         end = self.lead + pages * self.page_size
-        whole = end // BLOCK
-        return self.blocks[whole - 1] if whole else self.parent, self.ids[whole * BLOCK : end]
+        whole_blocks = end // BLOCK
+        return self.blocks[whole_blocks - 1] if whole_blocks else self.parent, self.ids[whole_blocks * BLOCK : end]
 
 
 class KvBlocks:
@@ -53,22 +53,22 @@ class KvBlocks:
         block = 0
         lead = array("q")
         if parent is not None:
-            if (found := self._anchors.get(parent) or self._search(parent)) is None:
+            if (anchor := self._anchors.get(parent) or self._search(parent)) is None:
                 return None
-            block, lead = found[0].after(found[1])
-        every = lead + array("q", ids)
-        run = _Run(array("q", pages).tobytes(), page_size, every, len(lead), block, block_hashes(every, block))
+            block, lead = anchor[0].after(anchor[1])
+        run_ids = lead + array("q", ids)
+        run = _Run(array("q", pages).tobytes(), page_size, run_ids, len(lead), block, block_hashes(run_ids, block))
         runs = self._runs.setdefault(tier, {})
         self._drop(runs.pop(pages[0], None))
         runs[pages[0]] = run
-        self.tokens += len(every)
+        self.tokens += len(run_ids)
         self._anchor(pages[-1], run, len(pages))
         ends = self._ends.setdefault(tier, {})
         added = []
         for number, block in enumerate(run.blocks, 1):
-            here = ends.setdefault(pages[(number * BLOCK - len(lead) - 1) // page_size], [])
-            if (block := block ^ space) not in here:
-                here.append(block)
+            page_blocks = ends.setdefault(pages[(number * BLOCK - len(lead) - 1) // page_size], [])
+            if (block := block ^ space) not in page_blocks:
+                page_blocks.append(block)
                 self.blocks[block] += 1
                 if self.blocks[block] == 1:
                     added.append(block)
@@ -78,7 +78,7 @@ class KvBlocks:
         """Remove pages from a tier, and return the blocks that are now in none."""
         runs = self._runs.get(tier, {})
         ends = self._ends.get(tier, {})
-        gone = []
+        removed = []
         for page in runs.keys() & pages:
             self._drop(runs.pop(page))
         for page in ends.keys() & pages:
@@ -86,8 +86,8 @@ class KvBlocks:
                 self.blocks[block] -= 1
                 if not self.blocks[block]:
                     del self.blocks[block]
-                    gone.append(block)
-        return gone
+                    removed.append(block)
+        return removed
 
     def _search(self, page: int) -> tuple[_Run, int] | None:
         """Find a page inside a run, newest first. An index of all pages would take ten times the memory."""
@@ -100,8 +100,8 @@ class KvBlocks:
 
     def _anchor(self, page: int, run: _Run, count: int) -> tuple[_Run, int]:
         run.anchors.append(page)
-        found = self._anchors[page] = run, count
-        return found
+        anchor = self._anchors[page] = run, count
+        return anchor
 
     def _drop(self, run: _Run | None) -> None:
         if run is not None:

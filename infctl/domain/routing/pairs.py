@@ -15,10 +15,10 @@ from functools import partial
 from infctl.domain.model import Endpoint, EndpointState, Role, Variant
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.least_loaded import least_loaded
-from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, able, never_busy, pick
+from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, find_eligible, never_busy, pick
 from infctl.domain.value import value
 
-_ANSWERS = (EndpointState.READY, EndpointState.SUSPECT)
+_ANSWERING_STATES = (EndpointState.READY, EndpointState.SUSPECT)
 
 
 class PairState(Enum):
@@ -49,47 +49,47 @@ def _has_passed(prefill: Endpoint, decode: Endpoint) -> bool:
     return decode.passed is None or prefill.launch in decode.passed
 
 
-def _kind(endpoint: Endpoint) -> tuple[str, ...]:
+def _pairing_key(endpoint: Endpoint) -> tuple[str, ...]:
     return endpoint.model, endpoint.revision, endpoint.tokenizer_digest, endpoint.template_hash
 
 
-def _partners(endpoint: Endpoint) -> tuple[object, ...]:
+def _partners_key(endpoint: Endpoint) -> tuple[object, ...]:
     """Return a key shared by decode workers that can use the same prefill workers."""
-    return *_kind(endpoint), endpoint.engine_version, endpoint.passed, endpoint.wrong
+    return *_pairing_key(endpoint), endpoint.engine_version, endpoint.passed, endpoint.wrong
 
 
 def possible_pairs(endpoints: Iterable[Endpoint]) -> Iterator[tuple[str, str]]:
     """Yield the prefill launch and the decode launch of every pair."""
     halves = [e for e in endpoints if e.role is not Role.UNIFIED]
     prefills: dict[tuple[str, ...], list[str]] = {}
-    for e in halves:
-        if e.role is Role.PREFILL:
-            prefills.setdefault(_kind(e), []).append(e.launch)
-    return ((launch, e.launch) for e in halves if e.role is Role.DECODE for launch in prefills.get(_kind(e), ()))
+    for endpoint in halves:
+        if endpoint.role is Role.PREFILL:
+            prefills.setdefault(_pairing_key(endpoint), []).append(endpoint.launch)
+    return ((launch, e.launch) for e in halves if e.role is Role.DECODE for launch in prefills.get(_pairing_key(e), ()))
 
 
 def complete(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     """Drop prefill and decode workers that have no counterpart."""
-    found = list(endpoints)
-    if all(e.role is Role.UNIFIED for e in found):
-        return found
-    alive = [e for e in found if e.state in _ANSWERS]
-    first = {_kind(e) for e in alive if e.role is Role.PREFILL}
-    second = {_kind(e) for e in alive if e.role is Role.DECODE}
-    return [e for e in found if e.role is Role.UNIFIED or _kind(e) in first & second]
+    workers = list(endpoints)
+    if all(e.role is Role.UNIFIED for e in workers):
+        return workers
+    alive = [e for e in workers if e.state in _ANSWERING_STATES]
+    prefill_keys = {_pairing_key(e) for e in alive if e.role is Role.PREFILL}
+    decode_keys = {_pairing_key(e) for e in alive if e.role is Role.DECODE}
+    return [e for e in workers if e.role is Role.UNIFIED or _pairing_key(e) in prefill_keys & decode_keys]
 
 
 def by_variant(endpoints: Iterable[Endpoint]) -> dict[Variant, list[Endpoint]]:
-    found: dict[Variant, list[Endpoint]] = {}
+    variants: dict[Variant, list[Endpoint]] = {}
     for endpoint in endpoints:
-        found.setdefault(endpoint.variant, []).append(endpoint)
-    return found
+        variants.setdefault(endpoint.variant, []).append(endpoint)
+    return variants
 
 
 def answering(endpoints: Iterable[Endpoint], pin: str = "") -> list[Endpoint]:
     """Return the endpoints that may get a new request, if only as a last resort; of pairs both halves."""
-    speakers, prefills = _split((e for e in endpoints if e.state in _ANSWERS), pin)
-    return complete(speakers + prefills)
+    decoders, prefills = _split_by_role((e for e in endpoints if e.state in _ANSWERING_STATES), pin)
+    return complete(decoders + prefills)
 
 
 def longest_context(endpoints: Iterable[Endpoint]) -> int:
@@ -102,32 +102,32 @@ def longest_context(endpoints: Iterable[Endpoint]) -> int:
 
 def undivided(endpoints: Iterable[Endpoint], model: str) -> list[Endpoint]:
     """Prefer unified workers, if the model has any, for requests that a pair cannot serve."""
-    found = list(endpoints)
-    whole = [e for e in found if e.role is Role.UNIFIED]
-    return whole if any(e.model == model for e in whole) else found
+    workers = list(endpoints)
+    unified = [e for e in workers if e.role is Role.UNIFIED]
+    return unified if any(e.model == model for e in unified) else workers
 
 
-def _split(endpoints: Iterable[Endpoint], pin: str) -> tuple[list[Endpoint], list[Endpoint]]:
+def _split_by_role(endpoints: Iterable[Endpoint], pin: str) -> tuple[list[Endpoint], list[Endpoint]]:
     """Split into token-generating workers (only group `pin`, if given) and prefill workers."""
-    found = complete(endpoints)
-    speakers = [e for e in found if e.role is not Role.PREFILL and pin in ("", e.group)]
-    return speakers, [e for e in found if e.role is Role.PREFILL]
+    usable = complete(endpoints)
+    decoders = [e for e in usable if e.role is not Role.PREFILL and pin in ("", e.group)]
+    return decoders, [e for e in usable if e.role is Role.PREFILL]
 
 
 def serving(endpoints: Iterable[Endpoint], wanted: Requirements, pin: str = "") -> list[Endpoint] | NoRoute:
     """Return the endpoints that can serve a new request, including prefill workers."""
-    speakers, prefills = _split(endpoints, pin)
-    found = able(speakers, wanted, last_resort=True)
-    if isinstance(found, NoRoute) or not prefills:
-        return found
-    halves = able(prefills, wanted, last_resort=True)
-    if isinstance(halves, NoRoute):
-        return found
-    decodes = [e for e in found if e.role is Role.DECODE]
-    checked = [e for e in found if e.role is Role.UNIFIED or any(_has_passed(half, e) for half in halves)]
+    decoders, prefills = _split_by_role(endpoints, pin)
+    eligible = find_eligible(decoders, wanted, last_resort=True)
+    if isinstance(eligible, NoRoute) or not prefills:
+        return eligible
+    partners = find_eligible(prefills, wanted, last_resort=True)
+    if isinstance(partners, NoRoute):
+        return eligible
+    decodes = [e for e in eligible if e.role is Role.DECODE]
+    checked = [e for e in eligible if e.role is Role.UNIFIED or any(_has_passed(prefill, e) for prefill in partners)]
     if not checked:
-        return found + halves
-    return checked + [half for half in halves if any(_has_passed(half, e) for e in decodes)]
+        return eligible + partners
+    return checked + [prefill for prefill in partners if any(_has_passed(prefill, e) for e in decodes)]
 
 
 def route(
@@ -146,39 +146,39 @@ def route(
 
     If no partner is available, fall back to a unified worker or to a pair of another variant.
     """
-    speakers, prefills = _split((e for e in endpoints if e.launch not in wanted.exclude_launches), pin)
+    decoders, prefills = _split_by_role((e for e in endpoints if e.launch not in wanted.exclude_launches), pin)
     choose = partial(
         pick, load=load, ignore_caps=ignore_caps, last_resort=last_resort, is_busy=is_busy, soon=soon, policy=policy
     )
-    found = _route(speakers, prefills, wanted, choose, _has_passed)
-    if isinstance(found, Route) or found is NoRoute.ALL_FULL or not prefills:
-        return found
-    return _route(speakers, prefills, wanted, choose, lambda prefill, e: prefill.launch not in e.wrong)
+    checked_route = _route(decoders, prefills, wanted, choose, _has_passed)
+    if isinstance(checked_route, Route) or checked_route is NoRoute.ALL_FULL or not prefills:
+        return checked_route
+    return _route(decoders, prefills, wanted, choose, lambda prefill, e: prefill.launch not in e.wrong)
 
 
 def _route(
-    speakers: list[Endpoint],
+    decoders: list[Endpoint],
     prefills: list[Endpoint],
     wanted: Requirements,
     choose: partial[Endpoint | NoRoute],
     may_pair: Callable[[Endpoint, Endpoint], bool],
 ) -> Route | NoRoute:
-    alone: NoRoute | None = None  # why the decode workers find no partner
+    no_partner: NoRoute | None = None  # why the decode workers find no partner
     while True:
-        speaker = choose(speakers, wanted)
-        if isinstance(speaker, NoRoute):
-            return speaker if speaker is NoRoute.ALL_FULL else alone or speaker
-        if speaker.role is Role.UNIFIED:
-            return Route(speaker)
-        same = replace(
+        decoder = choose(decoders, wanted)
+        if isinstance(decoder, NoRoute):
+            return decoder if decoder is NoRoute.ALL_FULL else no_partner or decoder
+        if decoder.role is Role.UNIFIED:
+            return Route(decoder)
+        same_variant = replace(
             wanted,
-            revision=speaker.revision,
-            tokenizer_digest=speaker.tokenizer_digest,
-            engine_version=speaker.engine_version,
+            revision=decoder.revision,
+            tokenizer_digest=decoder.tokenizer_digest,
+            engine_version=decoder.engine_version,
         )
-        partners = [e for e in prefills if e.template_hash == speaker.template_hash and may_pair(e, speaker)]
-        prefill = choose(partners, same) if partners else NoRoute.NONE_READY
+        partners = [e for e in prefills if e.template_hash == decoder.template_hash and may_pair(e, decoder)]
+        prefill = choose(partners, same_variant) if partners else NoRoute.NONE_READY
         if not isinstance(prefill, NoRoute):
-            return Route(speaker, prefill)
-        alone = prefill if prefill is NoRoute.ALL_FULL else alone or prefill
-        speakers = [e for e in speakers if e.role is Role.UNIFIED or _partners(e) != _partners(speaker)]
+            return Route(decoder, prefill)
+        no_partner = prefill if prefill is NoRoute.ALL_FULL else no_partner or prefill
+        decoders = [e for e in decoders if e.role is Role.UNIFIED or _partners_key(e) != _partners_key(decoder)]

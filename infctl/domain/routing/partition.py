@@ -29,9 +29,9 @@ class PartitionDetector:
 
     def broke(self, group: str, now: float, hosts: Mapping[str, str]) -> PartitionDetector:
         """Record a failed connection to `group`; `hosts` maps every group to its host."""
-        lately = {one: at for one, at in self.lately.items() if now - at <= AT_ONCE and one in hosts}
-        lately[group] = now
-        one_host = len({hosts.get(one) for one in lately}) == 1 and len(set(hosts.values())) > 1
-        if not too_many(len(lately), len(hosts)) or one_host or now < self.until + APART:
-            return PartitionDetector(lately, self.until)
-        return PartitionDetector(lately, now + HOLD)
+        recent = {name: at for name, at in self.lately.items() if now - at <= AT_ONCE and name in hosts}
+        recent[group] = now
+        one_host = len({hosts.get(name) for name in recent}) == 1 and len(set(hosts.values())) > 1
+        if not too_many(len(recent), len(hosts)) or one_host or now < self.until + APART:
+            return PartitionDetector(recent, self.until)
+        return PartitionDetector(recent, now + HOLD)

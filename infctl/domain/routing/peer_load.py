@@ -1,6 +1,6 @@
 """The load that peer gateways put on each group, and the share that remains for this one.
 
-Invariants: a report is valid for `STALE` seconds. While this gateway's own report does not come back from the store, it
+Invariants: a report is valid for `STALE_SECONDS`. While this gateway's own report does not come back from the store, it
 counts only its own load. A gateway may always fill its own share of a group, whatever its peers use.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from infctl.domain.routing.slots import Demand
 
-STALE = 6.0  # seconds; gateways report every two
+STALE_SECONDS = 6.0  # seconds; gateways report every two
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ ALONE = PeerLoad()
 
 
 def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float) -> PeerLoad:
-    fresh = {name: report for name, report in reports.items() if now - report.at <= STALE}
+    fresh = {name: report for name, report in reports.items() if now - report.at <= STALE_SECONDS}
     if own_name not in fresh:
         return ALONE
     number = sorted(fresh).index(own_name)
@@ -74,14 +74,14 @@ def share(capacity: int, gateways: int) -> int:
     return max(1, capacity // max(1, gateways))
 
 
-def in_the_way(others: int, capacity: int, gateways: int) -> int:
+def in_the_way(peer_load: int, capacity: int, gateways: int) -> int:
     """Return the part of the peers' load on a group that reduces this gateway's capacity."""
-    return min(others, capacity - share(capacity, gateways))
+    return min(peer_load, capacity - share(capacity, gateways))
 
 
-def soon(ours: int, before: int, others: int, busy: int) -> int:
+def soon(own_load: int, before: int, peer_load: int, busy: int) -> int:
     """Predict a group's load at the next report, assuming that busy peers added what we added since `before`.
 
     Otherwise all gateways would herd onto the group that was least loaded two seconds ago.
     """
-    return ours + others + busy * max(0, ours - before)
+    return own_load + peer_load + busy * max(0, own_load - before)

@@ -14,9 +14,9 @@ FLOOR = 65_536  # tokens: a small load is never held back
 SLACK = 1.25  # times the largest group's load, which grows while it is measured
 EACH = 64  # replays per group without a first token: enough to keep it busy
 LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
-DOUBT = 2.0  # a worker may be this much faster than ever measured
-SAMPLES = 3  # measurements before a rate counts: the first ones may include a compile
-EXPIRES = 60.0  # seconds without a measurement, after which a rate is measured again
+MAX_SPEEDUP = 2.0  # a worker may be this much faster than ever measured
+MIN_SAMPLES = 3  # measurements before a rate counts: the first ones may include a compile
+RATE_TTL_SECONDS = 60.0  # seconds without a measurement, after which a rate is measured again
 WAVE = 0.5  # seconds for which queued replays are sent back to back
 EBB = 2.0  # longest wait for a wave to finish, in seconds
 
@@ -36,9 +36,9 @@ def at_once(groups: int) -> int:
     return EACH * max(1, groups)
 
 
-def begins(cost: int, in_flight: int, replays: int, most: int) -> bool:
+def begins(cost: int, in_flight: int, replays: int, max_replays: int) -> bool:
     """Check whether one more replay can start soon; short ones are not limited in number."""
-    return replays < most or in_flight + cost <= FLOOR
+    return replays < max_replays or in_flight + cost <= FLOOR
 
 
 class Wave:
@@ -50,40 +50,40 @@ class Wave:
 
     def __init__(self) -> None:
         self._since: float | None = None  # when the first replay had to wait
-        self._aboard: set[str] = set()
+        self._in_flight: set[str] = set()
 
     def sent(self, stream: str) -> None:
-        self._aboard.add(stream)
+        self._in_flight.add(stream)
 
     def landed(self, stream: str) -> None:
-        self._aboard.discard(stream)
-        if not self._aboard:
+        self._in_flight.discard(stream)
+        if not self._in_flight:
             self._since = None
 
     def admits(self, now: float, *, room: bool) -> bool:
         """Check whether one more replay may start; `room`: the budgets allow it."""
         if self._since is not None and now >= self._since + WAVE + EBB:
             self._since = None
-            self._aboard.clear()
-        if self._since is None and not room and self._aboard:
+            self._in_flight.clear()
+        if self._since is None and not room and self._in_flight:
             self._since = now
         return room and (self._since is None or now < self._since + WAVE)
 
 
-def urgency(priority: Priority, left: int) -> tuple[int, int]:
-    """Return a sort key: by priority, then by fewest tokens `left`, since that frees a slot soonest."""
-    return RANK[priority], left
+def urgency(priority: Priority, tokens_left: int) -> tuple[int, int]:
+    """Return a sort key: by priority, then by fewest tokens `tokens_left`, since that frees a slot soonest."""
+    return RANK[priority], tokens_left
 
 
-def faster(rate: float, tokens: int, seconds: float) -> float:
+def update_rate(rate: float, tokens: int, seconds: float) -> float:
     """Update the prefill rate with a replay that took `seconds` from dispatch to first token.
 
     That time includes queueing, so keep the best rate seen and let it decay slowly.
     """
     if tokens < LONG or seconds <= 0:
         return rate
-    seen = tokens / seconds
-    return seen if seen > rate else rate + (seen - rate) * 0.02
+    measured = tokens / seconds
+    return measured if measured > rate else rate + (measured - rate) * 0.02
 
 
 class BestRate(NamedTuple):
@@ -97,14 +97,14 @@ class BestRate(NamedTuple):
         """Update with an attempt that was sent at `sent` and has its first token now."""
         if tokens < LONG:
             return self
-        samples = self.samples if now - self.at < EXPIRES else 0
-        return BestRate(faster(self.rate, tokens, now - sent), samples + 1, now)
+        samples = self.samples if now - self.at < RATE_TTL_SECONDS else 0
+        return BestRate(update_rate(self.rate, tokens, now - sent), samples + 1, now)
 
     def trusted(self, now: float) -> float:
         """Return the rate, or 0.0 if it is not known well enough to refuse a request."""
-        return self.rate if self.samples >= SAMPLES and now - self.at < EXPIRES else 0.0
+        return self.rate if self.samples >= MIN_SAMPLES and now - self.at < RATE_TTL_SECONDS else 0.0
 
 
-def in_time(cost: int, rate: float, left: float) -> bool:
-    """Check whether a first token can arrive within `left` seconds; assume so if the rate is unknown (0.0)."""
-    return rate <= 0 or cost / (rate * DOUBT) <= left
+def in_time(cost: int, rate: float, seconds_left: float) -> bool:
+    """Check whether a first token can arrive within `seconds_left` seconds; assume so if the rate is unknown (0.0)."""
+    return rate <= 0 or cost / (rate * MAX_SPEEDUP) <= seconds_left

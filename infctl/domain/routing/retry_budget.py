@@ -6,13 +6,13 @@ the number of its peers gets only the floor.
 
 from __future__ import annotations
 
-FLOOR = 0.2  # retries per second
-TOTAL = 1.0  # for all gateways together
-SECONDS = 20.0  # of budget that can be saved up
+MIN_RATE = 0.2  # retries per second
+CLUSTER_RATE = 1.0  # for all gateways together
+BURST_SECONDS = 20.0  # of budget that can be saved up
 OF_ADMITTED = 0.05  # retries earned per admitted request
 
 
 def allowed(gateways: int) -> tuple[float, float]:
     """Return one gateway's retry rate and burst; `gateways` is 0 if unknown."""
-    rate = max(FLOOR, TOTAL / gateways) if gateways else FLOOR
-    return rate, rate * SECONDS
+    rate = max(MIN_RATE, CLUSTER_RATE / gateways) if gateways else MIN_RATE
+    return rate, rate * BURST_SECONDS

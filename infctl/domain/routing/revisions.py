@@ -6,7 +6,7 @@ stands for a content revision only where the path of the files is the same too, 
 
 from __future__ import annotations
 
-KEPT = 1024
+MAX_REVISIONS = 1024
 
 
 class Revisions:
@@ -18,12 +18,12 @@ class Revisions:
 
     def learn(self, revision: str, legacy_revision: str, path: str) -> None:
         """Note an endpoint. `path` is that of its tokenizer, which usually lies beside the weights."""
-        found = self._known.setdefault((legacy_revision or revision, path), set())
+        revisions = self._known.setdefault((legacy_revision or revision, path), set())
         if legacy_revision:
-            found.add(revision)
+            revisions.add(revision)
         else:
             self._older.add((revision, path))
-        if len(self._known) > KEPT:
+        if len(self._known) > MAX_REVISIONS:
             oldest = next(iter(self._known))
             del self._known[oldest]
             self._older.discard(oldest)
@@ -33,12 +33,12 @@ class Revisions:
 
         Without it, take the paths that older daemons published with this revision, or else any, if they all agree.
         """
-        seen = [key for key in self._known if key[0] == revision]
-        paths = [path] if path else [key[1] for key in [key for key in seen if key in self._older] or seen]
-        found = {self.resolve(revision, one) for one in paths}
-        return found.pop() if len(found) == 1 else revision
+        keys = [key for key in self._known if key[0] == revision]
+        paths = [path] if path else [key[1] for key in [key for key in keys if key in self._older] or keys]
+        revisions = {self.resolve(revision, candidate) for candidate in paths}
+        return revisions.pop() if len(revisions) == 1 else revision
 
     def resolve(self, revision: str, path: str) -> str:
         """Return the content revision that `revision` stands for, or `revision` itself."""
-        found = self._known.get((revision, path), ())
-        return next(iter(found)) if len(found) == 1 else revision
+        revisions = self._known.get((revision, path), ())
+        return next(iter(revisions)) if len(revisions) == 1 else revision

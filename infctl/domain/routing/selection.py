@@ -60,31 +60,33 @@ def compatible(endpoint: Endpoint, wanted: Requirements) -> bool:
         and endpoint.context_length >= wanted.context_length
         and (not wanted.adapter or wanted.adapter in endpoint.adapters)
         and wanted.capabilities <= endpoint.capabilities
-        and (not wanted.deterministic or (endpoint.deterministic and _same_engine(endpoint, wanted)))
+        and (not wanted.deterministic or (endpoint.deterministic and _has_same_engine(endpoint, wanted)))
     )
 
 
-def _same_engine(endpoint: Endpoint, wanted: Requirements) -> bool:
+def _has_same_engine(endpoint: Endpoint, wanted: Requirements) -> bool:
     """Compare engine versions: another one may sum in a different order and pick a different token."""
     return not wanted.engine_version or endpoint.engine_version == wanted.engine_version
 
 
-def able(endpoints: Iterable[Endpoint], wanted: Requirements, *, last_resort: bool = False) -> list[Endpoint] | NoRoute:
+def find_eligible(
+    endpoints: Iterable[Endpoint], wanted: Requirements, *, last_resort: bool = False
+) -> list[Endpoint] | NoRoute:
     """Return the ready endpoints that can serve the request, full or not.
 
     If there are none, fall back to spares. With `last_resort`, fall back to suspect ones then: a new request has
     nothing to lose, while a replay waits instead.
     """
-    known = [e for e in endpoints if e.model == wanted.model]
-    if not known:
+    of_model = [e for e in endpoints if e.model == wanted.model]
+    if not of_model:
         return NoRoute.UNKNOWN_MODEL
     fit = [
-        e
-        for e in known
-        if e.state in (EndpointState.READY, EndpointState.SUSPECT)
-        and compatible(e, wanted)
-        and e.launch not in wanted.exclude_launches
-        and e.group not in wanted.exclude_groups
+        endpoint
+        for endpoint in of_model
+        if endpoint.state in (EndpointState.READY, EndpointState.SUSPECT)
+        and compatible(endpoint, wanted)
+        and endpoint.launch not in wanted.exclude_launches
+        and endpoint.group not in wanted.exclude_groups
     ]
     ready = [e for e in fit if e.state is EndpointState.READY]
     return [e for e in ready if not e.standby] or ready or (fit if last_resort else []) or NoRoute.NONE_READY
@@ -105,16 +107,16 @@ def pick(
 
     With `ignore_caps` a full one may be returned. `soon` is the predicted load and defaults to `load`.
     """
-    found = able(endpoints, wanted, last_resort=last_resort)
-    if isinstance(found, NoRoute):
-        return found
+    eligible = find_eligible(endpoints, wanted, last_resort=last_resort)
+    if isinstance(eligible, NoRoute):
+        return eligible
     return choose(
-        found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon, policy=policy
+        eligible, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon, policy=policy
     )
 
 
 def choose(
-    found: list[Endpoint],
+    eligible: list[Endpoint],
     load: Mapping[str, int],
     *,
     ignore_caps: bool = False,
@@ -129,16 +131,18 @@ def choose(
     """
     expected = load if soon is None else soon
 
-    def drawbacks(e: Endpoint) -> tuple[bool, bool, bool]:
-        full = load.get(e.launch, 0) >= e.capacity
-        return full, is_busy(e), bool(avoid_node) and e.node == avoid_node
+    def drawbacks(endpoint: Endpoint) -> tuple[bool, bool, bool]:
+        full = load.get(endpoint.launch, 0) >= endpoint.capacity
+        return full, is_busy(endpoint), bool(avoid_node) and endpoint.node == avoid_node
 
-    best = found[0] if len(found) == 1 else policy(found, expected)
+    best = eligible[0] if len(eligible) == 1 else policy(eligible, expected)
     rank = drawbacks(best)
-    if any(rank) and len(found) > 1:  # rank all endpoints only when the first choice has a drawback
-        ranks = [drawbacks(e) for e in found]
+    if any(rank) and len(eligible) > 1:  # rank all endpoints only when the first choice has a drawback
+        ranks = [drawbacks(e) for e in eligible]
         rank = min(ranks)
-        best = policy([e for e, own in zip(found, ranks, strict=True) if own == rank], expected)
+        best = policy(
+            [e for e, candidate_rank in zip(eligible, ranks, strict=True) if candidate_rank == rank], expected
+        )
     return NoRoute.ALL_FULL if rank[0] and not ignore_caps else best
 
 

@@ -76,12 +76,12 @@ def share_slots(slots: int, rank: int, own: Sequence[Demand], peers: Sequence[De
     Lower ranks get all they want, and the rest is shared by weight. Every gateway may use one slot, so that an outdated
     report cannot keep it from an idle pool.
     """
-    left: float = slots - sum(demand.streams for demand in (*own, *peers) if demand.rank < rank)
+    slots_left: float = slots - sum(demand.streams for demand in (*own, *peers) if demand.rank < rank)
     own_weight = sum(demand.weight for demand in own if demand.rank == rank) or 1.0
     rivals = [demand for demand in peers if demand.rank == rank and demand.weight > 0]
     weight = own_weight + sum(demand.weight for demand in rivals)
     for demand in sorted(rivals, key=lambda demand: demand.streams / demand.weight):
-        left -= min(demand.streams, left * demand.weight / weight)
+        slots_left -= min(demand.streams, slots_left * demand.weight / weight)
         weight -= demand.weight
     own_before = sum(demand.streams for demand in own if demand.rank < rank)
-    return max(1, own_before + round(left))
+    return max(1, own_before + round(slots_left))

@@ -27,14 +27,14 @@ def with_standby(endpoints: list[Endpoint], pools: Mapping[str, Mapping[str, Spa
         return endpoints
     serving: Counter[tuple[str, str]] = Counter()
     spares: list[tuple[Endpoint, int]] = []
-    for e in complete(e for e in endpoints if e.state is EndpointState.READY):
-        if (role := pools.get(e.pool, {}).get(e.role)) is not None and e.group in role.groups:
-            spares.append((e, role.desired))
-        elif e.template_hash:
-            serving[e.pool, e.role] += 1
+    for endpoint in complete(e for e in endpoints if e.state is EndpointState.READY):
+        if (role := pools.get(endpoint.pool, {}).get(endpoint.role)) is not None and endpoint.group in role.groups:
+            spares.append((endpoint, role.desired))
+        elif endpoint.template_hash:
+            serving[endpoint.pool, endpoint.role] += 1
     standby = set()
-    for e, desired in sorted(spares, key=lambda spare: spare[0].group):
-        serving[e.pool, e.role] += 1
-        if serving[e.pool, e.role] > desired:
-            standby.add(e.group)
+    for endpoint, desired in sorted(spares, key=lambda spare: spare[0].group):
+        serving[endpoint.pool, endpoint.role] += 1
+        if serving[endpoint.pool, endpoint.role] > desired:
+            standby.add(endpoint.group)
     return [replace(e, standby=True) if e.group in standby else e for e in endpoints]

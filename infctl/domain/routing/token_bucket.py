@@ -38,9 +38,9 @@ class TokenBucket:
 
         The wait is infinite for an amount above `burst`.
         """
-        held = self.held(now)
-        if amount <= held:
-            return replace(self, level=held - amount, at=max(self.at, now)), 0.0
+        level = self.held(now)
+        if amount <= level:
+            return replace(self, level=level - amount, at=max(self.at, now)), 0.0
         if amount > self.burst or self.rate <= 0:
             return self, float("inf")
-        return self, (amount - held) / self.rate
+        return self, (amount - level) / self.rate

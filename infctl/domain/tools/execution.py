@@ -65,36 +65,38 @@ class Execution:
         return self.state is State.RUNNING and self.claim == claim
 
 
-def grant(known: Execution | None, claim: Claim, *, leased: bool) -> Execution | Refusal:
+def grant(execution: Execution | None, claim: Claim, *, leased: bool) -> Execution | Refusal:
     """Return the execution after `claim`, which is granted if the result is `held_by` it."""
-    if known is None:
+    if execution is None:
         return Execution(claim.name, claim.digest, claim.idempotent, State.RUNNING, claim.id, Action.RUN, 1)
-    if (known.name, known.digest) != (claim.name, claim.digest):
+    if (execution.name, execution.digest) != (claim.name, claim.digest):
         return Refusal.MISMATCH
-    if known.held_by(claim.id):  # the response to this claim was lost
-        return known
-    match known.current_state(leased=leased):
+    if execution.held_by(claim.id):  # the response to this claim was lost
+        return execution
+    match execution.current_state(leased=leased):
         case State.RELEASED:
             action = Action.RUN
-        case State.UNKNOWN if known.idempotent and claim.idempotent:
+        case State.UNKNOWN if execution.idempotent and claim.idempotent:
             action = Action.RUN
         case State.UNKNOWN if claim.compensate:
             action = Action.COMPENSATE
         case _:
-            return known
-    idempotent = known.idempotent and claim.idempotent
-    return Execution(known.name, known.digest, idempotent, State.RUNNING, claim.id, action, known.attempts + 1)
+            return execution
+    idempotent = execution.idempotent and claim.idempotent
+    return Execution(
+        execution.name, execution.digest, idempotent, State.RUNNING, claim.id, action, execution.attempts + 1
+    )
 
 
-def finish(known: Execution, claim: str, outcome: State) -> Execution | Refusal:
+def finish(execution: Execution, claim: str, outcome: State) -> Execution | Refusal:
     """Return the execution with the outcome that its executor reports. Reporting it twice changes nothing."""
-    if known.claim != claim or (known.state in FINAL and known.state is not outcome):
+    if execution.claim != claim or (execution.state in FINAL and execution.state is not outcome):
         return Refusal.CLAIM_LOST
-    return replace(known, state=outcome)
+    return replace(execution, state=outcome)
 
 
-def resolve(known: Execution, outcome: State, *, leased: bool) -> Execution | None:
+def resolve(execution: Execution, outcome: State, *, leased: bool) -> Execution | None:
     """Return the execution with an operator's verdict, or None if it is running or has an outcome."""
-    if known.current_state(leased=leased) not in (State.UNKNOWN, State.RELEASED):
+    if execution.current_state(leased=leased) not in (State.UNKNOWN, State.RELEASED):
         return None
-    return replace(known, state=outcome, claim="")
+    return replace(execution, state=outcome, claim="")

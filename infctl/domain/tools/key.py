@@ -27,5 +27,5 @@ class ToolKey:
 
 def parse_key(text: str) -> ToolKey | None:
     """Return None for anything else, such as Kimi's call ids, which repeat in every conversation."""
-    found = _KEY.fullmatch(text)
-    return ToolKey(found[1], int(found[2])) if found and is_stream_id(found[1]) else None
+    match = _KEY.fullmatch(text)
+    return ToolKey(match[1], int(match[2])) if match and is_stream_id(match[1]) else None

@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from infctl.domain.redaction import GONE, MOST_LINE, Redactor, redact
+from infctl.domain.redaction import MAX_LINE_LENGTH, REDACTED, Redactor, redact
 from tests.support.inputs.long_lines import secret_like_lines
 
 S = "s3cr3t-value-4711"
@@ -40,7 +40,7 @@ S = "s3cr3t-value-4711"
 def test_a_secret_is_gone_and_its_name_stays(line: str) -> None:
     text = redact(line)
     assert S not in text
-    assert GONE in text
+    assert REDACTED in text
     assert ("after" in text) == ("after" in line)
 
 
@@ -56,11 +56,11 @@ def test_a_secret_is_gone_and_its_name_stays(line: str) -> None:
     ],
 )
 def test_a_key_is_known_by_its_shape(word: str) -> None:
-    assert redact(f"got {word}, went on") == f"got {GONE}, went on"
+    assert redact(f"got {word}, went on") == f"got {REDACTED}, went on"
 
 
 def test_a_secret_that_is_known_goes_wherever_it_stands() -> None:
-    assert redact("x=plain-words-of-it;", ["plain-words-of-it"]) == f"x={GONE};"
+    assert redact("x=plain-words-of-it;", ["plain-words-of-it"]) == f"x={REDACTED};"
     assert redact("short a", ["a"]) == "short a"
 
 
@@ -112,4 +112,4 @@ def test_any_text_goes_through_line_by_line(text: str) -> None:
 
 def test_a_long_line_is_cut() -> None:
     for line in secret_like_lines(200_000):
-        assert len(redact(line)) <= MOST_LINE + 1000
+        assert len(redact(line)) <= MAX_LINE_LENGTH + 1000

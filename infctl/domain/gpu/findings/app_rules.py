@@ -10,41 +10,53 @@ from dataclasses import replace
 
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.model import Finding
-from infctl.domain.gpu.findings.state import MOST_GPUS, MOST_NAMES, Findings, Transition, bounded, finding, observe
-from infctl.domain.gpu.findings.verdict import certain, owe_canary
+from infctl.domain.gpu.findings.state import (
+    MAX_GPUS,
+    MAX_NAMES,
+    Findings,
+    Transition,
+    bounded,
+    make_observation,
+    observe,
+)
+from infctl.domain.gpu.findings.verdict import require_canary, settle_now
 from infctl.domain.gpu.kernel.line import KernelLine
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
-SUSPECTING = frozenset({13, 31, 43})
-BURST = 180.0
+SUSPICIOUS_XIDS = frozenset({13, 31, 43})
+BURST_SECONDS = 180.0
 DAY = 86400.0
-LOOK = 5.0  # seconds in which other GPUs may show the same fault
-STRANGER = 30.0  # seconds in which a process may still turn out to be ours
-AGAIN = 10.0  # seconds in which a line without a pid, or an Xid 45, belongs to the same fault
+SHARED_FAULT_SECONDS = 5.0  # seconds in which other GPUs may show the same fault
+UNKNOWN_PID_SECONDS = 30.0  # seconds in which a process may still turn out to be ours
+SAME_FAULT_SECONDS = 10.0  # seconds in which a line without a pid, or an Xid 45, belongs to the same fault
 
 
-def class_for(turn: Transition, pid: int | None) -> FaultClass:
+def class_for(transition: Transition, pid: int | None) -> FaultClass:
     """Return `app`, or `info` if the process is not ours."""
-    return FaultClass.APP if pid is None or any(pid == ours for _, ours, _ in turn.state.workers) else FaultClass.INFO
+    return (
+        FaultClass.APP
+        if pid is None or any(pid == worker for _, worker, _ in transition.state.workers)
+        else FaultClass.INFO
+    )
 
 
-def app_fault(turn: Transition, one: Finding, pid: int | None) -> None:
+def judge_app_fault(transition: Transition, finding: Finding, pid: int | None) -> None:
     """Judge the process named by an `app` fault or, without a pid, the only group on the GPU."""
-    state = turn.state
+    state = transition.state
     if pid is not None:
-        ours = tuple(pci for pci, worker, _ in state.workers if worker == pid)
-        if ours:
-            _judge_once(turn, f"pid {pid}", ours[0] or one.pci, one, (pid,))
+        pcis = tuple(pci for pci, worker, _ in state.workers if worker == pid)
+        if pcis:
+            _judge_once(transition, f"pid {pid}", pcis[0] or finding.pci, finding, (pid,))
         else:
-            strangers = {k: v for k, v in state.strangers.items() if state.time - v[1] <= STRANGER}
-            turn.change(strangers=bounded({**strangers, pid: (one.id, state.time)}, MOST_NAMES))
+            strangers = {k: v for k, v in state.strangers.items() if state.time - v[1] <= UNKNOWN_PID_SECONDS}
+            transition.change(strangers=bounded({**strangers, pid: (finding.id, state.time)}, MAX_NAMES))
         return
-    groups = {group for pci, _, group in state.workers if pci == one.pci}
-    if one.pci and len(groups) == 1:
-        name = f"gpu {one.pci}"
-        if state.time - state.told.get(f"{name} at", -AGAIN) >= AGAIN:
-            _judge_once(turn, name, one.pci, one, ())
+    groups = {group for pci, _, group in state.workers if pci == finding.pci}
+    if finding.pci and len(groups) == 1:
+        name = f"gpu {finding.pci}"
+        if state.time - state.judged.get(f"{name} at", -SAME_FAULT_SECONDS) >= SAME_FAULT_SECONDS:
+            _judge_once(transition, name, finding.pci, finding, ())
 
 
 def ended_for(state: Findings, line: KernelLine, meaning: XidMeaning) -> int | None:
@@ -56,79 +68,94 @@ def ended_for(state: Findings, line: KernelLine, meaning: XidMeaning) -> int | N
         return line.xid if meaning.fault_class.weight > FaultClass.INFO.weight else None
     if line.caused_by is not None:
         return line.caused_by
-    just = [one for one in state.open.values() if one.pci == line.pci and state.epoch - one.last_at <= AGAIN]
-    grave = [one for one in just if one.fault_class.holds or not one.settled]  # these kill every process on the GPU
-    numbers = [one.key.removeprefix("xid-") for one in sorted(grave, key=lambda one: one.last_at, reverse=True)]
+    recent = [
+        finding
+        for finding in state.open.values()
+        if finding.pci == line.pci and state.epoch - finding.last_at <= SAME_FAULT_SECONDS
+    ]
+    severe = [
+        finding for finding in recent if finding.fault_class.holds or not finding.settled
+    ]  # these kill every process on the GPU
+    numbers = [
+        finding.key.removeprefix("xid-")
+        for finding in sorted(severe, key=lambda finding: finding.last_at, reverse=True)
+    ]
     return next((int(number) for number in numbers if number.isdecimal()), None)
 
 
-def _judge_once(turn: Transition, name: str, pci: str, one: Finding, pids: tuple[int, ...]) -> None:
-    if name in turn.state.told:
+def _judge_once(transition: Transition, name: str, pci: str, finding: Finding, pids: tuple[int, ...]) -> None:
+    if name in transition.state.judged:
         return
-    told = {**turn.state.told, name: turn.state.time}
+    judged = {**transition.state.judged, name: transition.state.time}
     if not pids:
-        told[f"{name} at"] = turn.state.time
-    turn.change(told=bounded(told, MOST_NAMES))
-    turn.emit(ev.Judge(pci, one.id, FaultClass.APP, one.latest or one.evidence, pids))
+        judged[f"{name} at"] = transition.state.time
+    transition.change(judged=bounded(judged, MAX_NAMES))
+    transition.emit(ev.Judge(pci, finding.id, FaultClass.APP, finding.latest or finding.evidence, pids))
 
 
-def workers_changed(turn: Transition, workers: tuple[tuple[str, int, str], ...]) -> None:
+def on_workers_changed(transition: Transition, workers: tuple[tuple[str, int, str], ...]) -> None:
     """Forget verdicts on exited processes, and match recent faults to new ones."""
-    state = turn.state
+    state = transition.state
     pids = {pid for _, pid, _ in workers}
-    moved = {
-        pci for pci in (*state.gpus, *(p for p, _, _ in state.workers)) if _on(pci, state.workers) != _on(pci, workers)
+    changed_gpus = {
+        pci
+        for pci in (*state.gpus, *(p for p, _, _ in state.workers))
+        if _pids_on(pci, state.workers) != _pids_on(pci, workers)
     }
-    told = {
+    judged = {
         name: at
-        for name, at in state.told.items()
+        for name, at in state.judged.items()
         if name.endswith(" at")
         or name in {f"pid {pid}" for pid in pids}
-        or (name[:4] == "gpu " and name[4:] not in moved)
+        or (name[:4] == "gpu " and name[4:] not in changed_gpus)
     }
-    turn.change(workers=workers, told=told)
+    transition.change(workers=workers, judged=judged)
     for pid in sorted(pids & set(state.strangers)):
-        name, at = state.strangers[pid]
-        one = turn.state.open.get(name)
-        turn.change(strangers={k: v for k, v in turn.state.strangers.items() if k != pid})
-        if one is None or turn.state.time - at > STRANGER:
+        finding_id, at = state.strangers[pid]
+        finding = transition.state.open.get(finding_id)
+        transition.change(strangers={k: v for k, v in transition.state.strangers.items() if k != pid})
+        if finding is None or transition.state.time - at > UNKNOWN_PID_SECONDS:
             continue
-        if one.fault_class is FaultClass.INFO:
-            turn.put(replace(one, fault_class=FaultClass.APP))
-            turn.emit(ev.Worsened(one.id, FaultClass.INFO))
-        app_fault(turn, turn.state.open[name], pid)
+        if finding.fault_class is FaultClass.INFO:
+            transition.put(replace(finding, fault_class=FaultClass.APP))
+            transition.emit(ev.Worsened(finding.id, FaultClass.INFO))
+        judge_app_fault(transition, transition.state.open[finding_id], pid)
 
 
-def _on(pci: str, workers: tuple[tuple[str, int, str], ...]) -> set[int]:
-    return {pid for place, pid, _ in workers if place == pci}
+def _pids_on(pci: str, workers: tuple[tuple[str, int, str], ...]) -> set[int]:
+    return {pid for worker_pci, pid, _ in workers if worker_pci == pci}
 
 
-def note_burst(turn: Transition, pci: str, at: float, replayed: bool) -> None:
+def note_burst(transition: Transition, pci: str, at: float, replayed: bool) -> None:
     """Record an application fault; a second one within a day schedules a check for a suspect GPU."""
     if not pci:
         return
-    before = tuple(start for start in turn.state.bursts.get(pci, ()) if abs(at - start) <= DAY)
-    if any(abs(at - start) <= BURST for start in before):
+    before = tuple(start for start in transition.state.bursts.get(pci, ()) if abs(at - start) <= DAY)
+    if any(abs(at - start) <= BURST_SECONDS for start in before):
         return
-    starts = (*before, at)[-MOST_NAMES:]
-    turn.change(bursts=bounded({**turn.state.bursts, pci: starts}, MOST_GPUS))
+    starts = (*before, at)[-MAX_NAMES:]
+    transition.change(bursts=bounded({**transition.state.bursts, pci: starts}, MAX_GPUS))
     if len(starts) >= 2:
-        look = (turn.state.time + LOOK, replayed)
-        turn.change(suspects=bounded({**turn.state.suspects, pci: look}, MOST_GPUS))
+        check = (transition.state.time + SHARED_FAULT_SECONDS, replayed)
+        transition.change(suspects=bounded({**transition.state.suspects, pci: check}, MAX_GPUS))
 
 
-def check_suspects(turn: Transition) -> None:
+def check_suspects(transition: Transition) -> None:
     """Open a finding for each due GPU that had two faults which no other GPU shared."""
-    for pci, (due, replayed) in tuple(turn.state.suspects.items()):
-        if due > turn.state.time:
+    for pci, (due, replayed) in tuple(transition.state.suspects.items()):
+        if due > transition.state.time:
             continue
-        turn.change(suspects={k: v for k, v in turn.state.suspects.items() if k != pci})
-        elsewhere = [at for other, starts in turn.state.bursts.items() if other != pci for at in starts]
-        alone = [at for at in turn.state.bursts.get(pci, ()) if all(abs(at - other) > BURST for other in elsewhere)]
-        if len(alone) < 2 or turn.state.of(pci, "suspect") is not None:
+        transition.change(suspects={k: v for k, v in transition.state.suspects.items() if k != pci})
+        elsewhere = [at for other, starts in transition.state.bursts.items() if other != pci for at in starts]
+        unshared = [
+            at
+            for at in transition.state.bursts.get(pci, ())
+            if all(abs(at - other) > BURST_SECONDS for other in elsewhere)
+        ]
+        if len(unshared) < 2 or transition.state.of(pci, "suspect") is not None:
             continue
-        text = f"{len(alone)} application faults within a day on this GPU only: a canary must pass"
-        seen = finding(pci, "suspect", FaultClass.DRAIN_RESET, text, max(alone), replayed=replayed)
-        one, _ = observe(turn, seen)
-        owe_canary(turn, pci, 2)
-        certain(turn, one, text)
+        text = f"{len(unshared)} application faults within a day on this GPU only: a canary must pass"
+        observation = make_observation(pci, "suspect", FaultClass.DRAIN_RESET, text, max(unshared), replayed=replayed)
+        finding, _ = observe(transition, observation)
+        require_canary(transition, pci, 2)
+        settle_now(transition, finding, text)

@@ -20,20 +20,37 @@ from dataclasses import replace
 
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.events import GpuEffect, GpuEvent
-from infctl.domain.gpu.findings.app_rules import check_suspects, workers_changed
-from infctl.domain.gpu.findings.line_rules import device_event, line_seen
+from infctl.domain.gpu.findings.app_rules import check_suspects, on_workers_changed
+from infctl.domain.gpu.findings.line_rules import on_device_event, on_line
 from infctl.domain.gpu.findings.model import Finding, Source
-from infctl.domain.gpu.findings.sample_rules import answers, sample_taken
-from infctl.domain.gpu.findings.state import MOST_OPEN, Findings, MeaningOf, Transition, finding, observe, timestamp_or
-from infctl.domain.gpu.findings.verdict import alarm, certain, close, due, judge, owe_canary, run_canaries, was_reset
+from infctl.domain.gpu.findings.sample_rules import on_driver_responding, on_sample
+from infctl.domain.gpu.findings.state import (
+    MAX_OPEN,
+    Findings,
+    MeaningOf,
+    Transition,
+    make_observation,
+    observe,
+    timestamp_or,
+)
+from infctl.domain.gpu.findings.verdict import (
+    advance_pending,
+    await_verdict,
+    close,
+    judge,
+    on_gpu_reset,
+    require_canary,
+    run_canaries,
+    settle_now,
+)
 from infctl.domain.gpu.types import FaultClass, normal_pci
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
 HOUR = 3600.0
 DAY = 86400.0
-SWEEP = 60.0
-SOONEST = 0.01  # seconds: the shortest wake delay
-LONGEST_STEP = 1e8  # seconds that can pass between two steps
+SWEEP_INTERVAL_SECONDS = 60.0
+MIN_WAKE_SECONDS = 0.01  # seconds: the shortest wake delay
+MAX_STEP_SECONDS = 1e8  # seconds that can pass between two steps
 Step = tuple[Findings, tuple[GpuEffect, ...]]
 
 
@@ -47,13 +64,13 @@ def restore(
     needs_canary: dict[str, int] | None = None,
 ) -> Findings:
     """Rebuild the state from stored findings; call `begin` next. `period` is the sample interval in seconds."""
-    kept = sorted((f for f in findings if not f.closed_at), key=lambda f: f.fault_class.weight, reverse=True)
+    still_open = sorted((f for f in findings if not f.closed_at), key=lambda f: f.fault_class.weight, reverse=True)
     return Findings(
         node=node,
         boot_id=boot_id,
         period=period,
-        serial=max(serial, len(kept)),
-        open={f.id: f for f in kept[:MOST_OPEN]},
+        serial=max(serial, len(still_open)),
+        open={f.id: f for f in still_open[:MAX_OPEN]},
         needs_canary=dict(needs_canary or {}),
     )
 
@@ -64,139 +81,149 @@ def begin(state: Findings, now: float, at: float) -> Step:
     Findings from an earlier boot close, unsettled ones wait for the driver again, and those that hold a GPU are judged
     again. Application faults are not acted on twice.
     """
-    turn = Transition(_clocked(state, now), _unknown)
-    turn.change(offset=timestamp_or(at, 0.0) - turn.state.time)
-    for one in tuple(turn.state.open.values()):
-        if one.boot_id != state.boot_id:
-            close(turn, one, "the host rebooted")
-        elif not one.settled:
-            alarm(turn, one, one.fault_class, follow=one.driver_owned)
-        elif one.fault_class.holds:
-            judge(turn, one, "still open after a daemon restart")
-    turn.emit(ev.Ask())
-    return _ended(turn, woken=False)
+    transition = Transition(_advance_clock(state, now), _unknown_meaning)
+    transition.change(offset=timestamp_or(at, 0.0) - transition.state.time)
+    for finding in tuple(transition.state.open.values()):
+        if finding.boot_id != state.boot_id:
+            close(transition, finding, "the host rebooted")
+        elif not finding.settled:
+            await_verdict(transition, finding, finding.fault_class, follow=finding.driver_owned)
+        elif finding.fault_class.holds:
+            judge(transition, finding, "still open after a daemon restart")
+    transition.emit(ev.Ask())
+    return _finish_step(transition, woken=False)
 
 
 def step(state: Findings, event: GpuEvent, now: float, meaning_of: MeaningOf) -> Step:
     """Return the next state and its effects. An event that does not apply changes nothing."""
-    turn = Transition(_clocked(state, now), meaning_of)
+    transition = Transition(_advance_clock(state, now), meaning_of)
     match event:
         case ev.LineSeen():
-            line_seen(turn, event)
+            on_line(transition, event)
         case ev.SampleTaken(sample):
-            sample_taken(turn, sample)
+            on_sample(transition, sample)
         case ev.DeviceEvent():
-            device_event(turn, event)
+            on_device_event(transition, event)
         case ev.RecordsLost(count):
-            turn.change(records_lost=state.records_lost + max(0, count))
-            turn.emit(ev.Ask())
+            transition.change(records_lost=state.records_lost + max(0, count))
+            transition.emit(ev.Ask())
         case ev.ReaderChanged(up, why):
-            turn.change(reader_up=up)
-            turn.warn("kernel-log", "", "the kernel log is readable" if up else f"the kernel log cannot be read: {why}")
-            turn.emit(ev.Ask())
+            transition.change(reader_up=up)
+            transition.warn(
+                "kernel-log", "", "the kernel log is readable" if up else f"the kernel log cannot be read: {why}"
+            )
+            transition.emit(ev.Ask())
         case ev.MonitorChanged(True, _):
-            answers(turn, "NVML is available again")
+            on_driver_responding(transition, "NVML is available again")
         case ev.MonitorChanged(_, why):
-            turn.change(monitor_up=False)
-            turn.warn("monitor-down", "", f"NVML is unavailable: {why}")
+            transition.change(monitor_up=False)
+            transition.warn("monitor-down", "", f"NVML is unavailable: {why}")
         case ev.DriverSilent():
-            _silent(turn, event)
+            _on_driver_silent(transition, event)
         case ev.CanaryEnded():
-            _canary(turn, event)
+            _on_canary_ended(transition, event)
         case ev.GpuReset(pci, why):
-            was_reset(turn, _normal(pci), why)
+            on_gpu_reset(transition, _normalize_pci(pci), why)
         case ev.FindingCleared():
-            _cleared(turn, event)
+            _on_cleared(transition, event)
         case ev.WorkersChanged(workers):
-            workers_changed(turn, tuple(workers))
+            on_workers_changed(transition, tuple(workers))
         case ev.Ticked():
             pass
-    due(turn)
-    check_suspects(turn)
-    _sweep(turn)
-    return _ended(turn, woken=isinstance(event, ev.Ticked))
+    advance_pending(transition)
+    check_suspects(transition)
+    _sweep(transition)
+    return _finish_step(transition, woken=isinstance(event, ev.Ticked))
 
 
-def _unknown(line: object) -> XidMeaning:
+def _unknown_meaning(line: object) -> XidMeaning:
     return XidMeaning(-1, "", FaultClass.UNKNOWN, origin="unknown")
 
 
-def _clocked(state: Findings, now: float) -> Findings:
+def _advance_clock(state: Findings, now: float) -> Findings:
     """Advance the state's clock; a `now` that is earlier or not finite adds nothing."""
     if not math.isfinite(now):
         return state
-    passed = 0.0 if state.last_now is None else min(max(0.0, now - state.last_now), LONGEST_STEP)
-    return replace(state, time=state.time + passed, last_now=now)
+    elapsed = 0.0 if state.last_now is None else min(max(0.0, now - state.last_now), MAX_STEP_SECONDS)
+    return replace(state, time=state.time + elapsed, last_now=now)
 
 
-def _normal(pci: str) -> str:
+def _normalize_pci(pci: str) -> str:
     return normal_pci(pci) or pci
 
 
-def _silent(turn: Transition, event: ev.DriverSilent) -> None:
-    turn.change(silent=True)
+def _on_driver_silent(transition: Transition, event: ev.DriverSilent) -> None:
+    transition.change(silent=True)
     text = f"the driver did not respond within {event.seconds:.0f} s ({event.phase})"
     text += f", blocked in {event.stuck}" if event.stuck else ""
-    more = {"source": Source.NVML, "blocks_start": True}
-    observe(turn, finding("", "driver-silent", FaultClass.UNKNOWN, text, turn.state.epoch, **more))
+    fields = {"source": Source.NVML, "blocks_start": True}
+    observe(
+        transition, make_observation("", "driver-silent", FaultClass.UNKNOWN, text, transition.state.epoch, **fields)
+    )
 
 
-def _canary(turn: Transition, event: ev.CanaryEnded) -> None:
-    for pci in map(_normal, event.pcis):
+def _on_canary_ended(transition: Transition, event: ev.CanaryEnded) -> None:
+    for pci in map(_normalize_pci, event.pcis):
         if event.why:
-            seen = finding(pci, "canary", FaultClass.HW, event.why, turn.state.epoch, source=Source.CANARY)
-            one, new = observe(turn, seen)
-            owe_canary(turn, pci, event.level)
-            if new:
-                certain(turn, one, f"the level {event.level} canary failed: {event.why}")
+            observation = make_observation(
+                pci, "canary", FaultClass.HW, event.why, transition.state.epoch, source=Source.CANARY
+            )
+            finding, is_new = observe(transition, observation)
+            require_canary(transition, pci, event.level)
+            if is_new:
+                settle_now(transition, finding, f"the level {event.level} canary failed: {event.why}")
             continue
-        if event.level >= turn.state.needs_canary.get(pci, 0):
-            turn.change(needs_canary={k: v for k, v in turn.state.needs_canary.items() if k != pci})
-        suspect = turn.state.of(pci, "suspect")
+        if event.level >= transition.state.needs_canary.get(pci, 0):
+            transition.change(needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci})
+        suspect = transition.state.of(pci, "suspect")
         if suspect is not None and event.level >= 2 and event.tried:
-            turn.change(bursts={k: v for k, v in turn.state.bursts.items() if k != pci})
-            close(turn, suspect, f"the level {event.level} canary passed")
-            turn.change(needs_canary={k: v for k, v in turn.state.needs_canary.items() if k != pci or v > event.level})
+            transition.change(bursts={k: v for k, v in transition.state.bursts.items() if k != pci})
+            close(transition, suspect, f"the level {event.level} canary passed")
+            transition.change(
+                needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci or v > event.level}
+            )
 
 
-def _cleared(turn: Transition, event: ev.FindingCleared) -> None:
-    pci = _normal(event.pci)
-    ours = [f for f in turn.state.open.values() if f.id == event.finding or (not event.finding and f.pci == pci)]
-    for one in ours:
-        close(turn, one, f"cleared by {event.actor}: {event.reason}")
-    if not ours and not event.finding:
+def _on_cleared(transition: Transition, event: ev.FindingCleared) -> None:
+    pci = _normalize_pci(event.pci)
+    cleared = [
+        f for f in transition.state.open.values() if f.id == event.finding or (not event.finding and f.pci == pci)
+    ]
+    for finding in cleared:
+        close(transition, finding, f"cleared by {event.actor}: {event.reason}")
+    if not cleared and not event.finding:
         # only the pending canary holds it
-        turn.change(needs_canary={k: v for k, v in turn.state.needs_canary.items() if k != pci})
+        transition.change(needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci})
 
 
-def _sweep(turn: Transition) -> None:
+def _sweep(transition: Transition) -> None:
     """Expire informational findings after an hour without a repeat, and application faults after a day."""
-    state = turn.state
-    if state.time - state.swept_at < SWEEP:
+    state = transition.state
+    if state.time - state.swept_at < SWEEP_INTERVAL_SECONDS:
         return
-    turn.change(swept_at=state.time)
-    for one in tuple(state.open.values()):
-        lasting = {FaultClass.INFO: HOUR, FaultClass.IGNORE: HOUR, FaultClass.APP: DAY}.get(one.fault_class)
-        still = (one.pci, one.key) in turn.state.bad or one.blocks_start
-        if lasting is None or still or not one.settled or state.epoch - one.last_at < lasting:
+    transition.change(swept_at=state.time)
+    for finding in tuple(state.open.values()):
+        lifetime = {FaultClass.INFO: HOUR, FaultClass.IGNORE: HOUR, FaultClass.APP: DAY}.get(finding.fault_class)
+        still_applies = (finding.pci, finding.key) in transition.state.bad or finding.blocks_start
+        if lifetime is None or still_applies or not finding.settled or state.epoch - finding.last_at < lifetime:
             continue
-        words = "an hour" if lasting == HOUR else "a day"
-        close(turn, one, f"not seen again for {words}")
+        duration = "an hour" if lifetime == HOUR else "a day"
+        close(transition, finding, f"not seen again for {duration}")
 
 
-def _ended(turn: Transition, woken: bool) -> Step:
+def _finish_step(transition: Transition, woken: bool) -> Step:
     """Finish a step: add due canaries, merge the `Ask`s, update the `Wake`, and order the effects by urgency."""
-    run_canaries(turn)
-    state = turn.state
+    run_canaries(transition)
+    state = transition.state
     times = [w.due for w in state.pending.values()] + [at for w in state.pending.values() for at in w.asks]
     times += [at for at, _ in state.suspects.values()]
     wake_at = min(times, default=None)
-    asks = [e for e in turn.effects if isinstance(e, ev.Ask)]
-    rest = [e for e in turn.effects if not isinstance(e, ev.Ask | ev.StopRouting)]
-    first: list[GpuEffect] = [e for e in turn.effects if isinstance(e, ev.StopRouting)]
+    asks = [e for e in transition.effects if isinstance(e, ev.Ask)]
+    rest = [e for e in transition.effects if not isinstance(e, ev.Ask | ev.StopRouting)]
+    urgent: list[GpuEffect] = [e for e in transition.effects if isinstance(e, ev.StopRouting)]
     if asks:
-        everyone = any(not ask.pcis for ask in asks)
-        first.append(ev.Ask(() if everyone else tuple(sorted({pci for ask in asks for pci in ask.pcis}))))
+        asks_all = any(not ask.pcis for ask in asks)
+        urgent.append(ev.Ask(() if asks_all else tuple(sorted({pci for ask in asks for pci in ask.pcis}))))
     if wake_at is not None and (woken or wake_at != state.wake_at):
-        rest.append(ev.Wake(max(SOONEST, wake_at - state.time)))
-    return replace(state, wake_at=wake_at), (*first, *rest)
+        rest.append(ev.Wake(max(MIN_WAKE_SECONDS, wake_at - state.time)))
+    return replace(state, wake_at=wake_at), (*urgent, *rest)

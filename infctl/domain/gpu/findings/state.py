@@ -19,16 +19,16 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.domain.ids import base32
 
-MOST_OPEN = 512
-MOST_CLOSED = 256
-MOST_COUNTERS = 4096
-MOST_PIDS = 32
-MOST_NAMES = 256
-MOST_GPUS = 256
-LONGEST = 1024  # characters kept of a line
-OTHERS = ("", -1)  # the overflow key of the counters
-LATEST = 1e11  # epoch seconds; later values are invalid
-BESIDE = 60.0  # seconds between a fault and its follow-ups
+MAX_OPEN = 512
+MAX_CLOSED = 256
+MAX_COUNTERS = 4096
+MAX_PIDS = 32
+MAX_NAMES = 256
+MAX_GPUS = 256
+MAX_TEXT_LENGTH = 1024  # characters kept of a line
+OVERFLOW_KEY = ("", -1)  # the overflow key of the counters
+MAX_TIMESTAMP = 1e11  # epoch seconds; later values are invalid
+FOLLOW_UP_SECONDS = 60.0  # seconds between a fault and its follow-ups
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -59,9 +59,9 @@ class Findings:
     """`offset` is epoch time minus `time`. By PCI address: `gpus` (latest sample), `seen` (last response, epoch),
     `bursts` (application fault times) and `needs_canary` (the level that must pass).
 
-    By (pci, check): `bad` (since when, and the value) and `good` (consecutive good samples). `told`: processes and GPUs
-    already judged for an application fault. `strangers`: unknown pids of such faults. `settled_at`: when a finding was
-    judged, and its catalogue class. `unresolved`: events whose UUID is not known yet.
+    By (pci, check): `bad` (since when, and the value) and `good` (consecutive good samples). `judged`: processes and
+    GPUs already judged for an application fault. `strangers`: unknown pids of such faults. `settled_at`: when a finding
+    was judged, and its catalogue class. `unresolved`: events whose UUID is not known yet.
     """
 
     node: str
@@ -84,7 +84,7 @@ class Findings:
     bad: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
     good: dict[tuple[str, str], int] = field(default_factory=dict)
     workers: tuple[tuple[str, int, str], ...] = ()
-    told: dict[str, float] = field(default_factory=dict)
+    judged: dict[str, float] = field(default_factory=dict)
     strangers: dict[int, tuple[str, float]] = field(default_factory=dict)
     bursts: dict[str, tuple[float, ...]] = field(default_factory=dict)
     suspects: dict[str, tuple[float, bool]] = field(default_factory=dict)
@@ -133,7 +133,7 @@ class Transition:
         name = f"{kind} {pci}"
         if self.state.warned.get(name) == message:
             return
-        self.change(warned=bounded({**self.state.warned, name: message}, MOST_NAMES))
+        self.change(warned=bounded({**self.state.warned, name: message}, MAX_NAMES))
         self.emit(ev.Warn(kind, pci, message))
 
     def unwarn(self, kind: str, pci: str = "") -> None:
@@ -142,116 +142,116 @@ class Transition:
             self.change(warned={k: v for k, v in self.state.warned.items() if k != name})
 
 
-def bounded(table: dict[K, V], most: int) -> dict[K, V]:
+def bounded(table: dict[K, V], limit: int) -> dict[K, V]:
     """Drop the oldest entries of `table` in place; pass a copy."""
-    while len(table) > most:
+    while len(table) > limit:
         del table[next(iter(table))]
     return table
 
 
 def timestamp_or(at: float, otherwise: float) -> float:
     """Return `at` if it is a plausible timestamp, else `otherwise`."""
-    if math.isfinite(at) and 0.0 <= at < LATEST:
+    if math.isfinite(at) and 0.0 <= at < MAX_TIMESTAMP:
         return at
-    return min(max(otherwise, 0.0), LATEST)
+    return min(max(otherwise, 0.0), MAX_TIMESTAMP)
 
 
-def heavier(one: FaultClass, other: FaultClass) -> FaultClass:
-    return one if one.weight >= other.weight else other
+def more_severe(first: FaultClass, second: FaultClass) -> FaultClass:
+    return first if first.weight >= second.weight else second
 
 
-def observe(turn: Transition, seen: Finding, *, pid: int | None = None) -> tuple[Finding, bool]:
-    """Merge `seen` into the open finding with its GPU and key, or open one; return it and whether it is new.
+def observe(transition: Transition, observation: Finding, *, pid: int | None = None) -> tuple[Finding, bool]:
+    """Merge `observation` into the open finding with its GPU and key, or open one; return it and whether it is new.
 
     Emits `Worsened` if the class rises. If the table is full, the finding may be returned without being stored.
     """
-    at = timestamp_or(seen.first_at, turn.state.epoch)
+    at = timestamp_or(observation.first_at, transition.state.epoch)
     pids = (pid,) if pid is not None else ()
-    evidence = seen.evidence[:LONGEST]
-    before = turn.state.of(seen.pci, seen.key)
+    evidence = observation.evidence[:MAX_TEXT_LENGTH]
+    before = transition.state.of(observation.pci, observation.key)
     if before is None:
-        made = replace(
-            seen,
-            id=_name(turn, at),
+        finding = replace(
+            observation,
+            id=_make_id(transition, at),
             evidence=evidence,
             first_at=at,
             last_at=at,
-            boot_id=turn.state.boot_id,
-            count=max(1, seen.count),
+            boot_id=transition.state.boot_id,
+            count=max(1, observation.count),
             pids=pids,
         )
-        return made, _open(turn, made)
+        return finding, _open(transition, finding)
     merged = replace(
         before,
-        fault_class=heavier(before.fault_class, seen.fault_class),
+        fault_class=more_severe(before.fault_class, observation.fault_class),
         last_at=max(before.last_at, at),
-        count=before.count + max(1, seen.count),
-        pids=before.pids if set(pids) <= set(before.pids) else (*before.pids, *pids)[-MOST_PIDS:],
+        count=before.count + max(1, observation.count),
+        pids=before.pids if set(pids) <= set(before.pids) else (*before.pids, *pids)[-MAX_PIDS:],
         latest=evidence if evidence != before.evidence else before.latest,
-        cause=before.cause or seen.cause,
-        caused_by=before.caused_by if before.caused_by is not None else seen.caused_by,
-        replayed=before.replayed and seen.replayed,
-        lost=before.lost or seen.lost,
-        blocks_start=before.blocks_start or seen.blocks_start,
+        cause=before.cause or observation.cause,
+        caused_by=before.caused_by if before.caused_by is not None else observation.caused_by,
+        replayed=before.replayed and observation.replayed,
+        lost=before.lost or observation.lost,
+        blocks_start=before.blocks_start or observation.blocks_start,
     )
-    turn.put(merged)
+    transition.put(merged)
     if merged.fault_class is not before.fault_class:
-        turn.emit(ev.Worsened(merged.id, before.fault_class))
+        transition.emit(ev.Worsened(merged.id, before.fault_class))
     return merged, False
 
 
-def finding(pci: str, key: str, fault_class: FaultClass, evidence: str, at: float, **more: Any) -> Finding:
+def make_observation(pci: str, key: str, fault_class: FaultClass, evidence: str, at: float, **fields: Any) -> Finding:
     """Build an observation for `observe`."""
-    source = more.pop("source", Source.KERNEL_LOG)
-    return Finding("", pci, key, fault_class, source, evidence, at, at, "", **more)
+    source = fields.pop("source", Source.KERNEL_LOG)
+    return Finding("", pci, key, fault_class, source, evidence, at, at, "", **fields)
 
 
-def count(turn: Transition, pci: str, number: int, times: int) -> None:
-    counters = dict(turn.state.counters)
+def count_xid(transition: Transition, pci: str, number: int, times: int) -> None:
+    counters = dict(transition.state.counters)
     name = (pci, number)
-    if name not in counters and len(counters) >= MOST_COUNTERS - 1:
-        name = OTHERS
+    if name not in counters and len(counters) >= MAX_COUNTERS - 1:
+        name = OVERFLOW_KEY
     counters[name] = counters.get(name, 0) + max(1, times)
-    turn.change(counters=counters)
+    transition.change(counters=counters)
 
 
-def shelve(turn: Transition, gone: Finding, why: str) -> Finding:
+def move_to_closed(transition: Transition, finding: Finding, why: str) -> Finding:
     """Move a finding to the closed ones and drop its bookkeeping."""
-    state = turn.state
-    done = replace(gone, closed_at=state.epoch, closed_why=why[:LONGEST], settled=True)
-    turn.change(
-        open={k: v for k, v in state.open.items() if k != gone.id},
-        pending={k: v for k, v in state.pending.items() if k != gone.id},
-        settled_at={k: v for k, v in state.settled_at.items() if k != gone.id},
-        unresolved=tuple(e for e in state.unresolved if gone.pci or f"xid-{e.xid}" != gone.key),
-        closed=(*state.closed, done)[-MOST_CLOSED:],
+    state = transition.state
+    closed = replace(finding, closed_at=state.epoch, closed_why=why[:MAX_TEXT_LENGTH], settled=True)
+    transition.change(
+        open={k: v for k, v in state.open.items() if k != finding.id},
+        pending={k: v for k, v in state.pending.items() if k != finding.id},
+        settled_at={k: v for k, v in state.settled_at.items() if k != finding.id},
+        unresolved=tuple(e for e in state.unresolved if finding.pci or f"xid-{e.xid}" != finding.key),
+        closed=(*state.closed, closed)[-MAX_CLOSED:],
     )
-    turn.emit(ev.Closed(gone.id, why[:LONGEST]))
-    return done
+    transition.emit(ev.Closed(finding.id, why[:MAX_TEXT_LENGTH]))
+    return closed
 
 
-def _name(turn: Transition, at: float) -> str:
+def _make_id(transition: Transition, at: float) -> str:
     """Make a finding id that sorts by time; the serial breaks ties."""
-    turn.change(serial=turn.state.serial + 1)
-    return f"gpu-{base32(int(at * 1000).to_bytes(8, 'big')[2:], 10)}-{turn.state.serial}"
+    transition.change(serial=transition.state.serial + 1)
+    return f"gpu-{base32(int(at * 1000).to_bytes(8, 'big')[2:], 10)}-{transition.state.serial}"
 
 
-def _open(turn: Transition, made: Finding) -> bool:
-    state = turn.state
-    if len(state.open) >= MOST_OPEN:
-        light = [f for f in (*state.open.values(), made) if not _heavy(f)]
-        if not light:
-            turn.warn("too-many-findings", "", f"{MOST_OPEN} severe findings are open: {made.key} is dropped")
+def _open(transition: Transition, finding: Finding) -> bool:
+    state = transition.state
+    if len(state.open) >= MAX_OPEN:
+        minor = [f for f in (*state.open.values(), finding) if not _is_severe(f)]
+        if not minor:
+            transition.warn("too-many-findings", "", f"{MAX_OPEN} severe findings are open: {finding.key} is dropped")
             return False
-        gone = min(light, key=lambda f: (f.fault_class.weight, f.last_at))
-        if gone is made:
-            turn.warn("too-many-findings", "", f"{MOST_OPEN} findings are open: minor ones are dropped")
+        evicted = min(minor, key=lambda f: (f.fault_class.weight, f.last_at))
+        if evicted is finding:
+            transition.warn("too-many-findings", "", f"{MAX_OPEN} findings are open: minor ones are dropped")
             return False
-        shelve(turn, gone, f"more than {MOST_OPEN} findings are open")
-    turn.put(made)
-    turn.emit(ev.Opened(made.id, made.replayed))
+        move_to_closed(transition, evicted, f"more than {MAX_OPEN} findings are open")
+    transition.put(finding)
+    transition.emit(ev.Opened(finding.id, finding.replayed))
     return True
 
 
-def _heavy(one: Finding) -> bool:
-    return one.fault_class.holds or one.blocks_start or not one.settled
+def _is_severe(finding: Finding) -> bool:
+    return finding.fault_class.holds or finding.blocks_start or not finding.settled

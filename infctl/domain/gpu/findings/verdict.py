@@ -13,259 +13,279 @@ from dataclasses import replace
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.findings.state import (
-    BESIDE,
-    MOST_GPUS,
+    FOLLOW_UP_SECONDS,
+    MAX_GPUS,
     Pending,
     Transition,
     bounded,
-    finding,
-    heavier,
+    make_observation,
+    more_severe,
+    move_to_closed,
     observe,
-    shelve,
 )
 from infctl.domain.gpu.types import FaultClass, class_of_action
 
-WAIT, ASKS = 1.8, (0.5, 1.4)  # seconds after the fault, so that the verdict is in within two
-QUIET = 30.0  # seconds before a finding that proved minor may stop routing again
-LATE = 0.4  # a "none" read sooner than this after the fault is ignored
-NEAR = 10.0  # seconds between Xid 48 and the 94 or 95 that classifies it
+VERDICT_WAIT_SECONDS, QUERY_DELAYS = 1.8, (0.5, 1.4)  # seconds after the fault, so that the verdict is in within two
+QUIET_SECONDS = 30.0  # seconds before a finding that proved minor may stop routing again
+MIN_VERDICT_DELAY = 0.4  # a "none" read sooner than this after the fault is ignored
+CONTAINMENT_SECONDS = 10.0  # seconds between Xid 48 and the 94 or 95 that classifies it
 _NVLINK = {f"xid-{number}" for number in (74, 137, *range(144, 151))}
 
 
-def places(turn: Transition, one: Finding) -> tuple[str, ...]:
+def affected_gpus(transition: Transition, finding: Finding) -> tuple[str, ...]:
     """Return the GPUs that a finding affects."""
-    return (one.pci,) if one.pci else turn.state.pcis()
+    return (finding.pci,) if finding.pci else transition.state.pcis()
 
 
-def needs_verdict(turn: Transition, pci: str, key: str, table: FaultClass) -> bool:
+def needs_verdict(transition: Transition, pci: str, key: str, catalogue_class: FaultClass) -> bool:
     """Check whether a line of this class needs a new verdict or repeats a settled one."""
-    state = turn.state
+    state = transition.state
     before = state.of(pci, key)
     if before is None or before.id in state.pending:
         return True
-    at, judged = state.settled_at.get(before.id, (-QUIET, FaultClass.IGNORE))
-    if before.fault_class.weight >= table.weight:
+    at, judged = state.settled_at.get(before.id, (-QUIET_SECONDS, FaultClass.IGNORE))
+    if before.fault_class.weight >= catalogue_class.weight:
         return False
-    return table.weight > judged.weight or (state.time - at >= QUIET and not before.fault_class.holds)
+    return catalogue_class.weight > judged.weight or (state.time - at >= QUIET_SECONDS and not before.fault_class.holds)
 
 
-def alarm(
-    turn: Transition, one: Finding, table: FaultClass, *, follow: bool, floor: FaultClass = FaultClass.IGNORE
+def await_verdict(
+    transition: Transition,
+    finding: Finding,
+    catalogue_class: FaultClass,
+    *,
+    follow: bool,
+    floor: FaultClass = FaultClass.IGNORE,
 ) -> None:
     """Stop routing and wait for the driver; call only if `needs_verdict`. `floor` is the class before this line."""
-    state = turn.state
-    if one.id not in state.open:
+    state = transition.state
+    if finding.id not in state.open:
         return
-    waiting = state.pending.get(one.id)
+    waiting = state.pending.get(finding.id)
     if waiting is not None:
-        heavy = heavier(waiting.table, table)
-        follows = waiting.follow if heavy is waiting.table else follow
-        waits = replace(waiting, table=heavy, follow=follows, stopped=waiting.stopped or not one.replayed)
+        worst_class = more_severe(waiting.table, catalogue_class)
+        follows = waiting.follow if worst_class is waiting.table else follow
+        pending = replace(waiting, table=worst_class, follow=follows, stopped=waiting.stopped or not finding.replayed)
     else:
-        waits = Pending(
-            one.id,
-            table,
+        pending = Pending(
+            finding.id,
+            catalogue_class,
             follow,
             since=state.time,
-            due=state.time + WAIT,
-            asks=tuple(state.time + after for after in ASKS),
-            stopped=not one.replayed,
+            due=state.time + VERDICT_WAIT_SECONDS,
+            asks=tuple(state.time + after for after in QUERY_DELAYS),
+            stopped=not finding.replayed,
             floor=floor if floor.holds else FaultClass.IGNORE,
         )
-        turn.put(replace(one, settled=False))
-        turn.emit(ev.Ask(() if one.replayed or not one.pci else (one.pci,)))
-    turn.change(pending={**turn.state.pending, one.id: waits})
-    if waits.stopped and not (waiting is not None and waiting.stopped):
-        for pci in places(turn, one):
-            turn.emit(ev.StopRouting(pci, one.id, one.latest or one.evidence))
+        transition.put(replace(finding, settled=False))
+        transition.emit(ev.Ask(() if finding.replayed or not finding.pci else (finding.pci,)))
+    transition.change(pending={**transition.state.pending, finding.id: pending})
+    if pending.stopped and not (waiting is not None and waiting.stopped):
+        for pci in affected_gpus(transition, finding):
+            transition.emit(ev.StopRouting(pci, finding.id, finding.latest or finding.evidence))
 
 
-def judge(turn: Transition, one: Finding, why: str, pids: tuple[int, ...] = ()) -> None:
+def judge(transition: Transition, finding: Finding, why: str, pids: tuple[int, ...] = ()) -> None:
     """Emit the verdict of a settled finding for each of its GPUs."""
-    for pci in places(turn, one):
-        turn.emit(ev.Judge(pci, one.id, one.fault_class, why, pids, one.lost))
+    for pci in affected_gpus(transition, finding):
+        transition.emit(ev.Judge(pci, finding.id, finding.fault_class, why, pids, finding.lost))
 
 
-def certain(turn: Transition, one: Finding, why: str) -> None:
+def settle_now(transition: Transition, finding: Finding, why: str) -> None:
     """Settle a finding without waiting: the driver has already reported, or cannot."""
-    state = turn.state
-    known = turn.state.open.get(one.id)
-    if known is None:
-        judge(turn, one, why)
+    state = transition.state
+    stored = transition.state.open.get(finding.id)
+    if stored is None:
+        judge(transition, finding, why)
         return
-    settled = replace(known, settled=True)
-    turn.put(settled)
-    turn.change(
-        pending={k: v for k, v in state.pending.items() if k != one.id},
-        settled_at={**state.settled_at, one.id: (state.time, one.fault_class)},
+    settled = replace(stored, settled=True)
+    transition.put(settled)
+    transition.change(
+        pending={k: v for k, v in state.pending.items() if k != finding.id},
+        settled_at={**state.settled_at, finding.id: (state.time, finding.fault_class)},
     )
     if settled.fault_class.holds:
-        judge(turn, settled, why)
+        judge(transition, settled, why)
 
 
-def settle(turn: Transition, waiting: Pending, verdict: FaultClass | None, why: str) -> None:
+def settle(transition: Transition, waiting: Pending, verdict: FaultClass | None, why: str) -> None:
     """Settle a pending finding. `verdict` is None if the driver requested nothing or did not respond."""
-    state = turn.state
-    one = state.open.get(waiting.finding)
-    turn.change(
+    state = transition.state
+    finding = state.open.get(waiting.finding)
+    transition.change(
         pending={k: v for k, v in state.pending.items() if k != waiting.finding},
         settled_at={**state.settled_at, waiting.finding: (state.time, waiting.table)},
     )
-    if one is None:
+    if finding is None:
         return
-    told = verdict is not None and verdict.weight > FaultClass.INFO.weight
-    if verdict is not None and told:
-        made = heavier(verdict, FaultClass.HW) if waiting.table is FaultClass.HW else verdict
+    has_action = verdict is not None and verdict.weight > FaultClass.INFO.weight
+    if verdict is not None and has_action:
+        fault_class = more_severe(verdict, FaultClass.HW) if waiting.table is FaultClass.HW else verdict
     else:
-        made = _beside(turn, one) or waiting.table
+        fault_class = _classify_double_bit_error(transition, finding) or waiting.table
         if waiting.none and waiting.follow:
-            made = FaultClass.APP if made is FaultClass.APP else FaultClass.INFO
-    made = heavier(made, waiting.floor)
-    owned = one.driver_owned or waiting.follow or told
+            fault_class = FaultClass.APP if fault_class is FaultClass.APP else FaultClass.INFO
+    fault_class = more_severe(fault_class, waiting.floor)
+    owned = finding.driver_owned or waiting.follow or has_action
     settled = replace(
-        one, fault_class=made, settled=True, driver_owned=owned and not one.lost, lost=one.lost and made.kills
+        finding,
+        fault_class=fault_class,
+        settled=True,
+        driver_owned=owned and not finding.lost,
+        lost=finding.lost and fault_class.kills,
     )
-    turn.put(settled)
-    if made.weight > one.fault_class.weight:
-        turn.emit(ev.Worsened(one.id, one.fault_class))
-    if made.holds:
-        judge(turn, settled, why)
+    transition.put(settled)
+    if fault_class.weight > finding.fault_class.weight:
+        transition.emit(ev.Worsened(finding.id, finding.fault_class))
+    if fault_class.holds:
+        judge(transition, settled, why)
     elif waiting.stopped:
-        _let_go(turn, settled, why)
+        _release_gpus(transition, settled, why)
 
 
-def _let_go(turn: Transition, one: Finding, why: str) -> None:
+def _release_gpus(transition: Transition, finding: Finding, why: str) -> None:
     """Release the GPUs unless another finding holds them; restart the named process for an `app` fault."""
-    state = turn.state
-    guilty = {pid for _, pid, _ in state.workers} & set(one.pids)
-    pids = tuple(sorted(pid for pid in guilty if f"pid {pid}" not in state.told))
-    if one.fault_class is FaultClass.APP and pids:
-        turn.change(told={**state.told, **{f"pid {pid}": state.time for pid in pids}})
-        judge(turn, one, why, pids)
+    state = transition.state
+    guilty = {pid for _, pid, _ in state.workers} & set(finding.pids)
+    pids = tuple(sorted(pid for pid in guilty if f"pid {pid}" not in state.judged))
+    if finding.fault_class is FaultClass.APP and pids:
+        transition.change(judged={**state.judged, **{f"pid {pid}": state.time for pid in pids}})
+        judge(transition, finding, why, pids)
         return
-    for pci in places(turn, one):
+    for pci in affected_gpus(transition, finding):
         worst = max(
             (f for f in state.open.values() if f.pci in ("", pci) and f.settled and f.fault_class.holds),
             key=lambda f: f.fault_class.weight,
             default=None,
         )
-        held, lost = (worst.fault_class, worst.lost) if worst else (FaultClass.INFO, False)
-        turn.emit(ev.Judge(pci, one.id, held, why, (), lost))
+        fault_class, lost = (worst.fault_class, worst.lost) if worst else (FaultClass.INFO, False)
+        transition.emit(ev.Judge(pci, finding.id, fault_class, why, (), lost))
 
 
-def _beside(turn: Transition, one: Finding) -> FaultClass | None:
+def _classify_double_bit_error(transition: Transition, finding: Finding) -> FaultClass | None:
     """Classify a double-bit error by the contained (94) or uncontained (95) error next to it."""
-    if one.key != "xid-48":
+    if finding.key != "xid-48":
         return None
-    for key, made in (("xid-95", FaultClass.RESET), ("xid-94", FaultClass.APP)):
-        other = turn.state.of(one.pci, key)
-        if other is not None and min(abs(other.last_at - one.last_at), abs(other.first_at - one.last_at)) <= NEAR:
-            return made
+    for key, fault_class in (("xid-95", FaultClass.RESET), ("xid-94", FaultClass.APP)):
+        other = transition.state.of(finding.pci, key)
+        if (
+            other is not None
+            and min(abs(other.last_at - finding.last_at), abs(other.first_at - finding.last_at)) <= CONTAINMENT_SECONDS
+        ):
+            return fault_class
     return None
 
 
-def due(turn: Transition) -> None:
+def advance_pending(transition: Transition) -> None:
     """Query the driver again, and settle findings whose deadline has passed."""
-    for waiting in tuple(turn.state.pending.values()):
-        state = turn.state
-        one = state.open.get(waiting.finding)
+    for waiting in tuple(transition.state.pending.values()):
+        state = transition.state
+        finding = state.open.get(waiting.finding)
         if waiting.due <= state.time and waiting.asks and waiting.follow and not waiting.none:
             # this process was paused and never queried, so the driver has not timed out
-            more = replace(waiting, asks=(), due=state.time + WAIT - ASKS[0])
-            turn.change(pending={**state.pending, waiting.finding: more})
-            turn.emit(ev.Ask((one.pci,) if one is not None and one.pci else ()))
+            extended = replace(waiting, asks=(), due=state.time + VERDICT_WAIT_SECONDS - QUERY_DELAYS[0])
+            transition.change(pending={**state.pending, waiting.finding: extended})
+            transition.emit(ev.Ask((finding.pci,) if finding is not None and finding.pci else ()))
         elif waiting.due <= state.time:
-            said = "the driver requests no action" if waiting.none else "the driver did not respond in time"
-            said += "" if waiting.none and waiting.follow else ": the catalogue's class applies"
-            settle(turn, waiting, None, said)
+            reason = "the driver requests no action" if waiting.none else "the driver did not respond in time"
+            reason += "" if waiting.none and waiting.follow else ": the catalogue's class applies"
+            settle(transition, waiting, None, reason)
         elif waiting.asks and waiting.asks[0] <= state.time:
             later = tuple(at for at in waiting.asks if at > state.time)
-            turn.change(pending={**state.pending, waiting.finding: replace(waiting, asks=later)})
-            turn.emit(ev.Ask((one.pci,) if one is not None and one.pci else ()))
+            transition.change(pending={**state.pending, waiting.finding: replace(waiting, asks=later)})
+            transition.emit(ev.Ask((finding.pci,) if finding is not None and finding.pci else ()))
 
 
-def record_no_action(turn: Transition, pci: str, began: float) -> None:
+def record_no_action(transition: Transition, pci: str, began: float) -> None:
     """Record that the driver requested no action in a read that started at `began`."""
     pending = {
         name: replace(waiting, none=True)
-        if _concerns(turn, waiting, pci) and began - waiting.since >= LATE
+        if _concerns(transition, waiting, pci) and began - waiting.since >= MIN_VERDICT_DELAY
         else waiting
-        for name, waiting in turn.state.pending.items()
+        for name, waiting in transition.state.pending.items()
     }
-    if pending != turn.state.pending:
-        turn.change(pending=pending)
+    if pending != transition.state.pending:
+        transition.change(pending=pending)
 
 
 def record_action(
-    turn: Transition, pci: str, action: int, at: float, text: str, source: Source, replayed: bool
+    transition: Transition, pci: str, action: int, at: float, text: str, source: Source, replayed: bool
 ) -> None:
     """Record a recovery action other than "none": settle the pending findings and keep one open for it."""
     verdict = class_of_action(action)
     why = f"the driver requests recovery action {action}"
-    for waiting in tuple(turn.state.pending.values()):
-        if _concerns(turn, waiting, pci) and not replayed:
-            settle(turn, waiting, verdict, why)
-    near = [f for f in turn.state.open.values() if f.pci == pci and abs(f.last_at - at) <= BESIDE and not f.lost]
-    for one in near:
-        told = one.settled and one.key != "recovery-action" and one.source is Source.KERNEL_LOG
-        if told and one.fault_class.holds and one.fault_class.weight >= verdict.weight:
-            turn.put(replace(one, driver_owned=True))
+    for waiting in tuple(transition.state.pending.values()):
+        if _concerns(transition, waiting, pci) and not replayed:
+            settle(transition, waiting, verdict, why)
+    near = [
+        f
+        for f in transition.state.open.values()
+        if f.pci == pci and abs(f.last_at - at) <= FOLLOW_UP_SECONDS and not f.lost
+    ]
+    for finding in near:
+        is_from_log = finding.settled and finding.key != "recovery-action" and finding.source is Source.KERNEL_LOG
+        if is_from_log and finding.fault_class.holds and finding.fault_class.weight >= verdict.weight:
+            transition.put(replace(finding, driver_owned=True))
             return
-    before = turn.state.of(pci, "recovery-action")
-    heavy = [f for f in turn.state.open.values() if f.pci == pci and f.fault_class.holds]
-    cause = max(heavy, key=lambda f: f.last_at).id if heavy and before is None else ""
-    seen = finding(
+    before = transition.state.of(pci, "recovery-action")
+    holding = [f for f in transition.state.open.values() if f.pci == pci and f.fault_class.holds]
+    cause = max(holding, key=lambda f: f.last_at).id if holding and before is None else ""
+    observation = make_observation(
         pci, "recovery-action", verdict, text, at, source=source, driver_owned=True, replayed=replayed, cause=cause
     )
-    one, new = observe(turn, seen)
+    finding, is_new = observe(transition, observation)
     if replayed and verdict.holds:
-        if new or (before is not None and not before.settled):
-            alarm(turn, one, verdict, follow=True)
+        if is_new or (before is not None and not before.settled):
+            await_verdict(transition, finding, verdict, follow=True)
     elif before is None or before.fault_class.weight < verdict.weight or not before.settled:
-        certain(turn, one, why)
+        settle_now(transition, finding, why)
 
 
-def _concerns(turn: Transition, waiting: Pending, pci: str) -> bool:
-    one = turn.state.open.get(waiting.finding)
-    return one is not None and one.pci == pci
+def _concerns(transition: Transition, waiting: Pending, pci: str) -> bool:
+    finding = transition.state.open.get(waiting.finding)
+    return finding is not None and finding.pci == pci
 
 
-def close(turn: Transition, one: Finding, why: str) -> None:
+def close(transition: Transition, finding: Finding, why: str) -> None:
     """Close a finding: resume routing if it was stopped, and require a canary if it held a GPU."""
-    waiting = turn.state.pending.get(one.id)
-    done = shelve(turn, one, why)
+    waiting = transition.state.pending.get(finding.id)
+    closed = move_to_closed(transition, finding, why)
     if waiting is not None and waiting.stopped:
-        _let_go(turn, replace(done, fault_class=FaultClass.INFO, lost=False), why)
-    if one.fault_class.holds and one.settled:
-        level = 3 if one.key in _NVLINK or one.key.startswith("sxid-") else 2
-        for pci in places(turn, one):
-            owe_canary(turn, pci, level)
+        _release_gpus(transition, replace(closed, fault_class=FaultClass.INFO, lost=False), why)
+    if finding.fault_class.holds and finding.settled:
+        level = 3 if finding.key in _NVLINK or finding.key.startswith("sxid-") else 2
+        for pci in affected_gpus(transition, finding):
+            require_canary(transition, pci, level)
 
 
-def was_reset(turn: Transition, pci: str, why: str, cured: Callable[[Finding], bool] = lambda _: True) -> None:
+def on_gpu_reset(transition: Transition, pci: str, why: str, cured: Callable[[Finding], bool] = lambda _: True) -> None:
     """Close the findings that a reset `cured`; conditions that persist will be detected again."""
-    turn.change(bad={k: v for k, v in turn.state.bad.items() if k[0] != pci})
-    turn.change(bursts={k: v for k, v in turn.state.bursts.items() if k != pci})
-    for one in tuple(turn.state.open.values()):
-        if pci and one.pci == pci and cured(one):
-            close(turn, one, f"the GPU was reset: {why}" if why else "the GPU was reset")
+    transition.change(bad={k: v for k, v in transition.state.bad.items() if k[0] != pci})
+    transition.change(bursts={k: v for k, v in transition.state.bursts.items() if k != pci})
+    for finding in tuple(transition.state.open.values()):
+        if pci and finding.pci == pci and cured(finding):
+            close(transition, finding, f"the GPU was reset: {why}" if why else "the GPU was reset")
 
 
-def owe_canary(turn: Transition, pci: str, level: int) -> None:
-    needed = max(level, turn.state.needs_canary.get(pci, 0))
-    turn.change(needs_canary=bounded({**turn.state.needs_canary, pci: needed}, MOST_GPUS))
+def require_canary(transition: Transition, pci: str, level: int) -> None:
+    needed = max(level, transition.state.needs_canary.get(pci, 0))
+    transition.change(needs_canary=bounded({**transition.state.needs_canary, pci: needed}, MAX_GPUS))
 
 
-def run_canaries(turn: Transition) -> None:
+def run_canaries(transition: Transition) -> None:
     """Request each due canary once nothing else holds its GPU; request it again after a new hold."""
-    if not turn.state.needs_canary and not turn.state.canary_asked:
+    if not transition.state.needs_canary and not transition.state.canary_asked:
         return
-    holding = {f.pci for f in turn.state.open.values() if f.key != "suspect" and (f.fault_class.holds or not f.settled)}
-    asked = dict(turn.state.canary_asked)
-    for pci, level in turn.state.needs_canary.items():
+    holding = {
+        f.pci for f in transition.state.open.values() if f.key != "suspect" and (f.fault_class.holds or not f.settled)
+    }
+    requested = dict(transition.state.canary_asked)
+    for pci, level in transition.state.needs_canary.items():
         if holding & {pci, ""}:
-            asked.pop(pci, None)
-        elif asked.get(pci) != level:
-            asked[pci] = level
-            turn.emit(ev.RunCanary(pci, level))
-    turn.change(canary_asked={pci: level for pci, level in asked.items() if pci in turn.state.needs_canary})
+            requested.pop(pci, None)
+        elif requested.get(pci) != level:
+            requested[pci] = level
+            transition.emit(ev.RunCanary(pci, level))
+    transition.change(
+        canary_asked={pci: level for pci, level in requested.items() if pci in transition.state.needs_canary}
+    )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind
-from infctl.domain.gpu.kernel.xid import MOST_TEXT, made
+from infctl.domain.gpu.kernel.xid import MAX_TEXT_LENGTH, make_line
 from infctl.domain.gpu.types import normal_pci
 
 NVRM = "NVRM: "
@@ -26,7 +26,7 @@ _UUID = re.compile(
 # the rate limit names the function that it silenced, not the driver
 _DRIVER = re.compile(r"NVRM|\bnv_|\bnvidia|\b_nv[0-9]", re.ASCII)
 
-_WORDS = (
+_KIND_BY_PHRASE = (
     (LOST, LineKind.GPU_LOST),
     ("RmInitAdapter failed", LineKind.INIT_FAIL),
     ("rm_init_adapter failed", LineKind.INIT_FAIL),
@@ -38,46 +38,46 @@ _WORDS = (
 )
 
 
-def hint(text: str, at: int = 0) -> KernelLine | None:
+def parse_hint(text: str, at: int = 0) -> KernelLine | None:
     """Parse the driver message whose `NVRM: ` starts at `at`."""
     begin = at + len(NVRM)
-    for words, kind in _WORDS:
-        if text.find(words, begin) >= 0:
-            return _hint(kind, text[begin : begin + MOST_TEXT])
+    for phrase, kind in _KIND_BY_PHRASE:
+        if text.find(phrase, begin) >= 0:
+            return _make_hint(kind, text[begin : begin + MAX_TEXT_LENGTH])
     if text.startswith("API mismatch", begin):
-        return made(LineKind.API_MISMATCH, text=text[begin : begin + MOST_TEXT].rstrip())
+        return make_line(LineKind.API_MISMATCH, text=text[begin : begin + MAX_TEXT_LENGTH].rstrip())
     if text.startswith("GPU at ", begin):
-        return _uuid(text[begin : begin + MOST_TEXT])
+        return _parse_uuid_map(text[begin : begin + MAX_TEXT_LENGTH])
     if text.startswith("The NVIDIA GPU ", begin) and (part := _PART1.fullmatch(text, begin)):
-        return made(LineKind.LOST_PART1, pci=normal_pci(part[1]))
+        return make_line(LineKind.LOST_PART1, pci=normal_pci(part[1]))
     return None
 
 
-def suppressed(text: str) -> KernelLine | None:
+def parse_suppressed(text: str) -> KernelLine | None:
     """Parse the kernel's notice that it rate-limited the driver's messages."""
-    if _DRIVER.search(text[:MOST_TEXT]) is None:
+    if _DRIVER.search(text[:MAX_TEXT_LENGTH]) is None:
         return None
-    return made(LineKind.SUPPRESSED, text=text[:MOST_TEXT].strip())
+    return make_line(LineKind.SUPPRESSED, text=text[:MAX_TEXT_LENGTH].strip())
 
 
-def _hint(kind: LineKind, text: str) -> KernelLine:
+def _make_hint(kind: LineKind, text: str) -> KernelLine:
     pci = ""
     instance = None
-    if found := _GPU.match(text):
-        pci = normal_pci(found[1])
-        text = text[found.end() :]
-    elif found := _INSTANCE.match(text):
-        instance = int(found[1])
-        text = text[found.end() :]
-    if not pci and (found := _INSIDE.search(text)):
-        pci = normal_pci(found[1])
+    if match := _GPU.match(text):
+        pci = normal_pci(match[1])
+        text = text[match.end() :]
+    elif match := _INSTANCE.match(text):
+        instance = int(match[1])
+        text = text[match.end() :]
+    if not pci and (match := _INSIDE.search(text)):
+        pci = normal_pci(match[1])
     # join a multi-line record
-    return made(kind, pci=pci, text=" ".join(text.split()), instance=instance)
+    return make_line(kind, pci=pci, text=" ".join(text.split()), instance=instance)
 
 
-def _uuid(text: str) -> KernelLine | None:
-    found = _GPU.match(text)
-    uuid = _UUID.match(text, found.end()) if found else None
-    if found is None or uuid is None:
+def _parse_uuid_map(text: str) -> KernelLine | None:
+    match = _GPU.match(text)
+    uuid = _UUID.match(text, match.end()) if match else None
+    if match is None or uuid is None:
         return None
-    return made(LineKind.UUID_MAP, pci=normal_pci(found[1]), uuid="GPU-" + uuid[0][4:].lower())
+    return make_line(LineKind.UUID_MAP, pci=normal_pci(match[1]), uuid="GPU-" + uuid[0][4:].lower())

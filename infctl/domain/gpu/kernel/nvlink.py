@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from infctl.domain.gpu.kernel.line import Severity
 
 NVLINK5 = frozenset(range(144, 151))
-_MOST_REGISTERS = 16
+_MAX_REGISTERS = 16
 
 _EVENT = re.compile(
     r"\s{0,8}([A-Za-z][A-Za-z0-9_/]{0,39})\s{1,24}(?:Link\s{1,4})?(non-?fatal|fatal|correctable)\s{1,24}"
@@ -38,23 +38,23 @@ class NvlinkParts:
 
 
 def nvlink_parts(text: str) -> NvlinkParts | None:
-    found = _EVENT.match(text)
-    if found is None:
+    match = _EVENT.match(text)
+    if match is None:
         return None
-    unit, severity, injected, link, words, closed = found.groups()
-    registers = _registers(words, cut=not closed) if words else ()
-    grave = _SEVERITIES.get(severity.lower(), Severity.NONFATAL)
-    return NvlinkParts(unit, grave, int(link), int(injected or 0), registers)
+    unit, severity, injected, link, register_text, closed = match.groups()
+    registers = _parse_registers(register_text, cut=not closed) if register_text else ()
+    level = _SEVERITIES.get(severity.lower(), Severity.NONFATAL)
+    return NvlinkParts(unit, level, int(link), int(injected or 0), registers)
 
 
-def _registers(words: str, *, cut: bool) -> tuple[int, ...]:
+def _parse_registers(register_text: str, *, cut: bool) -> tuple[int, ...]:
     """Parse registers up to the first invalid or truncated one, since their positions matter."""
-    if not cut and _WORDS.fullmatch(words):
-        return tuple([int(word, 16) for word in words.split(" ")])
-    found = []
-    parts = words[:512].replace(",", " ").split()
-    for part in parts[:_MOST_REGISTERS]:
+    if not cut and _WORDS.fullmatch(register_text):
+        return tuple([int(word, 16) for word in register_text.split(" ")])
+    registers = []
+    parts = register_text[:512].replace(",", " ").split()
+    for part in parts[:_MAX_REGISTERS]:
         if _WORD.fullmatch(part) is None or (cut and part is parts[-1] and len(part) < 10):
             break
-        found.append(int(part, 16))
-    return tuple(found)
+        registers.append(int(part, 16))
+    return tuple(registers)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-from infctl.domain.gpu.kernel.hints import LOST, NVRM, SUPPRESSED, hint, suppressed
+from infctl.domain.gpu.kernel.hints import LOST, NVRM, SUPPRESSED, parse_hint, parse_suppressed
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind
 from infctl.domain.gpu.kernel.record import KERNEL, split_record
-from infctl.domain.gpu.kernel.xid import MOST_TEXT, SXID, XID, made, sxid_line, xid_line
+from infctl.domain.gpu.kernel.xid import MAX_TEXT_LENGTH, SXID, XID, make_line, sxid_line, xid_line
 
-_BYTES = (NVRM.encode(), SXID.encode(), SUPPRESSED.encode())
+_MARKERS = (NVRM.encode(), SXID.encode(), SUPPRESSED.encode())
 _RAW = re.compile(r"[0-9]{1,20},[0-9]{1,20},[0-9]{1,20},", re.ASCII)
 _ESCAPED = re.compile(r"(?:\\x[0-9a-fA-F]{2})+")
 # who wrote it, in the forms of `dmesg -r`, `dmesg -x` and syslog: `<12>`, `user  :warn  : `, `prog[12]: `
@@ -24,12 +24,12 @@ _FACILITIES = frozenset(
     ("user mail daemon auth syslog lpr news uucp cron authpriv ftp " + " ".join(f"local{n}" for n in range(8))).split()
 )
 # part 3 directly follows part 1, except for lines from other CPUs
-_APART = 8
+_MAX_LINES_APART = 8
 
 
 def concerns_gpu(raw: bytes) -> bool:
     """Filter cheaply: return False for nearly every line that does not concern a GPU."""
-    return _BYTES[0] in raw or _BYTES[1] in raw or _BYTES[2] in raw
+    return _MARKERS[0] in raw or _MARKERS[1] in raw or _MARKERS[2] in raw
 
 
 def unescape(text: str) -> str:
@@ -46,10 +46,10 @@ def parse_message(text: str) -> KernelLine | None:
     if text.startswith(XID):
         return xid_line(text)
     if text.startswith(NVRM):
-        return hint(text) or (suppressed(text) if SUPPRESSED in text else None)
+        return parse_hint(text) or (parse_suppressed(text) if SUPPRESSED in text else None)
     if text.startswith(SXID):
         return sxid_line(text)
-    return suppressed(text) if SUPPRESSED in text else None
+    return parse_suppressed(text) if SUPPRESSED in text else None
 
 
 def parse(text: str) -> KernelLine | None:
@@ -63,26 +63,26 @@ def parse(text: str) -> KernelLine | None:
                 return None
     if at > 0 or at < 0:
         if _RAW.match(text):
-            return _raw(text)
-        if at > 0 and _by_user(text[:at]):
-            return _injected(text[at:])
+            return _parse_record(text)
+        if at > 0 and _is_from_user_space(text[:at]):
+            return _make_injected(text[at:])
     if "\\x" in text:
         text = unescape(text[max(at, 0) :])
         at = min(at, 0)
     if at < 0:
-        return suppressed(text)
+        return parse_suppressed(text)
     if text.startswith(XID, at):
         while (line := xid_line(text, at)) is None and (at := text.find(XID, at + 1)) >= 0:
             pass  # a truncated line may be followed by the next one
         return line
     if text.startswith(NVRM, at):
-        return hint(text, at) or (suppressed(text) if SUPPRESSED in text else None)
-    return sxid_line(text, at) or (suppressed(text) if SUPPRESSED in text else None)
+        return parse_hint(text, at) or (parse_suppressed(text) if SUPPRESSED in text else None)
+    return sxid_line(text, at) or (parse_suppressed(text) if SUPPRESSED in text else None)
 
 
 def join_lost(part1: KernelLine, part3: KernelLine) -> KernelLine:
     """Join a "fallen off the bus" message that a text log split; its first line has the address."""
-    return made(LineKind.GPU_LOST, pci=part1.pci, text=part3.text)
+    return make_line(LineKind.GPU_LOST, pci=part1.pci, text=part3.text)
 
 
 def parse_stream(lines: Iterable[str]) -> Iterator[tuple[int, KernelLine]]:
@@ -99,27 +99,27 @@ def parse_stream(lines: Iterable[str]) -> Iterator[tuple[int, KernelLine]]:
             first_at = number
             continue
         if line.kind is LineKind.GPU_LOST and not line.pci and first is not None and line.text.startswith(LOST):
-            if number - first_at <= _APART:
+            if number - first_at <= _MAX_LINES_APART:
                 line = join_lost(first, line)
             first = None
         yield number, line
 
 
-def _raw(text: str) -> KernelLine | None:
+def _parse_record(text: str) -> KernelLine | None:
     record = split_record(text.encode("utf-8", "replace"))
     if record is None:
         return None
     line = parse_message(record.text)
     if line is not None and record.facility != KERNEL:
-        return _injected(record.text)
+        return _make_injected(record.text)
     return line
 
 
-def _injected(text: str) -> KernelLine:
-    return made(LineKind.USER_INJECTED, text=unescape(text[:MOST_TEXT]).rstrip())
+def _make_injected(text: str) -> KernelLine:
+    return make_line(LineKind.USER_INJECTED, text=unescape(text[:MAX_TEXT_LENGTH]).rstrip())
 
 
-def _by_user(prefix: str) -> bool:
+def _is_from_user_space(prefix: str) -> bool:
     """Check whether the prefix shows that user space wrote the message."""
     if prefix.startswith("["):
         return False

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 KERNEL = 0
-_MOST_DIGITS = 20  # of a 64-bit number
+_MAX_DIGITS = 20  # of a 64-bit number
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,14 +24,14 @@ class Record:
 
 def split_record(raw: bytes) -> Record | None:
     """Split a record, which may be truncated; return None for anything else."""
-    head, mark, rest = raw.partition(b";")
-    if not mark:
+    head, separator, rest = raw.partition(b";")
+    if not separator:
         return None
     fields = head.split(b",", 4)
     if len(fields) < 4:
         return None
     prio, seq, usec = fields[:3]
-    if not (prio.isdigit() and seq.isdigit() and usec.isdigit()) or max(map(len, fields[:3])) > _MOST_DIGITS:
+    if not (prio.isdigit() and seq.isdigit() and usec.isdigit()) or max(map(len, fields[:3])) > _MAX_DIGITS:
         return None
     level = int(prio)
     text = rest.partition(b"\n")[0].decode("utf-8", "replace")

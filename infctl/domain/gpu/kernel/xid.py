@@ -17,9 +17,9 @@ from infctl.domain.gpu.types import normal_pci
 
 XID = "NVRM: Xid ("
 SXID = "nvidia-nvswitch"
-MOST_TEXT = 1024
-_MOST_NAME = 64
-_RECOVERY = 154
+MAX_TEXT_LENGTH = 1024
+_MAX_NAME_LENGTH = 64
+_XID_RECOVERY_ACTION = 154
 
 # number: 32 bits at most, followed by a comma, a space or nothing
 _NUMBER = r"\)[ \t]{0,4}:[ \t]{0,4}([0-9]{1,10})(?![^\s,])"
@@ -32,7 +32,7 @@ _SXID_TEXT = re.compile(r"(non-?fatal|fatal|correctable)\b,?\s{0,8}(.*)", re.ASC
 _LINK = re.compile(r"Link\s{1,4}(-?[0-9]{1,4})\b,?\s{0,8}(.*)", re.ASCII)
 _DETAILS = ("Severity ", "Data {")
 
-_PLACE = re.compile(
+_LOCATION = re.compile(
     r"([0-9A-Za-z:.]{1,32})(?:[ ]{1,4}GPU-I:([0-9]{1,4}))?(?:[ ]{1,4}GPU-CI:([0-9]{1,4}))?[ ]{0,4}", re.ASCII
 )
 _ACTION = re.compile(r"(?:from (0x[0-9a-f]{1,8})\b(?: ?\([^()]{0,64}\))? )?to (0x[0-9a-f]{1,8})\b", re.IGNORECASE)
@@ -45,43 +45,43 @@ _Draft: Any = make_dataclass(
 )  # `kind` has no default there, and is always given
 
 
-def made(kind: LineKind, **parts: Any) -> KernelLine:
+def make_line(kind: LineKind, **parts: Any) -> KernelLine:
     line = _Draft(kind, **parts)
     line.__class__ = KernelLine
     return line  # type: ignore[no-any-return]
 
 
 @lru_cache(maxsize=512)
-def _place(inside: str) -> tuple[str, int | None, int | None]:
+def _parse_location(location: str) -> tuple[str, int | None, int | None]:
     """Return address, GPU instance and compute instance. An unreadable address is "": the fault still counts."""
-    found = _PLACE.fullmatch(inside)
-    if found is None:
+    match = _LOCATION.fullmatch(location)
+    if match is None:
         return "", None, None
-    pci, gi, ci = found.groups()
+    pci, gi, ci = match.groups()
     return normal_pci(pci), int(gi) if gi else None, int(ci) if ci else None
 
 
-def _pid(text: str | None) -> int | None:
+def _parse_pid(text: str | None) -> int | None:
     """Parse a pid; return None for `<unknown>`, `'N/A'` and other non-numbers."""
     return int(text) if text and text.isdigit() and text.isascii() and len(text) <= 10 else None
 
 
 def xid_line(text: str, at: int = 0) -> KernelLine | None:
     """Parse the line whose `NVRM: Xid (` starts at `at`."""
-    found = _XID.match(text, at)
-    if found is None:
+    match = _XID.match(text, at)
+    if match is None:
         return None
-    inside, number, pid, name, rest = found.groups()
-    pci, gi, ci = _place(inside)
+    location, number, pid, name, rest = match.groups()
+    pci, gi, ci = _parse_location(location)
     xid = int(number)
-    if len(rest) > MOST_TEXT:
-        rest = rest[:MOST_TEXT]
+    if len(rest) > MAX_TEXT_LENGTH:
+        rest = rest[:MAX_TEXT_LENGTH]
     rest = rest.rstrip()
     line = _Draft(LineKind.XID, pci, xid, rest)
     if pid:
-        line.pid = _pid(pid)
+        line.pid = _parse_pid(pid)
     if name and "<unknown>" not in name:
-        line.process = name.strip()[:_MOST_NAME]
+        line.process = name.strip()[:_MAX_NAME_LENGTH]
     if gi is not None:
         line.gi = gi
         line.ci = ci
@@ -89,7 +89,7 @@ def xid_line(text: str, at: int = 0) -> KernelLine | None:
         line.caused_by = int(cause[1])
     if xid in NVLINK5:
         _add_nvlink(line, rest)
-    elif xid == _RECOVERY and (action := _ACTION.search(rest)):
+    elif xid == _XID_RECOVERY_ACTION and (action := _ACTION.search(rest)):
         before, after = action.groups()
         line.action = (int(before, 16) if before else -1, int(after, 16))
     line.__class__ = KernelLine
@@ -113,22 +113,22 @@ def _add_nvlink(line: Any, text: str) -> None:
 
 def sxid_line(text: str, at: int = 0) -> KernelLine | None:
     """Parse the line whose `nvidia-nvswitch` starts at `at`. A detail record is not a second fault."""
-    found = _SXID.match(text, at)
-    if found is None:
+    match = _SXID.match(text, at)
+    if match is None:
         return None
-    switch, inside, number, rest = found.groups()
+    switch, location, number, rest = match.groups()
     severity = None
     link = None
-    rest = rest[:MOST_TEXT].rstrip()
+    rest = rest[:MAX_TEXT_LENGTH].rstrip()
     if rest.startswith(_DETAILS):
         severity = Severity.DETAIL
-    elif word := _SXID_TEXT.match(rest):
-        severity = Severity(word[1].lower().replace("-", ""))
-        rest = word[2]
-        if behind := _LINK.match(rest):
-            link = int(behind[1])
-            rest = behind[2]
-    return made(
-        LineKind.SXID, pci=_place(inside)[0], xid=int(number), text=rest, severity=severity, link=link,
+    elif severity_match := _SXID_TEXT.match(rest):
+        severity = Severity(severity_match[1].lower().replace("-", ""))
+        rest = severity_match[2]
+        if link_match := _LINK.match(rest):
+            link = int(link_match[1])
+            rest = link_match[2]
+    return make_line(
+        LineKind.SXID, pci=_parse_location(location)[0], xid=int(number), text=rest, severity=severity, link=link,
         switch=int(switch),
     )  # fmt: skip

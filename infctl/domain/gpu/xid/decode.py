@@ -16,8 +16,16 @@ from infctl.domain.gpu.types import FaultClass, class_of_action
 from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.domain.gpu.xid.nvlink import NvlinkRow, nvlink_event, nvlink_registers
 
-_WORDS = {0: "none", 1: "reset the GPU", 2: "reboot the node", 3: "no new peer-to-peer work", 4: "drain, then reset",
-          5: "recover the IMEX domain", 6: "reset the bus", 7: "reboot the system"}  # fmt: skip
+_ACTION_NAMES = {
+    0: "none",
+    1: "reset the GPU",
+    2: "reboot the node",
+    3: "no new peer-to-peer work",
+    4: "drain, then reset",
+    5: "recover the IMEX domain",
+    6: "reset the bus",
+    7: "reboot the system",
+}
 
 # lines that carry no number
 _HINTS = {
@@ -74,7 +82,7 @@ class Catalogue:
 
     def meaning(self, number: int, *, switch: bool = False) -> XidMeaning:
         """Look up a number without its text."""
-        return self._ruled((self.sxids if switch else self.xids).get(number) or _unknown(number, switch))
+        return self._apply_rule((self.sxids if switch else self.xids).get(number) or _unknown_meaning(number, switch))
 
     def of_line(self, line: KernelLine) -> XidMeaning:
         """Classify a line by its number and its text."""
@@ -82,15 +90,15 @@ class Catalogue:
             verdict, name, advice = _HINTS.get(line.kind, (FaultClass.UNKNOWN, str(line.kind), ""))
             return XidMeaning(0, name, verdict, follow_driver=line.kind in _ASKS_DRIVER, advice=advice)
         switch = line.kind is LineKind.SXID
-        row = (self.sxids if switch else self.xids).get(line.xid) or _unknown(line.xid, switch)
+        row = (self.sxids if switch else self.xids).get(line.xid) or _unknown_meaning(line.xid, switch)
         if switch:
-            return _detail(line, self._ruled(_of_switch(line, row)))
+            return _downgrade_detail(line, self._apply_rule(_apply_severity(line, row)))
         if line.xid in NVLINK5:
-            return self._ruled(nvlink_event(line, row, self.nvlink5))
-        read = _TEXTS.get(line.xid)
-        return self._ruled(read(line, row) if read else row)
+            return self._apply_rule(nvlink_event(line, row, self.nvlink5))
+        refine = _REFINE_BY_XID.get(line.xid)
+        return self._apply_rule(refine(line, row) if refine else row)
 
-    def _ruled(self, row: XidMeaning) -> XidMeaning:
+    def _apply_rule(self, row: XidMeaning) -> XidMeaning:
         rule = self.rules.get((row.number, row.switch))
         if rule is None:
             return row
@@ -104,7 +112,7 @@ class Catalogue:
         )
 
 
-def _unknown(number: int, switch: bool) -> XidMeaning:
+def _unknown_meaning(number: int, switch: bool) -> XidMeaning:
     return XidMeaning(
         number,
         "not in the catalogue",
@@ -116,7 +124,7 @@ def _unknown(number: int, switch: bool) -> XidMeaning:
     )
 
 
-def _of_switch(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _apply_severity(line: KernelLine, row: XidMeaning) -> XidMeaning:
     """Apply an SXid's severity: `Fatal` raises a harmless row to a drain, and non-fatal lowers a drain."""
     if line.severity is Severity.FATAL and row.fault_class.weight < FaultClass.DRAIN_RESET.weight:
         return replace(
@@ -127,60 +135,64 @@ def _of_switch(line: KernelLine, row: XidMeaning) -> XidMeaning:
     return row
 
 
-def _detail(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _downgrade_detail(line: KernelLine, row: XidMeaning) -> XidMeaning:
     """Classify a detail record as informational, whatever fault it belongs to."""
     if line.severity is not Severity.DETAIL:
         return row
     return replace(row, fault_class=FaultClass.INFO, derived=True, advice="a detail of the previous line")
 
 
-def _page_fault(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_page_fault(line: KernelLine, row: XidMeaning) -> XidMeaning:
     if "UNRECOGNIZED_CLIENT" not in line.text:
         return row
     advice = "check the GPU, then restart the affected process: this variant has been seen on hung nodes"
     return replace(row, follow_driver=True, advice=advice)
 
 
-def _derived(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_follow_up(line: KernelLine, row: XidMeaning) -> XidMeaning:
     return replace(row, advice=f"caused by Xid {line.caused_by}: see that entry") if line.caused_by else row
 
 
-def _remap_failed(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_remap_failure(line: KernelLine, row: XidMeaning) -> XidMeaning:
     if "already pending remap" not in line.text:
         return row
     advice = "not a failure: the row remap is pending until a reset; see NVML's count of remapped rows"
     return replace(row, fault_class=FaultClass.INFO, advice=advice)
 
 
-def _contained(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_contained_error(line: KernelLine, row: XidMeaning) -> XidMeaning:
     """Follow the driver if it requests a reset, which affects more than the named process."""
     return replace(row, follow_driver=True) if _WANTS_RESET.search(line.text.replace("D-RST", "")) else row
 
 
-def _recovery(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_recovery_action(line: KernelLine, row: XidMeaning) -> XidMeaning:
     if line.action is None:
         return row
     action = line.action[1]
-    word = _WORDS.get(action, f"{action:#x} (unknown)")
-    advice = "nothing to do: the driver withdrew its recovery action" if action == 0 else f"the driver requests: {word}"
+    action_name = _ACTION_NAMES.get(action, f"{action:#x} (unknown)")
+    advice = (
+        "nothing to do: the driver withdrew its recovery action"
+        if action == 0
+        else f"the driver requests: {action_name}"
+    )
     return replace(
-        row, name=f"recovery action is now: {word}", fault_class=class_of_action(action), follow_driver=False,
+        row, name=f"recovery action is now: {action_name}", fault_class=class_of_action(action), follow_driver=False,
         advice=advice,
     )  # fmt: skip
 
 
-def _repair(line: KernelLine, row: XidMeaning) -> XidMeaning:
+def _refine_repair(line: KernelLine, row: XidMeaning) -> XidMeaning:
     if "reboot" not in line.text:
         return row
     return replace(row, advice="work can continue; reboot the node at the next drain to activate the spare")
 
 
-_TEXTS = {
-    31: _page_fault,
-    45: _derived,
-    64: _remap_failed,
+_REFINE_BY_XID = {
+    31: _refine_page_fault,
+    45: _refine_follow_up,
+    64: _refine_remap_failure,
     74: nvlink_registers,
-    94: _contained,
-    154: _recovery,
-    160: _repair,
+    94: _refine_contained_error,
+    154: _refine_recovery_action,
+    160: _refine_repair,
 }

@@ -18,7 +18,7 @@ _HARMLESS = (1 << 0) | (1 << 23) | (1 << 30)
 _ECHO = (1 << 1) | (1 << 20)
 _PARITY = (1 << 4) | (1 << 5)
 _SIGNAL = (1 << 21) | (1 << 22)
-_FIRST = re.compile(r"\(\s?(0x[0-9a-f]{1,8})\b", re.IGNORECASE)
+_FIRST_REGISTER = re.compile(r"\(\s?(0x[0-9a-f]{1,8})\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,31 +43,31 @@ def nvlink_event(line: KernelLine, row: XidMeaning, table: tuple[NvlinkRow, ...]
         return row
     name = f"{row.name}: {line.unit}"[:80]
     fatal = line.severity is Severity.FATAL
-    units = {unit for known in table if known.number == line.xid for unit in known.units}
-    rows = [known for known in table if _is_of(line, known, by_word=line.unit in units)]
-    found = _worst(rows, line)
-    if found is None:
+    units = {unit for candidate in table if candidate.number == line.xid for unit in candidate.units}
+    rows = [candidate for candidate in table if _matches_row(line, candidate, by_name=line.unit in units)]
+    worst = _find_worst_row(rows, line)
+    if worst is None:
         verdict = FaultClass.RESET if fatal else FaultClass.INFO
         advice = f"reported as {line.severity}: follow the recovery action{', or else reset' if fatal else ''}"
-        return _with(row, name, verdict, True, _injected(line, advice))
-    verdict = found.fault_class
-    follow = found.follow_driver
-    advice = found.advice
-    if fatal and found.severity is not Severity.FATAL:
+        return _with_verdict(row, name, verdict, True, _note_injection(line, advice))
+    verdict = worst.fault_class
+    follow = worst.follow_driver
+    advice = worst.advice
+    if fatal and worst.severity is not Severity.FATAL:
         verdict = FaultClass.RESET
         follow = True
         advice = "reported as fatal, although the catalogue lists it as non-fatal: reset the GPU"
-    elif not fatal and found.severity is Severity.FATAL and verdict.kills:
+    elif not fatal and worst.severity is Severity.FATAL and verdict.kills:
         verdict = FaultClass.DRAIN_RESET
         follow = True
         advice = f"reported as {line.severity}: drain, then reset"
-    return _with(row, name, verdict, follow, _injected(line, advice))
+    return _with_verdict(row, name, verdict, follow, _note_injection(line, advice))
 
 
 def nvlink_registers(line: KernelLine, row: XidMeaning) -> XidMeaning:
     """Classify Xid 74: it is harmless only if all set bits are known to be."""
-    found = _FIRST.search(line.text)
-    if found is None or (bits := int(found[1], 16)) == 0:
+    match = _FIRST_REGISTER.search(line.text)
+    if match is None or (bits := int(match[1], 16)) == 0:
         return row
     if bits & ~(_HARMLESS | _ECHO) == 0:
         if bits & _ECHO:
@@ -81,36 +81,36 @@ def nvlink_registers(line: KernelLine, row: XidMeaning) -> XidMeaning:
     return row
 
 
-def _is_of(line: KernelLine, known: NvlinkRow, *, by_word: bool) -> bool:
+def _matches_row(line: KernelLine, row: NvlinkRow, *, by_name: bool) -> bool:
     """Match by unit name or, if that is unknown, by the first register in either layout."""
-    if known.number != line.xid or line.status is None or known.subcode != line.subcode:
+    if row.number != line.xid or line.status is None or row.subcode != line.subcode:
         return False
-    if not (line.unit in known.units if by_word else _low(line, known)):
+    if not (line.unit in row.units if by_name else _matches_low_bits(line, row)):
         return False
-    if known.status == line.status:
+    if row.status == line.status:
         return True
-    single = known.status and known.status & (known.status - 1) == 0
-    return bool(single and line.status & known.status and not known.units[0].startswith("NETIR"))
+    is_single_bit = row.status and row.status & (row.status - 1) == 0
+    return bool(is_single_bit and line.status & row.status and not row.units[0].startswith("NETIR"))
 
 
-def _low(line: KernelLine, known: NvlinkRow) -> bool:
-    return any(line.registers[0] & ((1 << bits) - 1) == value for value, bits in (known.old, known.new))
+def _matches_low_bits(line: KernelLine, row: NvlinkRow) -> bool:
+    return any(line.registers[0] & ((1 << bits) - 1) == value for value, bits in (row.old, row.new))
 
 
-def _worst(rows: list[NvlinkRow], line: KernelLine) -> NvlinkRow | None:
+def _find_worst_row(rows: list[NvlinkRow], line: KernelLine) -> NvlinkRow | None:
     """Return the row for the exact status, else the worst row for its bits; None if any bit is unknown."""
     exact = [row for row in rows if row.status == line.status]
     if exact:
         return max(exact, key=lambda row: row.fault_class.weight)
-    left = line.status or 0
+    unknown_bits = line.status or 0
     for row in rows:
-        left &= ~row.status
-    return max(rows, key=lambda row: row.fault_class.weight) if rows and not left else None
+        unknown_bits &= ~row.status
+    return max(rows, key=lambda row: row.fault_class.weight) if rows and not unknown_bits else None
 
 
-def _injected(line: KernelLine, advice: str) -> str:
+def _note_injection(line: KernelLine, advice: str) -> str:
     return f"{advice}; injected by a test" if line.injected else advice
 
 
-def _with(row: XidMeaning, name: str, verdict: FaultClass, follow: bool, advice: str) -> XidMeaning:
+def _with_verdict(row: XidMeaning, name: str, verdict: FaultClass, follow: bool, advice: str) -> XidMeaning:
     return replace(row, name=name, fault_class=verdict, follow_driver=follow, advice=advice, origin="nvlink5")

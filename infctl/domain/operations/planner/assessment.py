@@ -18,9 +18,9 @@ from infctl.domain.operations.planner.regression import (
 )
 from infctl.domain.operations.planner.replicas import Context, Replicas, sort_replicas
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
-from infctl.domain.operations.planner.steps import canaries
+from infctl.domain.operations.planner.steps import count_canaries
 
-GOOD_FOR = 10.0
+GOOD_FOR_SECONDS = 10.0
 
 
 class Assessment:
@@ -29,7 +29,7 @@ class Assessment:
         self.policy = pool.spec.rollout
         self.context = context
         specs = history.role_specs(status, status.target)
-        counts = {role: one.desired for role, one in status.roles.items()}
+        counts = {role: role_status.desired for role, role_status in status.roles.items()}
         roles = {
             role: replace(status.roles.get(role, RoleStatus()), desired=bounded(spec, counts.get(role)))
             for role, spec in specs.items()
@@ -77,7 +77,7 @@ class Assessment:
             min_healthy = self.policy.min_healthy
             # one good moment between bad ones proves nothing
             looks_good = not self.regressions and not self.awaited
-            has_passed = looks_good and timers.age("looks good", self.key) >= min(min_healthy, GOOD_FOR)
+            has_passed = looks_good and timers.age("looks good", self.key) >= min(min_healthy, GOOD_FOR_SECONDS)
             for group in (group for replicas in self.roles.values() for group in replicas.new if group.ready):
                 if timers.age("ready", group.name, group.restarts) < min_healthy or not has_passed:
                     unproven.add(group.name)
@@ -95,7 +95,7 @@ class Assessment:
     @property
     def has_healthy_canaries(self) -> bool:
         return not self.regressions and all(
-            sum(group in self.available for group in replicas.new) >= canaries(replicas, self.policy.canary)
+            sum(group in self.available for group in replicas.new) >= count_canaries(replicas, self.policy.canary)
             for replicas in self.roles.values()
         )
 

@@ -18,7 +18,7 @@ from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
 from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.routing.headroom import GroupUsage, headroom
 
-CALM = 0.8  # after scaling down, the load must stay below this share of each limit
+CALM_SHARE = 0.8  # after scaling down, the load must stay below this share of each limit
 WINDOW = 4  # in units of `up_after`
 REFUSED_SHARE = 0.01
 MAX_PREFILL_SHARE = 0.5  # of a group's time after scaling down; queues grow quickly above it
@@ -55,15 +55,15 @@ def bounded(spec: RoleSpec, current: int | None) -> int:
     return max(spec.autoscale.min, min(spec.autoscale.max, spec.replicas if current is None else current))
 
 
-def measure_load_time(replicas: Replicas, known: float, timers: Timers) -> float:
+def measure_load_time(replicas: Replicas, load_seconds: float, timers: Timers) -> float:
     """Return how many seconds the role's latest group took to start."""
     for group in replicas.new:
         key = ("starting", group.name, group.restarts)
         if group.is_starting:
             timers.age(*key)
         elif group.ready and (began := timers.recall(key, None)) is not None:
-            known = round(timers.now - began)
-    return known
+            load_seconds = round(timers.now - began)
+    return load_seconds
 
 
 def autoscale(
@@ -78,38 +78,38 @@ def autoscale(
     serving = min(count, len(ready))
     key = (pool.spec.name, replicas.role)
     # what another number of groups went through says little about these
-    samples = timers.window(("demand", key, serving), _measure(pool, ready), WINDOW * rules.up_after)
+    samples = timers.window(("demand", key, serving), _measure_demand(pool, ready), WINDOW * rules.up_after)
     window = _Window(spec, rules, ready, samples)
-    last = timers.remember(("scaled", key), timers.recall(("scaled", key), _ScaleDowns()))
+    scale_down = timers.remember(("scaled", key), timers.recall(("scaled", key), _ScaleDowns()))
     # a group that is given up too early is missed for as long as another takes to load
-    hold = max(rules.down_after, 2 * load_seconds)
+    hold_seconds = max(rules.down_after, 2 * load_seconds)
 
     if (needed := window.groups_needed(serving)) > serving:
         needed = min(needed, max(1, 2 * serving), rules.max)
         if timers.age("pressure", key, serving) < rules.up_after or needed <= count:
             return count
         placed = len(replicas.new) + len(replicas.old) + len(replicas.parked) - spec.spares
-        if timers.now - last.at < TAKEN_BACK_WITHIN * hold * last.backoff:
-            timers.remember(("scaled", key), _ScaleDowns(-inf, count, min(MAX_BACKOFF, last.backoff * BACKOFF)))
+        if timers.now - scale_down.at < TAKEN_BACK_WITHIN * hold_seconds * scale_down.backoff:
+            timers.remember(("scaled", key), _ScaleDowns(-inf, count, min(MAX_BACKOFF, scale_down.backoff * BACKOFF)))
         return max(count, min(needed, placed + room()))
 
     # The waits for several steps run at once, or a large pool of slow loaders would take days to shrink.
     lower_counts = range(count - 1, max(rules.min, count - MAX_STEPS_AHEAD) - 1, -1)
     enough = takewhile(lambda lower: window.fits(min(lower, serving)), lower_counts)
     enough_for = [timers.age("enough groups", key, lower) for lower in enough]
-    if count - 1 == last.too_few:
-        hold *= last.backoff
+    if count - 1 == scale_down.too_few:
+        hold_seconds *= scale_down.backoff
     if not may_shrink or any(group.is_starting for group in replicas.new):
         return count
-    if not enough_for or enough_for[0] < hold or timers.now - last.at < rules.down_after:
+    if not enough_for or enough_for[0] < hold_seconds or timers.now - scale_down.at < rules.down_after:
         return count
-    if count <= last.too_few:
-        last = _ScaleDowns()
-    timers.remember(("scaled", key), last._replace(at=timers.now))
+    if count <= scale_down.too_few:
+        scale_down = _ScaleDowns()
+    timers.remember(("scaled", key), scale_down._replace(at=timers.now))
     return count - 1
 
 
-def _measure(pool: Pool, groups: Sequence[Group]) -> Demand:
+def _measure_demand(pool: Pool, groups: Sequence[Group]) -> Demand:
     loads = [group.load for group in groups]
     queued = pool.queued or 0
     prefill_seconds = sum(load.uncached_tokens / (load.prefill_tokens_per_s or inf) for load in loads)
@@ -154,10 +154,10 @@ class _Window:
         return (
             not mean.refused_per_s
             and max(sample.streams for sample in self._samples) <= count * self._slots
-            and mean.waiting <= CALM * self._rules.queue * count
-            and mean.kv <= CALM * self._rules.kv_usage * count
+            and mean.waiting <= CALM_SHARE * self._rules.queue * count
+            and mean.kv <= CALM_SHARE * self._rules.kv_usage * count
             and mean.prefill <= MAX_PREFILL_SHARE * count
-            and self._survives(count, 1 / CALM)
+            and self._survives(count, 1 / CALM_SHARE)
         )
 
     def _survives(self, count: int, growth: float) -> bool:

@@ -28,7 +28,7 @@ class Availability:
         self._roles = roles
         serving = [group for group in groups if group.ready and not group.drained_by]
         self._ready = Counter(group.role for group in serving)
-        self._by_hand = Counter(group.role for group in serving if not group.template_hash)
+        self._hand_written = Counter(group.role for group in serving if not group.template_hash)
         self._healthy = {group.name for group in serving if group.template_hash} - unproven
         self._counts: Counts = Counter((g.role, g.template_hash) for g in serving if g.name in self._healthy)
         self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
@@ -37,17 +37,17 @@ class Availability:
         self.budget = spec.disruptions - draining
 
     def __contains__(self, group: Group) -> bool:
-        return group.name in self._healthy and _paired(self._counts, group.role, group.template_hash)
+        return group.name in self._healthy and _is_paired(self._counts, group.role, group.template_hash)
 
     def refusal(self, groups: Sequence[Group], unavailable: int = 0) -> str:
         """Say why these groups must keep serving if each role may be `unavailable` groups short, or return ""."""
         key = (unavailable, *((g.role, g.template_hash, g.ready, g.name in self._healthy) for g in groups))
         if key not in self._refusals:
-            self._refusals[key] = self._refusal(groups, unavailable)
+            self._refusals[key] = self._find_refusal(groups, unavailable)
         return self._refusals[key]
 
-    def _refusal(self, groups: Sequence[Group], unavailable: int) -> str:
-        after = self._counts - Counter((g.role, g.template_hash) for g in groups if g.name in self._healthy)
+    def _find_refusal(self, groups: Sequence[Group], unavailable: int) -> str:
+        counts_after = self._counts - Counter((g.role, g.template_hash) for g in groups if g.name in self._healthy)
         # a group whose revision has lost the other role serves nothing
         lost = Counter(
             g.role for g in groups if g.ready and (PARTNER.get(g.role, g.role), g.template_hash) in self._staying
@@ -56,12 +56,12 @@ class Availability:
         for role, replicas in self._roles.items():
             if replicas.spec is None:
                 continue
-            left = self._usable(after, role)
-            shrinks = left < self._usable(self._counts, role)
-            ready = left + self._by_hand[role] if shrinks else self._ready[role] - lost[role]
-            if (shrinks or lost[role]) and ready < min(min_ready, replicas.desired + self._by_hand[role]):
+            usable_after = self._count_usable(counts_after, role)
+            shrinks = usable_after < self._count_usable(self._counts, role)
+            ready = usable_after + self._hand_written[role] if shrinks else self._ready[role] - lost[role]
+            if (shrinks or lost[role]) and ready < min(min_ready, replicas.desired + self._hand_written[role]):
                 return f"minReady is {min_ready}"
-            if shrinks and left < replicas.wanted - unavailable:
+            if shrinks and usable_after < replicas.wanted - unavailable:
                 return f"maxUnavailable is {unavailable}"
         return ""
 
@@ -77,11 +77,13 @@ class Availability:
             self._counts[group.role, group.template_hash] -= 1
         return self._ready[group.role] < self._spec.min_ready
 
-    def _usable(self, counts: Counts, role: str) -> int:
+    def _count_usable(self, counts: Counts, role: str) -> int:
         """Count the available groups of a role, and those of removed roles that do its work for now."""
-        roles = {role} | {name for name, one in self._roles.items() if one.spec is None and name != Role.PREFILL}
-        return sum(n for (one, revision), n in counts.items() if one in roles and _paired(counts, one, revision))
+        roles = {role} | {
+            name for name, replicas in self._roles.items() if replicas.spec is None and name != Role.PREFILL
+        }
+        return sum(n for (name, revision), n in counts.items() if name in roles and _is_paired(counts, name, revision))
 
 
-def _paired(counts: Counts, role: str, template_hash: str) -> bool:
+def _is_paired(counts: Counts, role: str, template_hash: str) -> bool:
     return role not in PARTNER or counts[PARTNER[role], template_hash] > 0

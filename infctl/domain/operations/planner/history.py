@@ -23,13 +23,13 @@ def record_spec(pool: Pool, stamp: str) -> PoolStatus:
     if history and history[0].template_hash == pool.template_hash:
         return replace(status, history=(replace(history[0], roles=spec.roles), *history[1:]))
     if history and history[0].state in (State.PROGRESSING, State.REVERTING):
-        ended = State.SUPERSEDED if history[0].state == State.PROGRESSING else State.REVERTED
-        history[0] = replace(history[0], state=ended)
+        final_state = State.SUPERSEDED if history[0].state == State.PROGRESSING else State.REVERTED
+        history[0] = replace(history[0], state=final_state)
     number = history[0].number + 1 if history else 1
     newest = PoolRevision(number, pool.template_hash, spec.roles, spec.restarted_at, State.PROGRESSING, at=stamp)
-    history = [newest, *(one for one in history if one.template_hash != pool.template_hash)]
+    history = [newest, *(older for older in history if older.template_hash != pool.template_hash)]
     if len(history) > MAX_HISTORY:
-        history.remove(next(one for one in reversed(history) if one.template_hash != status.stable))
+        history.remove(next(older for older in reversed(history) if older.template_hash != status.stable))
     return replace(
         status,
         target=pool.template_hash,
@@ -46,14 +46,14 @@ def mark(status: PoolStatus, state: State, message: str = "") -> PoolStatus:
 
 
 def revision(status: PoolStatus, template_hash: str) -> PoolRevision | None:
-    return next((one for one in status.history if one.template_hash == template_hash), None)
+    return next((stored for stored in status.history if stored.template_hash == template_hash), None)
 
 
 def role_specs(status: PoolStatus, template_hash: str) -> Mapping[str, RoleSpec]:
     """Return a revision's templates and placement, with the counts that the spec asks for now."""
-    found = revision(status, template_hash)
+    stored = revision(status, template_hash)
     current = status.history[0].roles
     return {
         role: replace(current.get(role, spec), template=spec.template, placement=spec.placement)
-        for role, spec in (found.roles.items() if found else ())
+        for role, spec in (stored.roles.items() if stored else ())
     }

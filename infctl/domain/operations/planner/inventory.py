@@ -70,30 +70,30 @@ class Inventory:
             if (node := self.nodes.get(host.node)) is None:
                 continue
             self.groups_on[node.name].append(group)
-            gpus = self.named(node, host.gpus) if host.gpus else _default_gpus(node, group.default_gpus)
+            gpus = self.resolve_gpus(node, host.gpus) if host.gpus else _default_gpus(node, group.default_gpus)
             for name in map(gpu_name, gpus):
                 self.users[node.name].setdefault(name, set()).add(group.name)
 
     def count_free(self, node: str) -> int:
         return len(self.usable[node].keys() - self.users[node].keys())
 
-    def named(self, node: Node, names: Sequence[str]) -> list[Gpu]:
+    def resolve_gpus(self, node: Node, names: Sequence[str]) -> list[Gpu]:
         """Resolve indexes, addresses, UUIDs and their prefixes.
 
         Nodes report neither MIG instances nor GPUs that NVML does not see, so those names are taken on trust.
         """
-        found: list[Gpu] = []
+        gpus: list[Gpu] = []
         for name in names:
-            word = name.strip().lower()
-            if not node.gpus or word.startswith("mig-"):
-                found.append(Gpu(-1, name))
-            elif gpu := self._aliases[node.name].get(word):
-                found.append(gpu)
-            elif word.startswith("gpu-"):
-                found += [gpu for gpu in node.gpus if gpu.uuid.lower().startswith(word)]
-            elif pci := normal_pci(word):
-                found += [gpu for gpu in node.gpus if normal_pci(gpu.pci) == pci]
-        return found
+            alias = name.strip().lower()
+            if not node.gpus or alias.startswith("mig-"):
+                gpus.append(Gpu(-1, name))
+            elif gpu := self._aliases[node.name].get(alias):
+                gpus.append(gpu)
+            elif alias.startswith("gpu-"):
+                gpus += [gpu for gpu in node.gpus if gpu.uuid.lower().startswith(alias)]
+            elif pci := normal_pci(alias):
+                gpus += [gpu for gpu in node.gpus if normal_pci(gpu.pci) == pci]
+        return gpus
 
     def new_name(self, prefix: str) -> str:
         """Return `prefix` with the lowest number that is free."""

@@ -148,12 +148,12 @@ def _find_subsets(sizes: Sequence[tuple[Replica, int]], needed: int) -> Iterator
     if needed <= 0:
         yield ()
         return
-    left = sum(size for _, size in sizes)
+    gpus_left = sum(size for _, size in sizes)
     tried = set()
     for index, (replica, size) in enumerate(sizes):
-        if left < needed:
+        if gpus_left < needed:
             return
-        left -= size
+        gpus_left -= size
         if replica.rules not in tried:
             tried.add(replica.rules)
             for rest in _find_subsets(sizes[index + 1 :], needed - size):

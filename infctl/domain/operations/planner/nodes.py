@@ -31,7 +31,9 @@ def assess_nodes(cluster: Cluster, timers: Timers) -> Nodes:
         by_name[name] = Node(name, alive=False)
     missing = {host.node for group in replicas for host in group.hosts if not by_name[host.node].alive}
     # owners whose groups are all fenced were given up earlier, so they did not vanish with the others
-    open_groups = (one for one in replicas if not one.stopped and not (one.fenced and one.hosts[0].node in missing))
+    open_groups = (
+        group for group in replicas if not group.stopped and not (group.fenced and group.hosts[0].node in missing)
+    )
     unfenced = {host.node for group in open_groups for host in group.hosts}
     vanished = {name for name in missing & unfenced if not by_name[name].cordoned}
     total = len(vanished) + sum(node.alive for node in cluster.nodes)

@@ -36,11 +36,13 @@ def is_wanted(gpu: Gpu, placement: Placement) -> bool:
     """Check the GPU's model and size. Those of one that NVML does not report, such as a MIG instance, are trusted."""
     if gpu.index < 0:
         return True
-    return gpu.memory_total >= placement.min_gpu_memory and _words(placement.gpu_model) <= _words(gpu.model)
+    return gpu.memory_total >= placement.min_gpu_memory and _split_model_name(placement.gpu_model) <= _split_model_name(
+        gpu.model
+    )
 
 
 @lru_cache(maxsize=256)
-def _words(model: str) -> frozenset[str]:
+def _split_model_name(model: str) -> frozenset[str]:
     """Split a name, so that "A100" matches "NVIDIA A100-SXM4-80GB" and "A10" does not."""
     return frozenset(re.findall(r"\w+", model.casefold()))
 
@@ -112,9 +114,9 @@ class Placer:
         zones: dict[str, list[tuple[int, int, str]]] = defaultdict(list)
 
         def offer(node: Node) -> None:
-            if node.name not in avoided and (slots := self._slots(node, model=model)):
+            if node.name not in avoided and (slots := self._count_slots(node, model=model)):
                 # a group with several hosts needs that many nodes with room, so it takes the emptiest ones
-                fit = len(self._free(node)) if self.hosts == 1 else -slots
+                fit = len(self._free_gpus(node)) if self.hosts == 1 else -slots
                 heappush(zones[node.labels.get(label, "")], (on_node[node.name], fit, node.name))
 
         for node in nodes.values():
@@ -135,7 +137,7 @@ class Placer:
                     in_zone[zone] += 1
             if len(chosen) < self.hosts:
                 return
-            yield self._add(tuple(Host(node.name, self._pick(node, model)) for node in chosen))
+            yield self._add_group(tuple(Host(node.name, self._pick_gpus(node, model)) for node in chosen))
             for node in chosen:
                 on_node[node.name] += 1
                 offer(node)
@@ -146,33 +148,33 @@ class Placer:
     def capacity(self, gone: Set[str] = _NOBODY) -> int:
         """Count how many more groups would fit."""
         nodes = self._inventory.nodes.values()
-        histograms = (Counter(self._slots(node, gone, model) for node in nodes) for model in self._models)
-        return sum(map(self._whole_groups, histograms))
+        histograms = (Counter(self._count_slots(node, gone, model) for node in nodes) for model in self._models)
+        return sum(map(self._count_whole_groups, histograms))
 
     def count_gpus(self) -> int:
         """Count the free GPUs that the placement rules allow, whether or not they make whole groups."""
-        return sum(len(self._free(node)) for node in self._inventory.nodes.values() if matches(node, self._spec))
+        return sum(len(self._free_gpus(node)) for node in self._inventory.nodes.values() if matches(node, self._spec))
 
     def room_on(self, name: str, gone: Set[str]) -> tuple[int, dict[str, list[str]]]:
         """Return how many groups could have ranks on a node, and the GPUs that they could use, by model."""
         node = self._inventory.nodes[name]
-        if not (slots := self._slots(node, gone)):
+        if not (slots := self._count_slots(node, gone)):
             return 0, {}
-        return slots, {gpus[0].model: list(map(gpu_name, gpus)) for gpus in self._by_model(node, gone, None)}
+        return slots, {gpus[0].model: list(map(gpu_name, gpus)) for gpus in self._free_by_model(node, gone, None)}
 
     def _place_on_targets(self) -> Iterator[Group]:
         """Add groups on the GPUs that due moves have reserved for this role."""
         for move in self._inventory.moves.due:
             is_for_role = (move.pool, move.role, len(move.target)) == (self._pool, self._role, self.hosts)
             if is_for_role and all(map(self._can_use, move.target)):
-                yield self._add(move.target)
+                yield self._add_group(move.target)
 
     def _can_use(self, host: Host) -> bool:
         node = self._inventory.nodes.get(host.node)
         if node is None or len(host.gpus) != self.gpus_per_host or not self._is_open(node):
             return False
-        is_free = set(host.gpus) <= set(map(gpu_name, self._unused(node, _NOBODY)))
-        return is_free and self._under_limit(node) > 0 and not self._port_user(node)
+        is_free = set(host.gpus) <= set(map(gpu_name, self._unused_gpus(node, _NOBODY)))
+        return is_free and self._room_under_limit(node) > 0 and not self._port_user(node)
 
     def make_room(self, candidates: Sequence[Group], gone: Set[str]) -> Iterator[list[Group]]:
         """Yield sets of `candidates` whose removal lets more groups fit, each assuming that the earlier ones go."""
@@ -182,20 +184,20 @@ class Placer:
     def _make_room(self, candidates: Sequence[Group], gone: Set[str], model: str | None) -> Iterator[list[Group]]:
         nodes = self._inventory.nodes
         gone = set(gone)
-        slots = {name: self._slots(node, gone, model) for name, node in nodes.items()}
+        slots = {name: self._count_slots(node, gone, model) for name, node in nodes.items()}
         histogram = Counter(slots.values())
-        capacity = self._whole_groups(histogram)
+        capacity = self._count_whole_groups(histogram)
         tried: dict[str, list[Group]] = defaultdict(list)
         useful: dict[str, Group] = {}
         for group in candidates:
             gone.add(group.name)
             for host in group.hosts:
                 tried[host.node].append(group)
-                if (now := self._slots(nodes[host.node], gone, model)) > slots[host.node]:
+                if (now := self._count_slots(nodes[host.node], gone, model)) > slots[host.node]:
                     histogram.update({slots[host.node]: -1, now: 1})
                     slots[host.node] = now
-                    useful.update((one.name, one) for one in tried.pop(host.node))
-            if (now := self._whole_groups(histogram)) > capacity:
+                    useful.update((peer.name, peer) for peer in tried.pop(host.node))
+            if (now := self._count_whole_groups(histogram)) > capacity:
                 yield list(useful.values())
                 capacity = now
                 useful = {}
@@ -206,49 +208,49 @@ class Placer:
             self._inventory.nodes.values(),
             key=lambda node: (not matches(node, self._spec), not node.alive, node.cordoned, not node.gpus, node.name),
         )
-        return {node.name: self._reason(node) for node in nodes[:MAX_REASONS]}
+        return {node.name: self._why_no_room(node) for node in nodes[:MAX_REASONS]}
 
-    def _add(self, hosts: Sequence[Host]) -> Group:
+    def _add_group(self, hosts: Sequence[Host]) -> Group:
         prefix = self._pool if self._role == "unified" else f"{self._pool}-{self._role}"
         name = self._inventory.new_name(prefix)
         group = Group(name, self._pool, hosts, self._role, self._hash, port=self.port)
         self._inventory.add(group)
         return group
 
-    def _pick(self, node: Node, model: str | None) -> tuple[str, ...]:
+    def _pick_gpus(self, node: Node, model: str | None) -> tuple[str, ...]:
         """Prefer an aligned block such as GPUs 4 to 7, which usually shares a PCIe switch or NVLink bridges."""
-        n = self.gpus_per_host
-        free = next((gpus for gpus in self._by_model(node, _NOBODY, model) if len(gpus) >= n), [])
-        blocks = (free[i : i + n] for i in range(len(free) - n + 1) if n and free[i].index % n == 0)
-        block = next((one for one in blocks if one[-1].index - one[0].index == n - 1), free[:n])
+        size = self.gpus_per_host
+        free = next((gpus for gpus in self._free_by_model(node, _NOBODY, model) if len(gpus) >= size), [])
+        blocks = (free[i : i + size] for i in range(len(free) - size + 1) if size and free[i].index % size == 0)
+        block = next((gpus for gpus in blocks if gpus[-1].index - gpus[0].index == size - 1), free[:size])
         return tuple(gpu_name(gpu) for gpu in block)
 
-    def _allowed(self, node: Node) -> Sequence[Gpu]:
+    def _allowed_gpus(self, node: Node) -> Sequence[Gpu]:
         if (names := self._spec.placement.gpus) and (node.gpus or not self._inventory.reports_gpus):
-            return list({gpu_name(gpu): gpu for gpu in self._inventory.named(node, names)}.values())
+            return list({gpu_name(gpu): gpu for gpu in self._inventory.resolve_gpus(node, names)}.values())
         return visible_gpus(node)
 
-    def _free(self, node: Node, gone: Set[str] = _NOBODY) -> list[Gpu]:
-        unused = self._unused(node, gone)
+    def _free_gpus(self, node: Node, gone: Set[str] = _NOBODY) -> list[Gpu]:
+        unused = self._unused_gpus(node, gone)
         if reserved := self._inventory.moves.reserved:
             return [gpu for gpu in unused if (node.name, gpu_name(gpu)) not in reserved]
         return unused
 
-    def _unused(self, node: Node, gone: Set[str]) -> list[Gpu]:
+    def _unused_gpus(self, node: Node, gone: Set[str]) -> list[Gpu]:
         users = self._inventory.users[node.name]
         usable = self._inventory.usable[node.name]
         placement = self._spec.placement
         if placement.gpus:
-            usable = {gpu_name(gpu): gpu for gpu in self._allowed(node) if is_usable(gpu)}
+            usable = {gpu_name(gpu): gpu for gpu in self._allowed_gpus(node) if is_usable(gpu)}
         free = [gpu for name, gpu in usable.items() if name not in users or users[name] <= gone]
         if placement.gpu_model or placement.min_gpu_memory:
             free = [gpu for gpu in free if is_wanted(gpu, placement)]
         return free
 
-    def _by_model(self, node: Node, gone: Set[str], model: str | None) -> Iterable[list[Gpu]]:
+    def _free_by_model(self, node: Node, gone: Set[str], model: str | None) -> Iterable[list[Gpu]]:
         """Return the node's free GPUs of each model, or of `model` only."""
         by_model: dict[str, list[Gpu]] = {}
-        for gpu in self._free(node, gone):
+        for gpu in self._free_gpus(node, gone):
             if model is None or gpu.model == model:
                 by_model.setdefault(gpu.model, []).append(gpu)
         return by_model.values()
@@ -260,37 +262,37 @@ class Placer:
     def _is_too_old(self, node: Node) -> bool:
         return not node.knows_images and bool(self._spec.template.image)
 
-    def _slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
+    def _count_slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
         """Count how many more groups could have ranks on this node."""
         if not self._is_open(node):
             return 0
         slots = MAX_PER_NODE
         if self.gpus_per_host:
             slots = 0
-            for gpus in self._by_model(node, gone, model):
+            for gpus in self._free_by_model(node, gone, model):
                 slots += len(gpus) // self.gpus_per_host
         if slots and self.port:
             slots = 0 if self._port_user(node, gone) else 1
-        return slots and max(0, min(slots, self._under_limit(node, gone)))
+        return slots and max(0, min(slots, self._room_under_limit(node, gone)))
 
-    def _under_limit(self, node: Node, gone: Set[str] = _NOBODY) -> int:
-        here = self._inventory.groups_on[node.name]
-        peers = sum(g.pool == self._pool and g.role == self._role and g.name not in gone for g in here)
+    def _room_under_limit(self, node: Node, gone: Set[str] = _NOBODY) -> int:
+        groups = self._inventory.groups_on[node.name]
+        peers = sum(g.pool == self._pool and g.role == self._role and g.name not in gone for g in groups)
         return (self._spec.placement.max_per_node or MAX_PER_NODE) - peers
 
     def _port_user(self, node: Node, gone: Set[str] = _NOBODY) -> str:
         port = self.port
-        here = self._inventory.groups_on[node.name]
-        return next((g.name for g in here if ports_overlap(g.port, port) and g.name not in gone), "")
+        groups = self._inventory.groups_on[node.name]
+        return next((g.name for g in groups if ports_overlap(g.port, port) and g.name not in gone), "")
 
-    def _whole_groups(self, nodes_by_slots: Counter[int]) -> int:
+    def _count_whole_groups(self, nodes_by_slots: Counter[int]) -> int:
         """Count the groups that these slots make, given that a group's hosts all differ."""
         groups = sum(slots * nodes for slots, nodes in nodes_by_slots.items()) // self.hosts
         while (fit := sum(min(slots, groups) * n for slots, n in nodes_by_slots.items()) // self.hosts) < groups:
             groups = fit
         return groups
 
-    def _reason(self, node: Node) -> str:
+    def _why_no_room(self, node: Node) -> str:
         if not matches(node, self._spec):
             wanted = self._spec.placement.selector.items() - node.labels.items()
             return "lacks the label " + ", ".join(f"{key}={value}" for key, value in sorted(wanted))
@@ -302,23 +304,23 @@ class Placer:
             return "its daemon is too old for images: upgrade it"
         if node.name in self._backing_off:
             return f"backing off, because {self._backing_off[node.name]}"
-        if self._slots(node):
+        if self._count_slots(node):
             same_model = " with the same GPU model" if len(self._models) > 1 else ""
             return f"has room, but a group needs {self.hosts} such nodes{same_model}"
-        allowed = self._allowed(node)
-        free = len(self._free(node))
+        allowed = self._allowed_gpus(node)
+        free = len(self._free_gpus(node))
         if free >= self.gpus_per_host:
-            if max(map(len, self._by_model(node, _NOBODY, None)), default=0) < self.gpus_per_host:
+            if max(map(len, self._free_by_model(node, _NOBODY, None)), default=0) < self.gpus_per_host:
                 return f"needs {self.gpus_per_host} GPUs of one model, but its {free} free ones differ"
-            if self._under_limit(node) <= 0:
+            if self._room_under_limit(node) <= 0:
                 return f"has reached maxPerNode ({self._spec.placement.max_per_node or MAX_PER_NODE})"
             return f"port {self.port} is in use by group/{self._port_user(node)}"
         if not node.gpus and not allowed:
             return "reports no GPUs; for groups that need none, set placement.useGpus to false"
-        others = Counter({"in use": -free})
-        others.update(map(self._why_unusable, allowed))
-        others["not allowed"] = len(node.gpus) - len(allowed)
-        details = "".join(f", {number} {what}" for what, number in others.items() if number > 0)
+        counts = Counter({"in use": -free})
+        counts.update(map(self._why_unusable, allowed))
+        counts["not allowed"] = len(node.gpus) - len(allowed)
+        details = "".join(f", {number} {reason}" for reason, number in counts.items() if number > 0)
         return f"needs {self.gpus_per_host} GPU{'s' * (self.gpus_per_host > 1)}: {free} free{details}"
 
     def _why_unusable(self, gpu: Gpu) -> str:

@@ -44,17 +44,17 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
     invalid = {}
     for pool in sorted(cluster.pools, key=lambda pool: _priority(pool, groups[pool.spec.name], context.inventory)):
         name = pool.spec.name
-        own = groups.pop(name, [])
+        pool_groups = groups.pop(name, [])
         if not pool.spec.roles:
-            actions += _remove_all(pool.spec, own, context)
-        elif problem := _problem(pool.spec):
+            actions += _remove_all(pool.spec, pool_groups, context)
+        elif problem := _find_spec_problem(pool.spec):
             status = pool.status or PoolStatus(name, State.FAILED)
             hint = "fix the pool's spec and apply it; until then, none of its groups is changed"
             roles = {role: replace(counts, moves=()) for role, counts in status.roles.items()}
             message = f"invalid spec: {problem}"
             invalid[name] = replace(status, state=State.FAILED, message=message, hint=hint, roles=roles)
         else:
-            steps, statuses[name] = plan_pool(pool, own, context, stamp)
+            steps, statuses[name] = plan_pool(pool, pool_groups, context, stamp)
             actions += steps
     for name in sorted(groups.keys() - cluster.unreadable_pools):
         actions += _remove_all(PoolSpec(name, disruptions=len(groups[name])), groups[name], context)
@@ -70,11 +70,11 @@ def _priority(pool: Pool, groups: Sequence[Group], inventory: Inventory) -> tupl
     """
     status = pool.status
     rolling = status and status.stable and (status.stable != status.target or status.state == State.REVERTING)
-    desired = sum(one.desired for one in status.roles.values()) if status else 1
-    size = desired + sum(one.spares for one in pool.spec.roles.values())
+    desired = sum(role_status.desired for role_status in status.roles.values()) if status else 1
+    size = desired + sum(role_spec.spares for role_spec in pool.spec.roles.values())
     has_all_groups = sum(bool(group.template_hash) for group in groups) >= size
     choice = (0, 0)
-    if not has_all_groups and not _problem(pool.spec):
+    if not has_all_groups and not _find_spec_problem(pool.spec):
         placers = (Placer(inventory, pool.spec.name, role, "", spec) for role, spec in pool.spec.roles.items())
         choice = min(((placer.count_gpus(), -placer.gpus_per_group) for placer in placers), default=choice)
     return has_all_groups, not rolling, choice, pool.spec.name
@@ -89,7 +89,7 @@ def _remove_all(spec: PoolSpec, groups: Sequence[Group], context: Context) -> li
     return steps.actions
 
 
-def _problem(spec: PoolSpec) -> str:
+def _find_spec_problem(spec: PoolSpec) -> str:
     """Find what makes a stored spec impossible. `infctl apply` refuses these, but it is not the only writer."""
     policy = spec.rollout
     if min(policy.max_surge, policy.max_unavailable, policy.canary) < 0:
@@ -100,15 +100,15 @@ def _problem(spec: PoolSpec) -> str:
         return "rollout.minHealthySeconds must be less than progressDeadlineSeconds"
     if ("prefill" in spec.roles) != ("decode" in spec.roles):
         return "prefill and decode need each other"
-    for role, one in spec.roles.items():
-        ranks = one.template.ranks
-        hosts = one.placement.hosts
-        scale = one.autoscale
-        if min(one.replicas, one.spares, one.placement.max_per_node) < 0:
+    for role, role_spec in spec.roles.items():
+        ranks = role_spec.template.ranks
+        hosts = role_spec.placement.hosts
+        autoscale = role_spec.autoscale
+        if min(role_spec.replicas, role_spec.spares, role_spec.placement.max_per_node) < 0:
             return "replicas, spares and placement.maxPerNode must not be negative"
-        if min(ranks, hosts, one.template.max_running) < 1 or ranks % hosts:
-            return f"{ranks} ranks and maxRunning {one.template.max_running} cannot run on {hosts} hosts"
-        if scale and not (0 <= scale.min <= scale.max and scale.kv_usage > 0):
+        if min(ranks, hosts, role_spec.template.max_running) < 1 or ranks % hosts:
+            return f"{ranks} ranks and maxRunning {role_spec.template.max_running} cannot run on {hosts} hosts"
+        if autoscale and not (0 <= autoscale.min <= autoscale.max and autoscale.kv_usage > 0):
             return "autoscale needs 0 <= minReplicas <= maxReplicas, and kvUsage above 0"
         if not NAME.fullmatch(f"{spec.name}{'' if role == 'unified' else '-' + role}-9999"):
             return "the pool's name is too long to name its groups after it"

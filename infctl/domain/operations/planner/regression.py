@@ -18,13 +18,13 @@ from infctl.domain.request.poison import PoisonCounts
 from infctl.domain.routing.trial import MIN_FAILURES, MIN_SAMPLES, is_failing
 
 MIN_RESTARTS = 3
-RATIO = 2.0
+WORSE_RATIO = 2.0
 FAILURE_MARGIN = 0.05
 TTFT_MARGIN_MS = 500.0
 ITL_MARGIN_MS = 2.0
-BUSIER = 1.5
+BUSIER_RATIO = 1.5
 LARGE_BATCH = 16  # streams; a smaller batch does not double the time of a step
-WINDOW = 60.0
+WINDOW_SECONDS = 60.0
 FAILING_FOR = 10.0
 SLOW_FOR = 90.0
 UNPAIRED_FOR = 60.0
@@ -56,10 +56,10 @@ def find_start_failures(groups: Iterable[Group], timers: Timers) -> Iterator[Reg
 
 def find_crashes(new: Sequence[Group], old: Sequence[Group], timers: Timers, rollout: Hashable) -> Iterator[Regression]:
     """Yield the new groups that restart much more often than the old ones. `rollout` identifies this attempt."""
-    usual = max((_count_restarts(group, timers, rollout) for group in old), default=0)
+    old_restarts = max((_count_restarts(group, timers, rollout) for group in old), default=0)
     for group in new:
         restarts = _count_restarts(group, timers, rollout)
-        if restarts >= MIN_RESTARTS and restarts > RATIO * usual:
+        if restarts >= MIN_RESTARTS and restarts > WORSE_RATIO * old_restarts:
             yield _regression_of(group, f"restarted {restarts} times")
 
 
@@ -85,10 +85,12 @@ def find_worse_service(new: Sample, old: Sample, timers: Timers, rollout: Hashab
         why = f"the inter-token latency of the new groups is {new.itl_ms:.0f} ms, of the old ones {old.itl_ms:.0f} ms"
         # agents' prompts keep arriving, so a prefill must not start the clock again
         proven = timers.total(("slow decode", rollout), counts_now=not _is_filling_its_cache(new, old)) >= SLOW_FOR
-        yield Regression(why, [group for group in new.groups if (group.load.itl_ms or 0) > RATIO * old.itl_ms], proven)
+        yield Regression(
+            why, [group for group in new.groups if (group.load.itl_ms or 0) > WORSE_RATIO * old.itl_ms], proven
+        )
     if _starts_slower(new, old):
         why = f"the time to first token of the new groups is {new.ttft_ms:.0f} ms, of the old ones {old.ttft_ms:.0f} ms"
-        slow = [group for group in new.groups if (group.load.ttft_ms or 0) > RATIO * old.ttft_ms]
+        slow = [group for group in new.groups if (group.load.ttft_ms or 0) > WORSE_RATIO * old.ttft_ms]
         yield Regression(why, slow, timers.age("slow prefill", rollout) >= SLOW_FOR)
 
 
@@ -119,9 +121,9 @@ def _is_poison_to_blame(groups: Sequence[Group], poison: PoisonCounts) -> bool:
     return poison.finished > poison.suspects or is_too_early
 
 
-def _regression_of(group: Group, what: str) -> Regression:
+def _regression_of(group: Group, symptom: str) -> Regression:
     details = f": {group.message}" if group.message else ""
-    return Regression(f"group/{group.name} {what}{details}", [group])
+    return Regression(f"group/{group.name} {symptom}{details}", [group])
 
 
 def _count_restarts(group: Group, timers: Timers, period: Hashable) -> int:
@@ -133,31 +135,31 @@ def _count_restarts(group: Group, timers: Timers, period: Hashable) -> int:
 def _fails_more(new: Sample, old: Sample) -> bool:
     if old.requests < MIN_SAMPLES:
         return is_failing(new.failures, new.requests)
-    return new.failure_rate > RATIO * old.failure_rate + FAILURE_MARGIN
+    return new.failure_rate > WORSE_RATIO * old.failure_rate + FAILURE_MARGIN
 
 
 def _decodes_slower(new: Sample, old: Sample) -> bool:
-    if not old.itl_ms or new.itl_ms <= RATIO * old.itl_ms + ITL_MARGIN_MS:
+    if not old.itl_ms or new.itl_ms <= WORSE_RATIO * old.itl_ms + ITL_MARGIN_MS:
         return False
     new_batch = new.per_group(new.streams)
     old_batch = old.per_group(old.streams)
-    trades_latency_for_throughput = new_batch / new.itl_ms > BUSIER * old_batch / old.itl_ms
+    trades_latency_for_throughput = new_batch / new.itl_ms > BUSIER_RATIO * old_batch / old.itl_ms
     return new_batch < LARGE_BATCH or not trades_latency_for_throughput
 
 
 def _is_filling_its_cache(new: Sample, old: Sample) -> bool:
     """Check whether more prefill explains the slow decoding: an engine does not decode while it prefills."""
     rate = new.prefill_rate or old.prefill_rate
-    if not rate or RATIO * rate < old.prefill_rate or new.decoders[0].role != Role.UNIFIED:
+    if not rate or WORSE_RATIO * rate < old.prefill_rate or new.decoders[0].role != Role.UNIFIED:
         return False
     for group in new.decoders:
         load = group.load
         if load.waiting > load.just_sent and load.streams - load.waiting < group.max_running:
             return True  # a prompt is counted only once it is done
     extra_tokens = new.per_group(new.uncached_tokens) - old.per_group(old.uncached_tokens)
-    old_decode_seconds = max(1.0, WINDOW - old.per_group(old.uncached_tokens) / rate)
+    old_decode_seconds = max(1.0, WINDOW_SECONDS - old.per_group(old.uncached_tokens) / rate)
     share_left = 1 - extra_tokens / rate / old_decode_seconds
-    return new.itl_ms * share_left <= RATIO * old.itl_ms
+    return new.itl_ms * share_left <= WORSE_RATIO * old.itl_ms
 
 
 def _starts_slower(new: Sample, old: Sample) -> bool:
@@ -165,6 +167,6 @@ def _starts_slower(new: Sample, old: Sample) -> bool:
         return False
     if sum(group.load.streams for group in new.decoders) >= new.slots:
         return False  # requests wait for a slot, which says nothing about prefill
-    is_busier = new.per_group(new.requests) > BUSIER * old.per_group(old.requests)
+    is_busier = new.per_group(new.requests) > BUSIER_RATIO * old.per_group(old.requests)
     has_colder_cache = new.uncached_tokens / new.requests > 1.25 * old.uncached_tokens / old.requests
-    return new.ttft_ms > RATIO * old.ttft_ms + TTFT_MARGIN_MS and not is_busier and not has_colder_cache
+    return new.ttft_ms > WORSE_RATIO * old.ttft_ms + TTFT_MARGIN_MS and not is_busier and not has_colder_cache

@@ -75,7 +75,7 @@ def sort_replicas(
         if group.drained_by is DrainedBy.OPERATOR and group.stopped and not is_moving:
             replicas.parked.append(group)
             continue
-        why, due = _trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
+        why, due = _find_trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
         if not why and group.name in failures:
             why = f"on node/{group.hosts[0].node}, {failures[group.name].why}"
             due = True
@@ -86,7 +86,7 @@ def sort_replicas(
     return roles
 
 
-def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str, bool]:
+def _find_trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str, bool]:
     """Return why the group cannot stay where it is, and whether it is time to replace it."""
     hosts = [context.nodes.by_name[host.node] for host in group.hosts]
     for node in hosts:
@@ -108,13 +108,13 @@ def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str
     if spec and (spec.placement.gpu_model or spec.placement.min_gpu_memory):
         for node, host in zip(hosts, group.hosts, strict=True):
             # a GPU that NVML cannot read just now has neither name nor size
-            gpus = [gpu for gpu in context.inventory.named(node, host.gpus) if gpu.model and gpu.memory_total]
+            gpus = [gpu for gpu in context.inventory.resolve_gpus(node, host.gpus) if gpu.model and gpu.memory_total]
             if not all(is_wanted(gpu, spec.placement) for gpu in gpus):
                 return f"its GPUs on node/{node.name} are of another model or size", True
     if group.ready:
         return "", False
     for node, host in zip(hosts, group.hosts, strict=True):
-        gpus = context.inventory.named(node, host.gpus)
+        gpus = context.inventory.resolve_gpus(node, host.gpus)
         if len(gpus) < len(host.gpus) or any(map(is_held, gpus)):
             due = context.timers.age("held", group.name) >= HELD_AFTER
             return f"a GPU of node/{node.name} is held or missing", due

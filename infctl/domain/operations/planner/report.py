@@ -34,13 +34,15 @@ def role_status(replicas: Replicas, before: RoleStatus, outcome: Outcome, target
     )
 
 
-def progress(roles: Mapping[str, Replicas]) -> str:
+def describe_progress(roles: Mapping[str, Replicas]) -> str:
     parts = []
-    for one in roles.values():
-        if one.spec:
-            ready = sum(group.ready for group in one.new)
-            parts.append(f"{ready} of {_groups(one, one.size)} {'updated and ' * bool(one.old)}ready")
-            parts += [f"group/{group.name} was drained by an operator" for group in one.parked[:3]]
+    for replicas in roles.values():
+        if replicas.spec:
+            ready = sum(group.ready for group in replicas.new)
+            parts.append(
+                f"{ready} of {_format_groups(replicas, replicas.size)} {'updated and ' * bool(replicas.old)}ready"
+            )
+            parts += [f"group/{group.name} was drained by an operator" for group in replicas.parked[:3]]
     return "; ".join(parts)
 
 
@@ -48,13 +50,14 @@ def describe(
     pool: str, roles: Mapping[str, Replicas], outcomes: Mapping[str, Outcome], available: Availability
 ) -> tuple[str, str]:
     """Return what the pool most waits for, or "" if its groups are as wanted, and a hint."""
-    for role, one in roles.items():
+    for role, replicas in roles.items():
         outcome = outcomes[role]
         if outcome.missing_image:
             return f"waiting for the image on {outcome.missing_image}", ""
-        if outcome.refusal and one.shortfall:
+        if outcome.refusal and replicas.shortfall:
+            missing = _format_groups(replicas, replicas.shortfall)
             return (
-                f"no room for {_groups(one, one.shortfall)}, so no old one may stop: {outcome.refusal}",
+                f"no room for {missing}, so no old one may stop: {outcome.refusal}",
                 "bring back or add a node, lower replicas or minReady, or raise rollout.maxUnavailable",
             )
         if outcome.refusal:
@@ -62,18 +65,18 @@ def describe(
                 f"a new group cannot start beside the old ones, and no old one may stop first: {outcome.refusal}",
                 "lower minReady, raise rollout.maxUnavailable, or free GPUs and set rollout.maxSurge above 0",
             )
-        for group in one.new + (one.evicted if outcome.unplaced else []):
+        for group in replicas.new + (replicas.evicted if outcome.unplaced else []):
             if group.phase == Phase.FAILED:
                 hint = f"see `infctl logs group/{group.name}`, then run `infctl restart group/{group.name}`"
                 return f"group/{group.name} failed{group.message and ': '}{group.message}", hint
         if outcome.unplaced:
             why = next((f"node/{node}: {why}" for node, why in outcome.reasons.items()), "the cluster has no nodes")
             hint = f"`infctl describe pool/{pool}` gives the reason for each node"
-            return f"no room for {_groups(one, outcome.unplaced)} ({why})", hint
-    for one in roles.values():
-        if waiting := _waiting(one, available):
-            return f"{progress(roles)}; {waiting}", ""
-    parked = [group.name for one in roles.values() for group in one.parked]
+            return f"no room for {_format_groups(replicas, outcome.unplaced)} ({why})", hint
+    for replicas in roles.values():
+        if waiting := _describe_wait(replicas, available):
+            return f"{describe_progress(roles)}; {waiting}", ""
+    parked = [group.name for replicas in roles.values() for group in replicas.parked]
     return "", f"`infctl undrain group/{parked[0]}` starts it again" if parked else ""
 
 
@@ -89,7 +92,7 @@ def describe_moves(status: PoolStatus, moves: Sequence[Move]) -> PoolStatus:
     return status
 
 
-def _waiting(replicas: Replicas, available: Availability) -> str:
+def _describe_wait(replicas: Replicas, available: Availability) -> str:
     for group in replicas.evicted:
         return f"replacing group/{group.name}: {replicas.trouble[group.name]}"
     for group in replicas.leaving:
@@ -102,12 +105,12 @@ def _waiting(replicas: Replicas, available: Availability) -> str:
         if group not in available and len(replicas.new) <= replicas.wanted:
             return f"waiting for group/{group.name} to prove healthy"
     if replicas.old:
-        return f"{_groups(replicas, len(replicas.old))} left to replace"
+        return f"{_format_groups(replicas, len(replicas.old))} left to replace"
     if extra := len(replicas.new) + len(replicas.parked) - replicas.size:
-        return f"{_groups(replicas, abs(extra))} left to {'remove' if extra > 0 else 'start'}"
+        return f"{_format_groups(replicas, abs(extra))} left to {'remove' if extra > 0 else 'start'}"
     return ""
 
 
-def _groups(replicas: Replicas, count: int) -> str:
+def _format_groups(replicas: Replicas, count: int) -> str:
     role = "" if replicas.role == "unified" else f"{replicas.role} "
     return f"{count} {role}group{'s' * (count != 1)}"

@@ -16,7 +16,7 @@ from infctl.domain.operations.planner.assessment import Assessment
 from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.decisions import decide
 from infctl.domain.operations.planner.replicas import Context
-from infctl.domain.operations.planner.report import RETRY_HINT, describe, progress, role_status
+from infctl.domain.operations.planner.report import RETRY_HINT, describe, describe_progress, role_status
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
 from infctl.domain.operations.planner.steps import Stage, Steps
 
@@ -30,13 +30,13 @@ def plan_pool(pool: Pool, groups: Sequence[Group], context: Context, stamp: str)
     rollout = Assessment(pool, status, groups, context)
     if (decided := decide(rollout)) != rollout.status:
         rollout = Assessment(pool, decided, groups, context)
-    stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
+    is_stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
     actions, status = _take_steps(rollout)
-    return actions if stored else [], status
+    return actions if is_stored else [], status
 
 
 def _decisions(status: PoolStatus) -> object:
-    halted = [one.state == State.FAILED for one in status.history[:1]]
+    halted = [revision.state == State.FAILED for revision in status.history[:1]]
     counts = {role: role_status.desired for role, role_status in status.roles.items()}
     return status.target, status.promoted, status.retries, halted, counts, tuple(status.host_failures)
 
@@ -50,7 +50,12 @@ def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
     halted = rollout.is_waiting or rollout.has_failed or bool(rollout.regressions)
     steps.run(Stage.HALTED if halted else Stage.CANARY if rollout.in_canary else Stage.ALL)
     status = rollout.status
-    if not rollout.has_old and not (rollout.on_trial and halted) and not rollout.in_canary and _works(rollout, steps):
+    if (
+        not rollout.has_old
+        and not (rollout.on_trial and halted)
+        and not rollout.in_canary
+        and _is_target_serving(rollout, steps)
+    ):
         status = replace(status, stable=status.target, previous=status.stable if rollout.on_trial else status.previous)
         reverted = status.target != rollout.pool.template_hash
         status = history.mark(status, State.REVERTED if reverted else State.COMPLETE, status.history[0].message)
@@ -81,7 +86,7 @@ def _evidence_to_store(rollout: Assessment, state: State) -> str:
     return timers.first(("evidence", rollout.key, turn), rollout.evidence)
 
 
-def _works(rollout: Assessment, steps: Steps) -> bool:
+def _is_target_serving(rollout: Assessment, steps: Steps) -> bool:
     """Check that the target template serves in every role; if it is on trial, on all groups that have a place."""
     for role, replicas in rollout.roles.items():
         available = sum(group in rollout.available for group in replicas.new)
@@ -106,23 +111,23 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
         return State(newest.state), "; ".join(filter(None, (message, waiting))), RETRY_HINT.format(name)
     rolling = status.stable != status.target or rollout.has_old
     if not waiting and not rolling:
-        return State.COMPLETE, progress(rollout.roles), hint
+        return State.COMPLETE, describe_progress(rollout.roles), hint
     if rollout.context.nodes.blocked:
         return State.PROGRESSING, rollout.context.nodes.blocked, ""
     if not rollout.pool.spec.disruptions and (rollout.is_waiting or steps.lacks_budget):
         return State.PROGRESSING, NO_BUDGET, "raise budgets.disruptions and apply the pool"
     if rollout.is_waiting:
-        return State.PAUSED, f"paused; {progress(rollout.roles)}", f"run `infctl rollout resume {name}`"
+        return State.PAUSED, f"paused; {describe_progress(rollout.roles)}", f"run `infctl rollout resume {name}`"
     if rollout.regressions:
         return State.PROGRESSING, f"waiting to see whether this lasts: {rollout.regressions[0].why}", ""
     if rollout.awaited:
-        return State.PROGRESSING, f"{progress(rollout.roles)}; waiting for {rollout.awaited}", ""
+        return State.PROGRESSING, f"{describe_progress(rollout.roles)}; waiting for {rollout.awaited}", ""
     if rollout.in_canary and rollout.has_healthy_canaries and not rollout.policy.auto_promote:
         hint = f"run `infctl rollout promote {name}`, or `infctl rollout undo {name}`"
-        return State.AWAITING_PROMOTION, f"the canaries are healthy; {progress(rollout.roles)}", hint
+        return State.AWAITING_PROMOTION, f"the canaries are healthy; {describe_progress(rollout.roles)}", hint
     # with nothing to revert, the controller keeps trying, and the state changes again if it succeeds
     groups = [group for replicas in rollout.roles.values() for group in replicas.new]
     groups += [g for role, replicas in rollout.roles.items() if steps.outcomes[role].unplaced for g in replicas.evicted]
     broken = any(group.phase == Phase.FAILED for group in groups)
     failed = not rollout.on_trial and (rollout.is_overdue() or broken)
-    return State.FAILED if failed else State.PROGRESSING, waiting or progress(rollout.roles), hint
+    return State.FAILED if failed else State.PROGRESSING, waiting or describe_progress(rollout.roles), hint

@@ -43,7 +43,7 @@ class Outcome:
     missing_image: str = ""
 
 
-def canaries(replicas: Replicas, canary: int) -> int:
+def count_canaries(replicas: Replicas, canary: int) -> int:
     """Return a role's number of canaries. A prefill or decode role keeps an old group to pair with the other's."""
     return min(canary, replicas.wanted - (replicas.role in PARTNER and replicas.wanted > 1))
 
@@ -80,12 +80,12 @@ class Steps:
 
     def run(self, stage: Stage) -> None:
         # the role with fewer groups can least afford to stop one, so it gets a free GPU first
-        roles = sorted(self._roles.values(), key=lambda one: (one.wanted, one.role))
-        goals = {replicas.role: self._goal(replicas, stage) for replicas in roles}
+        roles = sorted(self._roles.values(), key=lambda replicas: (replicas.wanted, replicas.role))
+        goals = {replicas.role: self._goal_for(replicas, stage) for replicas in roles}
         for replicas in roles:
             self._maintain(replicas)
         # a GPU that one role has freed for its next group must not go to the other role's surge
-        for replicas in sorted(roles, key=lambda one: self._total(one) >= one.wanted):
+        for replicas in sorted(roles, key=lambda replicas: self._count_groups(replicas) >= replicas.wanted):
             if replicas.spec:
                 self._grow(replicas, replicas.spec, goals[replicas.role], stage)
         for replicas in roles:
@@ -123,7 +123,7 @@ class Steps:
     def _may_drain(self, group: Group) -> bool:
         return not group.drained_by and group.hosts[0].node not in self._context.nodes.missing
 
-    def _goal(self, replicas: Replicas, stage: Stage) -> int:
+    def _goal_for(self, replicas: Replicas, stage: Stage) -> int:
         """Return how many groups of the target template the role should have for now."""
         wanted = replicas.wanted
         if stage is Stage.HALTED:
@@ -131,8 +131,8 @@ class Steps:
             gap = wanted - len(replicas.old) if self._status.stable in ("", self._status.target) else 0
             return min(wanted, max(gap, len(replicas.new)))
         if stage is Stage.CANARY:
-            return min(wanted, max(canaries(replicas, self._spec.rollout.canary), len(replicas.new)))
-        if replicas.old and self._fallback(replicas) and not self._proven(replicas):
+            return min(wanted, max(count_canaries(replicas, self._spec.rollout.canary), len(replicas.new)))
+        if replicas.old and self._fallback_spec(replicas) and not self._count_proven(replicas):
             # a scale-up must not hand most of the pool to a template that has shown nothing yet
             policy = self._spec.rollout
             wanted = min(wanted, max(len(replicas.new), len(replicas.old), policy.max_surge + policy.max_unavailable))
@@ -145,18 +145,18 @@ class Steps:
             wanted, max(in_step, len(replicas.new), wanted - len(replicas.old) - self._spec.rollout.max_unavailable)
         )
 
-    def _fallback(self, replicas: Replicas) -> RoleSpec | None:
+    def _fallback_spec(self, replicas: Replicas) -> RoleSpec | None:
         """Return the stable spec of a role that is being rolled out."""
         stable = self._status.stable
         return history.role_specs(self._status, stable).get(replicas.role) if stable != self._status.target else None
 
-    def _limit(self, replicas: Replicas, stage: Stage) -> int:
+    def _max_groups(self, replicas: Replicas, stage: Stage) -> int:
         """Return how many groups the role may have, with those of other templates that are still draining."""
         surge = self._spec.rollout.max_surge
         canary = self._spec.rollout.canary
         return replicas.wanted + (max(surge, canary) if surge and stage is Stage.CANARY else surge)
 
-    def _total(self, replicas: Replicas) -> int:
+    def _count_groups(self, replicas: Replicas) -> int:
         leaving = sum(group.template_hash != self._status.target for group in replicas.leaving)
         return len(replicas.new) + len(replicas.old) + leaving + self.outcomes[replicas.role].created
 
@@ -185,17 +185,17 @@ class Steps:
         outcome = self.outcomes[replicas.role]
         target = self._status.target
         # the surge waits for a plan without a gap, because other roles and pools may have freed GPUs for theirs
-        total = self._total(replicas)
-        allowed = (replicas.wanted if total < replicas.wanted else self._limit(replicas, stage)) - total
+        total = self._count_groups(replicas)
+        allowed = (replicas.wanted if total < replicas.wanted else self._max_groups(replicas, stage)) - total
         count = min(goal - len(replicas.new), allowed)
-        short = self._create(replicas, target, spec, count, replicas.new)
-        if not (fallback := self._fallback(replicas)):
+        unplaced = self._create(replicas, target, spec, count, replicas.new)
+        if not (fallback := self._fallback_spec(replicas)):
             return
         # while the new template may not or cannot fill a gap, the stable one does
-        if short and not self._fits_in_the_end(replicas, spec):
+        if unplaced and not self._fits_in_the_end(replicas, spec):
             goal = len(replicas.new) + outcome.created
         gap = replicas.wanted - len(replicas.old) - max(goal, len(replicas.new))
-        if stage is not Stage.ALL or short:
+        if stage is not Stage.ALL or unplaced:
             count = min(gap, allowed - outcome.created)
             self._create(replicas, self._status.stable, fallback, count, replicas.new + replicas.old)
 
@@ -226,8 +226,10 @@ class Steps:
         wanted = replicas.wanted
         if replicas.spec is None:
             # a removed role serves until the roles that replace it are complete
-            others = [one for one in self._roles.values() if one.spec]
-            if not others or (stage is Stage.ALL and all(self._proven(one) >= one.wanted for one in others)):
+            others = [other for other in self._roles.values() if other.spec]
+            if not others or (
+                stage is Stage.ALL and all(self._count_proven(other) >= other.wanted for other in others)
+            ):
                 for group in new + old + replicas.evicted + replicas.parked:
                     self.retire(group, "the pool no longer has this role")
             return
@@ -242,7 +244,9 @@ class Steps:
         self._retire_some(replicas, new, len(new) - wanted, "scaled down")
         # canaries run beside the old groups, unless they need their room
         replacing = stage is Stage.ALL or (stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal)
-        self._retire_some(replicas, old, len(old) - wanted + (self._proven(replicas) if replacing else 0), "rollout")
+        self._retire_some(
+            replicas, old, len(old) - wanted + (self._count_proven(replicas) if replacing else 0), "rollout"
+        )
         if stage is not Stage.HALTED:
             for group in old:
                 if group.name in self._down and group.template_hash != self._status.stable:
@@ -255,54 +259,54 @@ class Steps:
             if move and not self._available.refusal([group], min(move.unavailable, self._spec.rollout.max_unavailable)):
                 self.retire(group, replicas.trouble[group.name])
 
-    def _proven(self, replicas: Replicas) -> int:
+    def _count_proven(self, replicas: Replicas) -> int:
         return sum(group in self._available for group in replicas.new)
 
     def _retire_some(self, replicas: Replicas, groups: Sequence[Group], count: int, reason: str) -> None:
         """Retire the `count` least valuable groups that need not serve. None stands in for one that has to wait."""
-        for group in self._by_value(replicas, groups) if count > 0 else ():
+        for group in self._sort_by_value(replicas, groups) if count > 0 else ():
             if count <= 0:
                 break
             if not self._available.refusal([group]):
                 self.retire(group, replicas.trouble.get(group.name, reason))
                 count -= 1
 
-    def _by_value(self, replicas: Replicas, groups: Sequence[Group]) -> list[Group]:
+    def _sort_by_value(self, replicas: Replicas, groups: Sequence[Group]) -> list[Group]:
         """Sort groups so that the first is missed least, and the rest stay spread."""
         nodes = self._context.nodes.by_name
         label = replicas.spec.placement.spread_by if replicas.spec else ""
-        crowd: Counter[tuple[str, str]] = Counter()
+        groups_in: Counter[tuple[str, str]] = Counter()
         ranks: dict[str, tuple[int, ...]] = {}
-        for group in sorted(groups, key=lambda one: (len(one.name), one.name)):
+        for group in sorted(groups, key=lambda group: (len(group.name), group.name)):
             owner = group.hosts[0].node
             zone = ("zone", nodes[owner].labels.get(label, ""))
-            crowd[zone] += 1
-            crowd["node", owner] += 1
-            sound = group.name not in replicas.trouble and not group.drained_by
+            groups_in[zone] += 1
+            groups_in["node", owner] += 1
+            is_untroubled = group.name not in replicas.trouble and not group.drained_by
             stable = group.template_hash == self._status.stable
-            place = (-crowd[zone] if label else 0, -crowd["node", owner], -len(ranks))
+            spread = (-groups_in[zone] if label else 0, -groups_in["node", owner], -len(ranks))
             ranks[group.name] = (
-                sound,
+                is_untroubled,
                 group.ready,
                 group.phase == Phase.READY,
                 group in self._available,
                 stable,
-                *place,
+                *spread,
             )
-        return sorted(groups, key=lambda one: ranks[one.name])
+        return sorted(groups, key=lambda group: ranks[group.name])
 
-    def _replaceable(self, replicas: Replicas) -> list[Group]:
+    def _find_replaceable(self, replicas: Replicas) -> list[Group]:
         """Return the groups of other templates whose place the role's new groups take."""
-        return replicas.old + [group for one in self._roles.values() if one.spec is None for group in one.old]
+        return replicas.old + [group for other in self._roles.values() if other.spec is None for group in other.old]
 
-    def _going(self) -> set[str]:
-        going = {group.name for one in self._roles.values() for group in one.leaving}
-        return going | {action.group for action in self.actions if isinstance(action, Drain | Remove)}
+    def _find_departing(self) -> set[str]:
+        departing = {group.name for replicas in self._roles.values() for group in replicas.leaving}
+        return departing | {action.group for action in self.actions if isinstance(action, Drain | Remove)}
 
     def _fits_in_the_end(self, replicas: Replicas, spec: RoleSpec) -> bool:
         """Check that removing the old groups would make room for as many new ones, or for all that are wanted."""
-        old = self._replaceable(replicas)
-        gone = self._going() | {group.name for group in old + replicas.evicted}
+        old = self._find_replaceable(replicas)
+        gone = self._find_departing() | {group.name for group in old + replicas.evicted}
         needed = min(replicas.wanted - len(replicas.new) - self.outcomes[replicas.role].created, max(1, len(old)))
         return self._placer(replicas, self._status.target, spec).capacity(gone) >= needed
 
@@ -312,25 +316,25 @@ class Steps:
         missing = goal - len(replicas.new) - outcome.created
         if missing <= 0 or (outcome.created and not outcome.unplaced):
             return
-        if self._total(replicas) > replicas.wanted:
+        if self._count_groups(replicas) > replicas.wanted:
             outcome.unplaced, outcome.reasons = 0, {}  # the surge in progress will free a place
             return
         placer = self._placer(replicas, self._status.target, spec)
-        going = self._going()
-        room = placer.capacity(going)
-        staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
-        coming = min(room, self._limit(replicas, stage) - staying)
+        departing = self._find_departing()
+        room = placer.capacity(departing)
+        staying = len(replicas.new) + outcome.created + sum(group.name not in departing for group in replicas.old)
+        coming = min(room, self._max_groups(replicas, stage) - staying)
         missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
         max_unavailable = self._spec.rollout.max_unavailable
-        if self._status.history[0].state == State.REVERTING and not going and not outcome.created:
+        if self._status.history[0].state == State.REVERTING and not departing and not outcome.created:
             # groups that were lost with their node must not keep a failed template in service
             max_unavailable += replicas.shortfall if max_unavailable else 0
-        candidates = self._candidates(replicas, going, stage)
+        candidates = self._find_candidates(replicas, departing, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
             candidates.sort(key=lambda group: bool(self._find_missing_image([group])))
             candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
-            sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
+            sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, departing)
             for _, groups in zip(range(missing), sets, strict=False):
                 if refusal := self._available.refusal(groups, max_unavailable):
                     outcome.refusal = refusal
@@ -353,12 +357,14 @@ class Steps:
         nodes = (node for group in groups if group.ready for node in group.nodes if node in self._missing_images)
         return next((f"node/{node}: {self._missing_images[node]}" for node in nodes), "")
 
-    def _candidates(self, replicas: Replicas, going: set[str], stage: Stage) -> list[Group]:
+    def _find_candidates(self, replicas: Replicas, departing: set[str], stage: Stage) -> list[Group]:
         """List the groups that may make room, in the order in which they should."""
         evicted = [group for group in replicas.evicted if not group.ready]
-        old = self._replaceable(replicas) if stage is not Stage.HALTED else []
-        groups = [g for g in evicted if g.name not in going and g.name in self._down and self._may_retire(g)]
-        groups += [g for g in old if g.name not in going and (g.ready or g.name in self._down) and self._may_retire(g)]
+        old = self._find_replaceable(replicas) if stage is not Stage.HALTED else []
+        groups = [g for g in evicted if g.name not in departing and g.name in self._down and self._may_retire(g)]
+        groups += [
+            g for g in old if g.name not in departing and (g.ready or g.name in self._down) and self._may_retire(g)
+        ]
         inventory = self._context.inventory
 
         def order(group: Group) -> tuple[int, bool, int, str]:

@@ -87,7 +87,7 @@ def test_the_value_of_a_flag(arguments: list[str], found: str | None) -> None:
 
 @pytest.mark.parametrize(
     "name",
-    [*engine_env.OURS, *engine_env.BREAKS, "INFCTL_LAUNCH", "HF_TOKEN", "hf_token", "AWS_SECRET_ACCESS_KEY", "TOKEN",
+    [*engine_env.RESERVED, *engine_env.BREAKS_RECOVERY, "INFCTL_LAUNCH", "HF_TOKEN", "hf_token", "AWS_SECRET_ACCESS_KEY", "TOKEN",
      "OPENAI_API_KEY", "DB_PASSWORD", "A-B", "", "1A"],
 )  # fmt: skip
 def test_variables_that_would_leak_or_break_are_refused(name: str) -> None:

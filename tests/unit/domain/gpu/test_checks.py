@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from infctl.domain.gpu import events as ev
-from infctl.domain.gpu.checks import fabric_troubles, judge, remember
+from infctl.domain.gpu.checks import fabric_troubles, fill_missing, judge
 from infctl.domain.gpu.sample import NOT_SUPPORTED, CheckResult, GpuSample, NodeSample, Owner
 from infctl.domain.gpu.start_check import refuse
 from infctl.domain.gpu.status import GpuView, views
@@ -75,12 +75,12 @@ def test_uncorrected_errors_are_bad_while_they_rise_and_a_counter_that_fell_bega
 
 
 def test_a_counter_is_remembered_over_a_look_that_could_not_read_it() -> None:
-    known = remember(gpu(A), gpu(A, ecc_volatile_uncorrected=2))
+    known = fill_missing(gpu(A), gpu(A, ecc_volatile_uncorrected=2))
     assert answer("ecc-uncorrected", gpu(A, ecc_volatile_uncorrected=3), known) is CheckResult.BAD
 
 
 def test_links_are_measured_by_the_most_that_this_gpu_had() -> None:
-    known = remember(gpu(A, nvlinks_up=17), gpu(A, nvlinks_up=18))
+    known = fill_missing(gpu(A, nvlinks_up=17), gpu(A, nvlinks_up=18))
     assert answer("nvlink-down", gpu(A, nvlinks_up=17), known) is CheckResult.BAD
     assert answer("nvlink-down", gpu(A, nvlinks=18, nvlinks_up=0)) is CheckResult.OK
 

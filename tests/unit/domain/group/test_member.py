@@ -8,7 +8,7 @@ import pytest
 
 from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
-from infctl.domain.group.member import UNREACHED, Member, Phase, step
+from infctl.domain.group.member import MAX_FAILED_PROBES, Member, Phase, step
 
 ONE = "g-1"
 TWO = "g-2"
@@ -131,14 +131,14 @@ def test_an_owner_that_the_store_lost_is_asked_for_and_kills_nothing() -> None:
 
 def test_an_engine_that_answers_keeps_the_part_for_as_long_as_it_does() -> None:
     away = after(ev.OwnerAway(ONE), member=SERVING)
-    for _ in range(2 * UNREACHED):
+    for _ in range(2 * MAX_FAILED_PROBES):
         assert effects(away, ev.LeaderProbed(ONE, True)) == (ev.SetTimer("probe", ONE, 1.0),)
         away = after(AWAY, ev.LeaderProbed(ONE, True), member=away)
     assert away.phase is Phase.SERVING and effects(away, ev.TimerFired("probe", ONE)) == (ev.ProbeLeader(ONE),)
 
 
 def test_lost_by_the_store_and_not_reached_three_times_ends_the_launch() -> None:
-    away = after(ev.OwnerAway(ONE), *[AWAY] * (UNREACHED - 1), member=SERVING)
+    away = after(ev.OwnerAway(ONE), *[AWAY] * (MAX_FAILED_PROBES - 1), member=SERVING)
     assert away.phase is Phase.SERVING
     kill, notice = effects(away, AWAY)
     assert kill == ev.KillPart(ONE, Cause.HOST_LOST)
@@ -150,7 +150,7 @@ def test_an_engine_that_has_not_loaded_is_not_asked_for(state: Member) -> None:
     """It listens when it has: that nobody answers before says nothing."""
     away = after(ev.OwnerAway(ONE), member=state)
     assert effects(state, ev.OwnerAway(ONE)) == () and away.phase is state.phase
-    assert after(*[AWAY] * UNREACHED, member=away) == away
+    assert after(*[AWAY] * MAX_FAILED_PROBES, member=away) == away
 
 
 def test_with_the_owner_away_a_part_that_has_loaded_asks_for_it() -> None:

@@ -9,8 +9,8 @@ from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import (
-    ABORT_WAIT,
-    REPRIEVE,
+    ABORT_WAIT_SECONDS,
+    EXCLUSION_SECONDS,
     RETRY_MOST,
     TERMINAL,
     Phase,
@@ -401,8 +401,8 @@ def test_the_same_refusal_twice_sets_one_timer_and_one_retry_follows() -> None:
     [
         (1, 0.1, ("a-1", "b-1")),
         (2, 0.2, ("b-1",)),
-        (9, REPRIEVE - 0.1, ("b-1",)),
-        (9, REPRIEVE, ()),
+        (9, EXCLUSION_SECONDS - 0.1, ("b-1",)),
+        (9, EXCLUSION_SECONDS, ()),
     ],
 )
 def test_launches_that_failed_are_asked_again_the_last_one_last(
@@ -438,7 +438,7 @@ def test_a_cancel_ends_every_running_state_and_raises_the_attempt(state: Request
     assert cancelling.epoch.attempt == state.epoch.attempt + 1
     assert (ev.AbortAttempt(state.epoch, state.launch, state.prefill) in effects) == bool(state.launch)
     assert ev.Fail(ErrorType.CANCELLED, "cancelled by operator") in effects
-    assert ev.SetTimer("abort", cancelling.epoch, ABORT_WAIT) in effects
+    assert ev.SetTimer("abort", cancelling.epoch, ABORT_WAIT_SECONDS) in effects
 
 
 def test_a_cancel_beats_a_migration_in_flight() -> None:

@@ -1,6 +1,6 @@
 """The bounded time for which a prefill may keep a worker silent, estimated from the worker's counters."""
 
-from infctl.domain.request.prefill import MOST, PrefillRate
+from infctl.domain.request.prefill import MAX_STEP_SECONDS, PrefillRate
 
 
 def test_a_worker_that_reads_a_chunk_in_three_seconds_may_be_silent_for_longer_than_that():
@@ -35,4 +35,4 @@ def test_counters_that_begin_anew_do_no_harm():
 
 
 def test_no_prompt_excuses_a_silence_for_ever():
-    assert PrefillRate().looked(2000, 600.0).step(10**9) == MOST
+    assert PrefillRate().looked(2000, 600.0).step(10**9) == MAX_STEP_SECONDS

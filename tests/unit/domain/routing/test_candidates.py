@@ -81,10 +81,10 @@ def test_a_model_is_deterministic_where_somebody_serves_it_and_all_of_them_are()
 
 
 def test_what_clients_name_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roster, "KNOWN", 8)
+    monkeypatch.setattr(roster, "MAX_CACHE_ENTRIES", 8)
     known = Candidates([A])
     for number in range(50):
         known.serving("m", f"adapter-{number}", f"group-{number}")
         known.route(Requirements("m", adapter=f"adapter-{number}"), {})
         known.deterministic(f"model-{number}")
-    assert max(map(len, (known._serving, known._able, known._exact))) <= 8
+    assert max(map(len, (known._serving, known._eligible, known._deterministic))) <= 8

@@ -8,12 +8,12 @@ import pytest
 
 from infctl.domain.request.events import Break
 from infctl.domain.routing.circuit_breaker import (
-    AT_ONCE,
-    FAILURES,
-    FIRST,
-    FORGOTTEN,
-    LONGEST,
-    TRIAL,
+    FAILURES_TO_OPEN,
+    FIRST_OPEN_SECONDS,
+    HISTORY_SECONDS,
+    MAX_OPEN_SECONDS,
+    SAME_FAILURE_SECONDS,
+    TRIAL_SECONDS,
     CircuitBreaker,
     too_many,
 )
@@ -28,15 +28,15 @@ def broken(times: int) -> CircuitBreaker:
 
 
 def test_it_rests_after_several_failures_in_a_row_and_not_before() -> None:
-    assert broken(FAILURES - 1).allows(102.0)
-    rests = broken(FAILURES)
-    assert not rests.allows(102.0 + FIRST / 2) and rests.allows(102.0 + FIRST)
+    assert broken(FAILURES_TO_OPEN - 1).allows(102.0)
+    rests = broken(FAILURES_TO_OPEN)
+    assert not rests.allows(102.0 + FIRST_OPEN_SECONDS / 2) and rests.allows(102.0 + FIRST_OPEN_SECONDS)
 
 
 def test_connections_that_break_together_are_one_failure_and_those_far_apart_are_none_in_a_row() -> None:
     together = CircuitBreaker()
     for n in range(100):
-        together = together.failed(5.0 + n * AT_ONCE / 200)
+        together = together.failed(5.0 + n * SAME_FAILURE_SECONDS / 200)
     assert together.failures == 1
     apart = CircuitBreaker()
     for n in range(20):
@@ -45,23 +45,23 @@ def test_connections_that_break_together_are_one_failure_and_those_far_apart_are
 
 
 def test_after_the_rest_one_tries_it_and_the_others_wait_for_what_becomes_of_it() -> None:
-    rests = broken(FAILURES)
+    rests = broken(FAILURES_TO_OPEN)
     trial = rests.sent(110.0)
-    assert not trial.allows(110.1) and trial.allows(110.0 + TRIAL)
+    assert not trial.allows(110.1) and trial.allows(110.0 + TRIAL_SECONDS)
     assert trial.spoke().allows(110.2)
     again = trial.failed(110.05)
-    assert not again.allows(110.05 + 1.5 * FIRST) and again.allows(110.05 + 2 * FIRST)
+    assert not again.allows(110.05 + 1.5 * FIRST_OPEN_SECONDS) and again.allows(110.05 + 2 * FIRST_OPEN_SECONDS)
 
 
 def test_rests_grow_up_to_the_longest() -> None:
-    breaker = broken(FAILURES)
+    breaker = broken(FAILURES_TO_OPEN)
     now = 200.0
     rests = []
     for _ in range(8):
         breaker = breaker.sent(now).failed(now + 1.0)
         rests.append(breaker.closed_until - now - 1.0)
         now = breaker.closed_until
-    assert rests == sorted(rests) and rests[-1] == LONGEST
+    assert rests == sorted(rests) and rests[-1] == MAX_OPEN_SECONDS
 
 
 @pytest.mark.parametrize(("bad", "groups", "held"), [(1, 1, False), (3, 3, False), (1, 4, False), (2, 4, True)])
@@ -75,4 +75,4 @@ def test_workers_that_went_without_a_notice_are_forgotten() -> None:
     for number in range(1000):
         time[0] += 10.0
         breakers.on_failure(f"a-{number}", Break.EOF, "closed")
-    assert len(breakers._known) <= FORGOTTEN / 10.0 + 1
+    assert len(breakers._known) <= HISTORY_SECONDS / 10.0 + 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from infctl.domain.model import Endpoint
 from infctl.domain.request.poison import blame, proven
 from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.replay_budget import FLOOR, BestRate, budget, faster, fits, in_time, urgency
+from infctl.domain.routing.replay_budget import FLOOR, BestRate, budget, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
 
 
@@ -27,9 +27,9 @@ def test_people_go_first_and_then_who_is_nearest_to_the_end() -> None:
 
 def test_a_request_is_given_up_only_when_the_fastest_prefill_ever_seen_twice_over_came_too_late() -> None:
     assert in_time(10**9, 0.0, 1.0), "nobody knows how fast"
-    rate = faster(0.0, 8000, 1.0)
-    assert faster(rate, 100, 10.0) == rate, "a short prompt says nothing"
-    assert rate * 0.97 < faster(rate, 8000, 60.0) < rate, "it waited, and fades slowly"
+    rate = update_rate(0.0, 8000, 1.0)
+    assert update_rate(rate, 100, 10.0) == rate, "a short prompt says nothing"
+    assert rate * 0.97 < update_rate(rate, 8000, 60.0) < rate, "it waited, and fades slowly"
     assert in_time(16_000, rate, 1.0) and not in_time(16_001, rate, 1.0)
 
 
