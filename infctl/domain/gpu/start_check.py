@@ -123,7 +123,7 @@ def broken(gpu: GpuSample) -> str:
     return f"the driver requests recovery action {gpu.recovery_action}" if gpu.recovery_action else ""
 
 
-def occupied(device: Device, rules: StartRules = DEFAULTS, own_pids: frozenset[int] = frozenset()) -> str:
+def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] = frozenset()) -> str:
     """Return what holds too much of the device's memory, or ""."""
     part = device.mig or device.gpu
     owners = part.owners or ()
@@ -132,7 +132,7 @@ def occupied(device: Device, rules: StartRules = DEFAULTS, own_pids: frozenset[i
     unowned = (
         None if part.memory_used is None or unified else part.memory_used - sum(owner.memory or 0 for owner in owners)
     )
-    foreign_owners = [owner for owner in owners if owner.pid not in own_pids]
+    foreign_owners = [owner for owner in owners if owner.pid not in ours]
     foreign = sum(owner.memory or 0 for owner in foreign_owners)
     if any(owner.memory is None for owner in foreign_owners):
         foreign += _ASSUMED_PROCESS_BYTES if unowned is None else unowned
