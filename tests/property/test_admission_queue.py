@@ -21,40 +21,40 @@ from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.slots import Demand, MeanStream, count_slots, share_slots
 
 BOUNDS = AdmissionLimits(queued=12, queued_tokens=60, group_queued=6, group_queued_tokens=30, wait=5.0)
-COMERS = st.builds(Waiter, st.integers(0, 2).map(Tenant), st.integers(1, 3), st.integers(0, 20))
+WAITERS = st.builds(Waiter, st.integers(0, 2).map(Tenant), st.integers(1, 3), st.integers(0, 20))
 
 
 def endpoint(running: int, queued: int = 0, launch: str = "a-1") -> Endpoint:
     return Endpoint("a", "p", 1, launch, "http://x", "m", "r", "d", 4096, 100, running, queued)
 
 
-@given(st.lists(st.tuples(COMERS, st.booleans(), st.integers(0, 30)), max_size=60), st.integers(1, 3))
-def test_the_line_keeps_its_order_and_its_bounds(steps: list[tuple[Waiter, bool, int]], groups: int) -> None:
-    line = FairQueue()
-    inside = list[Waiter]()
-    for waiter, somebody_goes, who in steps:
-        busy = Saturation(line.queued, line.tokens, groups, running=8, life=0.0)
-        if may_wait(line, waiter, busy, BOUNDS) is None:
-            assert line.ahead(waiter.tenant) == sum(w.count for w in inside if w.tenant.rank <= waiter.tenant.rank)
-            line.join(waiter)
-            inside.append(waiter)
-        if somebody_goes and inside:
-            gone = inside.pop(who % len(inside))
-            assert line.leave(gone) and not line.leave(gone)
-        assert line.queued == len(inside) <= min(BOUNDS.queued, groups * BOUNDS.group_queued)
-        assert line.tokens == sum(w.tokens for w in inside) <= min(60, groups * 30)
-        assert line.head() is min(inside, key=lambda w: w.tenant.rank, default=None)
+@given(st.lists(st.tuples(WAITERS, st.booleans(), st.integers(0, 30)), max_size=60), st.integers(1, 3))
+def test_queue_keeps_order_and_bounds(steps: list[tuple[Waiter, bool, int]], groups: int) -> None:
+    queue = FairQueue()
+    waiting = list[Waiter]()
+    for waiter, one_leaves, index in steps:
+        busy = Saturation(queue.queued, queue.tokens, groups, running=8, life=0.0)
+        if may_wait(queue, waiter, busy, BOUNDS) is None:
+            assert queue.ahead(waiter.tenant) == sum(w.count for w in waiting if w.tenant.rank <= waiter.tenant.rank)
+            queue.join(waiter)
+            waiting.append(waiter)
+        if one_leaves and waiting:
+            gone = waiting.pop(index % len(waiting))
+            assert queue.leave(gone) and not queue.leave(gone)
+        assert queue.queued == len(waiting) <= min(BOUNDS.queued, groups * BOUNDS.group_queued)
+        assert queue.tokens == sum(w.tokens for w in waiting) <= min(60, groups * 30)
+        assert queue.head() is min(waiting, key=lambda w: w.tenant.rank, default=None)
 
 
-def test_a_turn_that_comes_too_late_is_refused_at_once_with_the_time_to_come_back() -> None:
-    line = FairQueue()
+def test_long_wait_is_rejected_with_retry_after() -> None:
+    queue = FairQueue()
     for _ in range(4):
-        line.join(Waiter(Tenant(1), 1, 1))
+        queue.join(Waiter(Tenant(1), 1, 1))
     busy = Saturation(4, 4, groups=1, running=2, life=8.0)
-    refused = may_wait(line, Waiter(Tenant(1), 1, 1), busy, BOUNDS)
+    refused = may_wait(queue, Waiter(Tenant(1), 1, 1), busy, BOUNDS)
     assert refused is not None and refused.after == 15, "five turns of 4 s, less the 5 s that may be waited"
-    assert may_wait(line, Waiter(Tenant(0), 1, 1), busy, BOUNDS) is None, "it goes before all of them"
-    assert may_wait(line, Waiter(Tenant(1), 1, 1), replace(busy, life=0.0), BOUNDS) is None, "not known yet"
+    assert may_wait(queue, Waiter(Tenant(0), 1, 1), busy, BOUNDS) is None, "it goes before all of them"
+    assert may_wait(queue, Waiter(Tenant(1), 1, 1), replace(busy, life=0.0), BOUNDS) is None, "not known yet"
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_room_is_kept_for_recovery_and_for_interactive_requests(priority: Priori
     assert free([endpoint(80, 20)], {"a-1": load}, priority, BOUNDS) == room
 
 
-def test_of_a_small_group_nothing_is_kept_and_an_overfull_one_takes_nothing_from_another() -> None:
+def test_small_and_overfull_groups() -> None:
     assert free([endpoint(8, 4)], {}, Priority.BATCH, BOUNDS) == 12
     assert free([endpoint(8, 4), endpoint(8, 4, "b-1")], {"a-1": 40}, Priority.BATCH, BOUNDS) == 12
 

@@ -11,16 +11,16 @@ from hypothesis import given
 from infctl.domain.routing.token_bucket import TokenBucket
 
 AMOUNTS = st.floats(0.0, 20.0)
-ASKED = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)
+TAKES = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)
 
 
-@given(st.floats(0.0, 10.0), st.floats(0.5, 20.0), ASKED)
-def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, asked: list[tuple[float, float]]) -> None:
+@given(st.floats(0.0, 10.0), st.floats(0.5, 20.0), TAKES)
+def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, takes: list[tuple[float, float]]) -> None:
     bucket = TokenBucket.full(rate, burst, 100.0)
     now = 100.0
     newest = 100.0
     taken = 0.0
-    for seconds, amount in asked:
+    for seconds, amount in takes:
         now += seconds
         newest = max(newest, now)
         bucket, wait = bucket.take(amount, now)
@@ -30,7 +30,7 @@ def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, asked: 
 
 
 @given(st.floats(0.1, 10.0), st.floats(0.5, 20.0), AMOUNTS, AMOUNTS)
-def test_after_the_wait_that_it_names_there_is_enough(rate: float, burst: float, first: float, then: float) -> None:
+def test_returned_wait_is_sufficient(rate: float, burst: float, first: float, then: float) -> None:
     bucket, _ = TokenBucket.full(rate, burst, 0.0).take(min(first, burst), 0.0)
     same, wait = bucket.take(then, 0.0)
     if math.isinf(wait):
@@ -42,7 +42,7 @@ def test_after_the_wait_that_it_names_there_is_enough(rate: float, burst: float,
         assert bucket.take(then, wait + 1e-6)[1] == 0.0
 
 
-def test_what_is_earned_is_capped_and_a_late_bill_empties_it_at_most() -> None:
+def test_give_stays_between_zero_and_burst() -> None:
     bucket = TokenBucket(rate=0.0, burst=10.0, level=1.0, at=0.0)
     assert bucket.give(0.5, 1.0).held(1.0) == pytest.approx(1.5)
     assert bucket.give(50.0, 1.0).held(1.0) == 10.0

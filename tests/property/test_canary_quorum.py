@@ -15,19 +15,19 @@ Z = (3, 3)
 GROUPS = ("a", "b", "c", "d")
 
 
-def told(*words: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = ()) -> list[tuple[VoteEffect, bool]]:
+def cast_votes(*votes: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = ()) -> list[tuple[VoteEffect, bool]]:
     """What came of each word, and whether its group may serve."""
-    known = None
-    found = []
-    for group, ids in words:
-        verdict = count_vote(known, Vote(group, ids), operator)
-        known = verdict.answers
-        found.append((verdict.heard, verdict.right))
-    return found
+    quorum = None
+    outcomes = []
+    for group, ids in votes:
+        verdict = count_vote(quorum, Vote(group, ids), operator)
+        quorum = verdict.answers
+        outcomes.append((verdict.heard, verdict.right))
+    return outcomes
 
 
 @pytest.mark.parametrize(
-    ("words", "outcomes"),
+    ("votes", "outcomes"),
     [
         ([("a", X)], ["recorded"]),
         ([("a", X), ("a", X)], ["recorded", "nothing"]),
@@ -51,13 +51,13 @@ def told(*words: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = ()) ->
         ([("a", X), ("b", Y), ("c", Z), ("a", X)], ["recorded", "differs!", "differs!", "nothing"]),
     ],
 )  # fmt: skip
-def test_what_comes_of_words(words: list[tuple[str, tuple[int, ...]]], outcomes: list[str]) -> None:
+def test_vote_outcomes(votes: list[tuple[str, tuple[int, ...]]], outcomes: list[str]) -> None:
     """An outcome with '!' is a refusal."""
-    assert [f"{heard}{'' if right else '!'}" for heard, right in told(*words)] == outcomes
+    assert [f"{effect}{'' if right else '!'}" for effect, right in cast_votes(*votes)] == outcomes
 
 
-def test_the_operators_word_wins_over_everyone() -> None:
-    assert told(("a", Y), ("b", Y), ("c", X), ("d", X), operator=X) == [
+def test_operator_answer_overrides_votes() -> None:
+    assert cast_votes(("a", Y), ("b", Y), ("c", X), ("d", X), operator=X) == [
         (VoteEffect.DIFFERS, False),
         (VoteEffect.DIFFERS, False),
         (VoteEffect.NOTHING, True),
@@ -68,13 +68,13 @@ def test_the_operators_word_wins_over_everyone() -> None:
     assert (verdict.heard, verdict.right, verdict.answers.by_operator) == (VoteEffect.RECORDED, True, True)
 
 
-def test_a_word_that_the_operator_took_back_is_forgotten() -> None:
-    given_ = count_vote(None, Vote("a", X), operator=X).answers
-    verdict = count_vote(given_, Vote("b", Y))
+def test_removed_operator_answer_is_forgotten() -> None:
+    by_operator = count_vote(None, Vote("a", X), operator=X).answers
+    verdict = count_vote(by_operator, Vote("b", Y))
     assert (verdict.heard, verdict.right, verdict.answers.ids) == (VoteEffect.RECORDED, True, Y)
 
 
-def test_an_answer_of_an_older_version_is_provisional_and_needs_two_voices() -> None:
+def test_legacy_answer_needs_two_votes() -> None:
     old = Quorum(X)
     assert "no longer known" in old.source
     first = count_vote(old, Vote("a", X))
@@ -87,15 +87,15 @@ class Pool(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.known: Quorum | None = None
+        self.quorum: Quorum | None = None
         self.last: dict[str, tuple[int, ...]] = {}
 
     @rule(group=st.sampled_from(GROUPS), ids=st.sampled_from((X, Y, Z)))
-    def speaks(self, group: str, ids: tuple[int, ...]) -> None:
-        before = self.known
+    def vote(self, group: str, ids: tuple[int, ...]) -> None:
+        before = self.quorum
         verdict = count_vote(before, Vote(group, ids))
         self.last[group] = ids
-        self.known = verdict.answers
+        self.quorum = verdict.answers
         assert verdict.right == (verdict.answers.ids == ids)
         assert (verdict.heard is VoteEffect.RECORDED) == (before is None)
         if before is not None and before.confirmed:
@@ -104,29 +104,29 @@ class Pool(RuleBasedStateMachine):
         if verdict.heard is VoteEffect.CONFIRMED:
             assert before is not None and not before.confirmed
             # confirmed by the last words of at least two groups, at this moment
-            assert sum(word == verdict.answers.ids for word in self.last.values()) >= VOTES_TO_CONFIRM
-        again = count_vote(self.known, Vote(group, ids))
-        assert (again.answers, again.heard, again.right) == (self.known, VoteEffect.NOTHING, verdict.right)
+            assert sum(answer == verdict.answers.ids for answer in self.last.values()) >= VOTES_TO_CONFIRM
+        again = count_vote(self.quorum, Vote(group, ids))
+        assert (again.answers, again.heard, again.right) == (self.quorum, VoteEffect.NOTHING, verdict.right)
 
     @invariant()
-    def each_group_has_one_word(self) -> None:
-        if self.known is None:
+    def each_group_has_one_vote(self) -> None:
+        if self.quorum is None:
             return
-        refused = [v.group for v in self.known.refused]
+        refused = [v.group for v in self.quorum.refused]
         assert len(set(refused)) == len(refused) <= MAX_REFUSED_VOTES
-        assert all(self.last[v.group] == v.ids != self.known.ids for v in self.known.refused)
-        assert all(v.ids == self.known.ids for v in self.known.voices)
-        if not self.known.confirmed:
-            assert len(self.known.voices) < VOTES_TO_CONFIRM
-            assert not {v.group for v in self.known.voices} & set(refused)
+        assert all(self.last[v.group] == v.ids != self.quorum.ids for v in self.quorum.refused)
+        assert all(v.ids == self.quorum.ids for v in self.quorum.voices)
+        if not self.quorum.confirmed:
+            assert len(self.quorum.voices) < VOTES_TO_CONFIRM
+            assert not {v.group for v in self.quorum.voices} & set(refused)
 
 
 TestPool = Pool.TestCase
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 30)), max_size=60))
-def test_what_is_kept_is_bounded(words: list[tuple[int, int]]) -> None:
-    known = None
-    for group, word in words:
-        known = count_vote(known, Vote(f"g{group}", (word,))).answers
-        assert len(known.refused) <= MAX_REFUSED_VOTES
+def test_refused_votes_are_bounded(votes: list[tuple[int, int]]) -> None:
+    quorum = None
+    for group, answer in votes:
+        quorum = count_vote(quorum, Vote(f"g{group}", (answer,))).answers
+        assert len(quorum.refused) <= MAX_REFUSED_VOTES

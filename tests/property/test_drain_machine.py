@@ -25,7 +25,7 @@ class Gateway:
     leased: bool = True
 
 
-class DrainWorld(RuleBasedStateMachine):
+class DrainModel(RuleBasedStateMachine):
     """The world tells the truth, late. `revision` is that of the endpoint's last change."""
 
     @initialize(
@@ -35,15 +35,15 @@ class DrainWorld(RuleBasedStateMachine):
         gateways=st.integers(0, 3),
     )
     def it_begins(self, deadline: float, restart: bool, serving: bool, gateways: int) -> None:
-        self.now = self.heard = 0.0
+        self.now = 0.0
         self.revision = 5
         self.state = "ready"
         self.gateways = {f"g{i}": Gateway(seen=5) for i in range(gateways)}
-        self.strangers = 0
+        self.orphans = 0
         self.stamp = 0.0
         self.alive = True
         self.stopped = self.returned = self.finished = False
-        self.entries = 0
+        self.permissions = 0
         self.serving = serving
         self.work: list[ev.DrainEffect] = []
         self.timers: dict[str, float] = {}
@@ -67,7 +67,7 @@ class DrainWorld(RuleBasedStateMachine):
                     self.returned = True
                     self.work.append(effect)
                 case ev.GiveBackPermission():
-                    self.entries = 0
+                    self.permissions = 0
                 case ev.Finish():
                     assert not self.finished
                     self.finished = True
@@ -86,7 +86,7 @@ class DrainWorld(RuleBasedStateMachine):
         assert self.state == "draining"
         assert all(g.seen >= self.revision for g in self.gateways.values() if g.leased)
         assert not any(g.streams for g in self.gateways.values() if g.leased)
-        assert not self.strangers
+        assert not self.orphans
 
     # the world moves
     @rule(seconds=st.sampled_from([0.1, 1.0, 5.0, 40.0, 400.0]))
@@ -124,15 +124,15 @@ class DrainWorld(RuleBasedStateMachine):
     def a_gateway_loses_its_lease_and_its_streams_run_on(self, data: st.DataObject) -> None:
         leased = [g for g in self.gateways.values() if g.leased]
         if leased:
-            one = data.draw(st.sampled_from(leased))
-            one.leased = False
-            one.seen = self.revision
-            self.strangers += one.streams
-            one.streams = 0
+            gateway = data.draw(st.sampled_from(leased))
+            gateway.leased = False
+            gateway.seen = self.revision
+            self.orphans += gateway.streams
+            gateway.streams = 0
 
     @rule()
-    def a_streams_nobody_knows_of_ends(self) -> None:
-        self.strangers = max(0, self.strangers - 1)
+    def an_orphan_ends(self) -> None:
+        self.orphans = max(0, self.orphans - 1)
 
     # what was asked for is done, or fails
     @precondition(lambda self: self.work)
@@ -143,7 +143,7 @@ class DrainWorld(RuleBasedStateMachine):
             case ev.AskPermission() if fails:
                 self.feed(ev.Blocked(Rule.MIN_READY, "too few"))
             case ev.AskPermission():
-                self.entries = 1
+                self.permissions = 1
                 self.feed(ev.Permitted())
             case ev.Withdraw() | ev.Return() if fails:
                 self.feed(ev.StoreFailed(type(effect).__name__))
@@ -159,7 +159,7 @@ class DrainWorld(RuleBasedStateMachine):
             case ev.CountEngine() if fails:
                 self.feed(ev.EngineCounted(None))
             case ev.CountEngine():
-                count = sum(g.streams for g in self.gateways.values()) + self.strangers
+                count = sum(g.streams for g in self.gateways.values()) + self.orphans
                 self.feed(ev.EngineCounted(count, (self.stamp,)))
             case ev.Relaunch():
                 self.feed(ev.GroupFailed("no weights") if fails else ev.GroupReady("a-2"))
@@ -187,7 +187,7 @@ class DrainWorld(RuleBasedStateMachine):
             return
         assert (self.drain.stage is Stage.OVER) == self.finished
         if self.finished and not any(isinstance(w, ev.AskPermission) for w in self.work):
-            assert not self.entries
+            assert not self.permissions
 
     def teardown(self) -> None:
         """When the world calms down every drain ends."""
@@ -200,13 +200,13 @@ class DrainWorld(RuleBasedStateMachine):
                 self.its_processes_end()
             self.time_passes(40.0)
         assert self.finished, self.drain
-        assert not self.entries
+        assert not self.permissions
 
     def work_done_well(self) -> None:
         effect = self.work.pop(0)
         match effect:
             case ev.AskPermission():
-                self.entries = 1
+                self.permissions = 1
                 self.feed(ev.Permitted())
             case ev.Withdraw():
                 self.feed(ev.Withdrawn(self.revision))
@@ -218,8 +218,8 @@ class DrainWorld(RuleBasedStateMachine):
                 self.feed(ev.GroupReady("a-2"))
 
 
-DrainWorld.TestCase.settings = settings(stateful_step_count=50)
-TestDrains = DrainWorld.TestCase
+DrainModel.TestCase.settings = settings(stateful_step_count=50)
+TestDrains = DrainModel.TestCase
 
 
 EVENTS = st.one_of(
@@ -241,9 +241,7 @@ EVENTS = st.one_of(
 
 
 @given(st.lists(st.tuples(EVENTS, st.floats(0, 1000)), max_size=30), st.booleans())
-def test_no_order_of_events_raises_and_over_never_leaves(
-    events: list[tuple[ev.DrainEvent, float]], again: bool
-) -> None:
+def test_step_is_total_and_over_is_final(events: list[tuple[ev.DrainEvent, float]], again: bool) -> None:
     drain = Drain("a", 0.0, DrainSchedule.of(60.0), restart=again)
     stops = 0
     for event, now in events:

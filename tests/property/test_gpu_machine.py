@@ -21,7 +21,7 @@ from infctl.domain.gpu.start_check import refuse
 from infctl.domain.gpu.status import state_of, views
 from infctl.domain.gpu.types import FaultClass, GpuState
 from infctl.domain.gpu.xid.meaning import XidMeaning
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 
 PCIS = ["00000000:18:00", "00000000:2a:00", "00000000:3c:00"]
 UUIDS = {pci: f"GPU-{index}" for index, pci in enumerate(PCIS)}
@@ -74,7 +74,7 @@ def a_gpu(draw: Any, pci: str) -> GpuSample:
 a_workers = st.lists(st.tuples(a_pci, st.sampled_from([11, 12, 13]), st.sampled_from(["a", "b"])), max_size=4)
 
 
-class GpuWorld(WeightedWorld):
+class GpuModel(WeightedModel):
     def __init__(self) -> None:
         super().__init__()
         self.now = 50.0
@@ -89,15 +89,15 @@ class GpuWorld(WeightedWorld):
     @initialize()
     def it_begins(self) -> None:
         self.state, effects = machine.begin(self.state, self.now, self.epoch)
-        self.executed(None, effects)
+        self.execute(None, effects)
 
     def feed(self, event: ev.GpuEvent) -> None:
         before = self.state
         self.state, effects = machine.step(before, event, self.now, meaning_of)
-        self.executed(event, effects)
-        self.compared(before, event, effects)
+        self.execute(event, effects)
+        self.check_step(before, event, effects)
 
-    def executed(self, event: ev.GpuEvent | None, effects: tuple[ev.GpuEffect, ...]) -> None:
+    def execute(self, event: ev.GpuEvent | None, effects: tuple[ev.GpuEffect, ...]) -> None:
         for effect in effects:
             match effect:
                 case ev.StopRouting(pci, finding, _):
@@ -118,7 +118,9 @@ class GpuWorld(WeightedWorld):
                     assert level >= 2
                     self.canaries[pci] = level
 
-    def compared(self, before: machine.Findings, event: ev.GpuEvent | None, effects: tuple[ev.GpuEffect, ...]) -> None:
+    def check_step(
+        self, before: machine.Findings, event: ev.GpuEvent | None, effects: tuple[ev.GpuEffect, ...]
+    ) -> None:
         gone = set(before.open) - set(self.state.open)
         why = {effect.finding: effect.why for effect in effects if isinstance(effect, ev.Closed)}
         assert gone <= set(why), "a finding ends unsaid"
@@ -130,10 +132,10 @@ class GpuWorld(WeightedWorld):
                     or not before.open[name].settled
                     or (isinstance(event, ev.CanaryEnded))
                 )
-        for name, one in self.state.open.items():
+        for name, finding in self.state.open.items():
             old = before.open.get(name)
             if old is not None and old.settled and old.fault_class.holds:
-                assert one.fault_class.weight >= old.fault_class.weight, "it became lighter"
+                assert finding.fault_class.weight >= old.fault_class.weight, "it became lighter"
         if not (isinstance(event, ev.LineSeen | ev.DeviceEvent) or gone):
             assert not [e for e in effects if isinstance(e, ev.StopRouting)], "routing stops without a line"
 
@@ -141,13 +143,13 @@ class GpuWorld(WeightedWorld):
     def a_line_is_read(self, line: KernelLine, replayed: bool, count: int) -> None:
         self.feed(ev.LineSeen(line, self.epoch, count, replayed=replayed))
 
-    @action(20, data=st.data(), shown=st.sets(st.sampled_from(PCIS)), error=st.sampled_from([0] * 8 + [9, 18]))
-    def a_look_is_taken(self, data: st.DataObject, shown: set[str], error: int) -> None:
-        gpus = () if error else tuple(data.draw(a_gpu(pci)) for pci in sorted(shown))
+    @action(20, data=st.data(), sampled=st.sets(st.sampled_from(PCIS)), error=st.sampled_from([0] * 8 + [9, 18]))
+    def a_sample_is_taken(self, data: st.DataObject, sampled: set[str], error: int) -> None:
+        gpus = () if error else tuple(data.draw(a_gpu(pci)) for pci in sorted(sampled))
         self.feed(ev.SampleTaken(NodeSample(self.epoch, 5.0, error=error, gpus=gpus)))
 
     @action(6, kind=st.sampled_from([8, 8, 8, 0x8000, 0x10]), pci=a_pci, xid=st.sampled_from([None, 0, *XIDS]))
-    def nvml_tells(self, kind: int, pci: str, xid: int | None) -> None:
+    def an_nvml_event_arrives(self, kind: int, pci: str, xid: int | None) -> None:
         self.feed(ev.DeviceEvent(kind, self.epoch, pci, UUIDS.get(pci, "GPU-y"), xid))
 
     @action(20, seconds=st.sampled_from([0.01, 0.3, 0.6, 2.5, 40.0, 400.0, 90_000.0]))
@@ -208,12 +210,12 @@ class GpuWorld(WeightedWorld):
             state.open.values(), boot, "node-1", serial=state.serial, needs_canary=state.needs_canary
         )
         self.state, effects = machine.begin(again, self.now, self.epoch)
-        self.executed(None, effects)
+        self.execute(None, effects)
         judged = {e.finding for e in effects if isinstance(e, ev.Judge)}
-        for one in self.state.open.values():
-            assert one.boot_id == boot
-            if one.settled and one.fault_class.holds and one.pci:
-                assert one.id in judged, "what holds is not judged in the new life"
+        for finding in self.state.open.values():
+            assert finding.boot_id == boot
+            if finding.settled and finding.fault_class.holds and finding.pci:
+                assert finding.id in judged, "what holds is not judged in the new life"
 
     @invariant()
     def each_stop_is_judged_in_time(self) -> None:
@@ -234,22 +236,22 @@ class GpuWorld(WeightedWorld):
         order = list(GpuState)
         for view in views(self.state, self.epoch):
             assert view.state is state_of(self.state, view.pci, self.epoch)
-            mine = [f for f in self.state.open.values() if f.pci in ("", view.pci)]
-            for one in mine:
-                assert order.index(view.state) >= order.index(STATES.get(one.fault_class, GpuState.OK))
-                assert view.held or not one.fault_class.holds
+            findings = [f for f in self.state.open.values() if f.pci in ("", view.pci)]
+            for finding in findings:
+                assert order.index(view.state) >= order.index(STATES.get(finding.fault_class, GpuState.OK))
+                assert view.held or not finding.fault_class.holds
             if view.held or view.state is GpuState.UNKNOWN:
                 sample = NodeSample(self.epoch, gpus=(GpuSample(0, view.pci),))
                 assert refuse([view], sample, ["0"]), "a held GPU is started on"
 
 
-GpuWorld.TestCase.settings = settings(stateful_step_count=40)
+GpuModel.TestCase.settings = settings(stateful_step_count=40)
 
 
-class TestGpuMachine(GpuWorld.TestCase):  # type: ignore[misc, name-defined]
+class TestGpuMachine(GpuModel.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
         super().runTest()
-        GpuWorld.assert_coverage()
+        GpuModel.assert_coverage()
 
 
 @given(

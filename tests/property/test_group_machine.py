@@ -18,7 +18,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.group import events as ev
 from infctl.domain.group import machine
 from infctl.domain.group.machine import ALIVE, Group, Phase, RestartPolicy
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 RANKS = 2
@@ -78,13 +78,13 @@ class Recorded:
     checked: bool = False
 
 
-class GroupWorld(WeightedWorld):
+class GroupModel(WeightedModel):
     def __init__(self) -> None:
         super().__init__()
         self.now = 50.0
         self.store = Store()
         self.leases = 0
-        self.made = 0
+        self.launch_count = 0
         self.alive: dict[str, int] = {}
         self.dead_seen: set[str] = set()
         self.killed: set[str] = set()
@@ -98,14 +98,14 @@ class GroupWorld(WeightedWorld):
         self.crashes = 0
         self.foreign = 0
         self.reads_back = True
-        self.ghosts: list[Work] = []
-        self.begin_life()
+        self.late_writes: list[Work] = []
+        self.start_daemon()
 
-    def begin_life(self) -> None:
+    def start_daemon(self) -> None:
         self.group = Group("a", POLICY, generation=self.store.generation)
         self.lease = 0
         self.work: list[Work] = []
-        self.mail: list[ev.GroupEvent] = []
+        self.inbox: list[ev.GroupEvent] = []
         self.lease_news: list[ev.GroupEvent] = []
         self.timers: list[Timer] = []
 
@@ -152,28 +152,28 @@ class GroupWorld(WeightedWorld):
         """The daemon dies; what it sent may still take effect. The next one takes the launch over, or ends it first."""
         self.crashes += 1
         self.held = False
-        self.ghosts += [w for w in self.work if isinstance(w.effect, StoreWork)]
-        found = self.spawned or self.store.launch
+        self.late_writes += [w for w in self.work if isinstance(w.effect, StoreWork)]
+        leftover = self.spawned or self.store.launch
         recorded = self.recorded
         if not self.keeps_lease:
             self.store.lease = 0
             self.store.endpoint = None
         for launch in self.killed:
             self.alive[launch] = 0
-        self.begin_life()
+        self.start_daemon()
         if self.store.lease:
             self.lease_news.append(ev.LeaseHeld(self.store.lease))
-        if self.adopts and recorded and recorded.launch == found and self.alive.get(found) == RANKS:
+        if self.adopts and recorded and recorded.launch == leftover and self.alive.get(leftover) == RANKS:
             self.counts["a_launch_is_adopted"] += 1
-            self.dead_seen.discard(found)  # it hung before the eyes of the last life, which told nobody
-            self.feed(ev.LaunchAdopted(found, recorded.generation, recorded.checked, recorded.lease, "v1"))
-        elif found:
-            self.feed(ev.LaunchFound(found, self.store.generation))
+            self.dead_seen.discard(leftover)  # it hung before the eyes of the last life, which told nobody
+            self.feed(ev.LaunchAdopted(leftover, recorded.generation, recorded.checked, recorded.lease, "v1"))
+        elif leftover:
+            self.feed(ev.LaunchFound(leftover, self.store.generation))
         if self.store.fenced:
-            self.mail.append(ev.GenerationRaised(self.store.launch, self.store.generation))
+            self.inbox.append(ev.GenerationRaised(self.store.launch, self.store.generation))
         if self.wanted:
             self.feed(ev.SpecApplied(self.wanted))
-        elif found:  # once everything is listed, whose specification is gone is not wanted
+        elif leftover:  # once everything is listed, whose specification is gone is not wanted
             self.feed(ev.SpecDeleted())
 
     def apply(self, work: Work, late: bool = False) -> ev.GroupEvent:
@@ -185,8 +185,8 @@ class GroupWorld(WeightedWorld):
                     return ev.ClaimRefused("", "another writer was faster")
                 store.generation = 1 + max(store.generation, above)
                 store.fenced = False
-                self.made += 1
-                store.launch = f"a-{self.made}"
+                self.launch_count += 1
+                store.launch = f"a-{self.launch_count}"
                 return ev.LaunchClaimed(store.launch, store.generation)
             case ev.ClaimGeneration(launch, above):
                 if store.launch != launch or launch in store.faults:
@@ -217,12 +217,12 @@ class GroupWorld(WeightedWorld):
                 return ev.FaultWritten(launch)
         raise AssertionError(work)
 
-    def on_host(self, work: Work, well: bool) -> ev.GroupEvent | None:
+    def on_host(self, work: Work, succeeds: bool) -> ev.GroupEvent | None:
         match work.effect:
             case ev.SpawnLaunch(launch):
                 running = [x for x, ranks in self.alive.items() if ranks and x != launch]
                 assert not running, f"{launch} starts beside {running}"
-                if not well:
+                if not succeeds:
                     return ev.SpawnFailed(launch, "no such file")
                 self.spawned = launch
                 self.alive[launch] = RANKS
@@ -233,9 +233,9 @@ class GroupWorld(WeightedWorld):
             case ev.RunCanary(launch):
                 if self.alive.get(launch) != RANKS:
                     return ev.CanaryFailed(launch, "connection refused")
-                if well and self.recorded and self.recorded.launch == launch:
+                if succeeds and self.recorded and self.recorded.launch == launch:
                     self.recorded.checked = True
-                return ev.CanaryPassed(launch) if well else ev.StoreFailed("RunCanary", launch)
+                return ev.CanaryPassed(launch) if succeeds else ev.StoreFailed("RunCanary", launch)
             case ev.StopLaunch(launch) | ev.KillLaunch(launch):
                 self.alive[launch] = 0
                 return ev.LaunchGone(launch)
@@ -313,28 +313,28 @@ class GroupWorld(WeightedWorld):
         if not isinstance(work.effect, StoreWork):
             answer = self.on_host(work, fate == "done" or not fate.endswith("lost"))
             if answer is not None:
-                self.mail.append(answer)
+                self.inbox.append(answer)
             return
         if fate in ("done", "unknown-done"):
             event = self.apply(work)
         if fate == "done" and isinstance(event, ev.GenerationClaimed):
-            known = self.recorded
-            if known is not None and known.launch == event.launch:
-                known.generation = event.generation
-                known.lease = work.lease
+            recorded = self.recorded
+            if recorded is not None and recorded.launch == event.launch:
+                recorded.generation = event.generation
+                recorded.lease = work.lease
         if fate == "unknown-late":
-            self.ghosts.append(work)
+            self.late_writes.append(work)
         if fate != "done":
             event = ev.StoreFailed(type(work.effect).__name__, getattr(work.effect, "launch", ""))
-        self.mail.append(event)
+        self.inbox.append(event)
 
-    @action(2, lambda self: self.ghosts, pick=st.integers(0, 63))
+    @action(2, lambda self: self.late_writes, pick=st.integers(0, 63))
     def a_write_takes_effect_late(self, pick: int) -> None:
-        self.apply(self.ghosts.pop(pick % len(self.ghosts)), late=True)
+        self.apply(self.late_writes.pop(pick % len(self.late_writes)), late=True)
 
-    @action(40, lambda self: self.mail, pick=st.integers(0, 63), twice=st.booleans())
+    @action(40, lambda self: self.inbox, pick=st.integers(0, 63), twice=st.booleans())
     def news_arrive(self, pick: int, twice: bool) -> None:
-        event = self.mail.pop(pick % len(self.mail))
+        event = self.inbox.pop(pick % len(self.inbox))
         crashes = self.crashes
         self.feed(event)
         if twice and crashes == self.crashes:
@@ -348,9 +348,9 @@ class GroupWorld(WeightedWorld):
     def a_rank_dies(self, title: str) -> None:
         launch = next(x for x, ranks in self.alive.items() if ranks)
         self.alive[launch] -= 1
-        self.mail.append(ev.ProcessExited(launch, 1, title, "SIGKILL"))
+        self.inbox.append(ev.ProcessExited(launch, 1, title, "SIGKILL"))
         if not self.alive[launch]:
-            self.mail.append(ev.LaunchGone(launch))
+            self.inbox.append(ev.LaunchGone(launch))
 
     @action(2, lambda self: self.group.phase in ALIVE, kind=st.sampled_from(["hang", "fault", "canary"]))
     def the_launch_goes_bad(self, kind: str) -> None:
@@ -358,7 +358,7 @@ class GroupWorld(WeightedWorld):
         if kind == "fault":
             if self.store.launch == launch:
                 self.apply(Work(ev.WriteFault(launch, "operator", ""), 0, 0))
-                self.mail.append(ev.FaultSeen(launch, "operator"))
+                self.inbox.append(ev.FaultSeen(launch, "operator"))
         elif kind == "hang":
             self.feed(ev.HangConfirmed(launch, "silence and heartbeat"))
         else:
@@ -377,7 +377,7 @@ class GroupWorld(WeightedWorld):
         lambda self: self.group.launch,
         what=st.sampled_from(["doubted", "trusted"] * 4 + ["killed", "stopped", "named"]),
     )
-    def a_gpu_of_it_is_spoken_of(self, what: str) -> None:
+    def a_gpu_event_arrives(self, what: str) -> None:
         """Also of a launch that ends already: a kernel's word may come after the process."""
         launch = self.group.launch
         group = self.group
@@ -395,9 +395,9 @@ class GroupWorld(WeightedWorld):
         if not self.crashes:
             assert self.group.wanted == group.wanted, "a GPU's fault takes nobody's wish away"
 
-    @action(2, lambda self: self.made > 1, pick=st.integers(0, 63), kind=st.integers(0, 9))
+    @action(2, lambda self: self.launch_count > 1, pick=st.integers(0, 63), kind=st.integers(0, 9))
     def an_old_launch_is_heard_of(self, pick: int, kind: int) -> None:
-        old = f"a-{1 + pick % (self.made - 1)}"
+        old = f"a-{1 + pick % (self.launch_count - 1)}"
         if old == self.group.launch or self.alive.get(old):
             return
         generation = self.group.generation
@@ -480,7 +480,7 @@ class GroupWorld(WeightedWorld):
         if sure:
             self.store.generation += 1
             self.store.fenced = True
-            self.mail.append(ev.GenerationRaised(self.store.launch, self.store.generation))
+            self.inbox.append(ev.GenerationRaised(self.store.launch, self.store.generation))
 
     @action(1, lambda self: self.foreign < 2, sure=st.sampled_from([False, False, True]))
     def another_owner_registers_a_launch(self, sure: bool) -> None:
@@ -505,13 +505,13 @@ class GroupWorld(WeightedWorld):
         """The store answers, nothing dies, all news arrive. Then the group is ready, given up, or gone."""
         self.prefix = None
         self.reads_back = True  # how a generation is known that was raised before its launch's claim was heard of
-        for work in self.ghosts:
+        for work in self.late_writes:
             self.apply(work, late=True)
-        self.ghosts = []
+        self.late_writes = []
         if self.held:
             self.it_is_taken_back()
-        self.calm_down()
-        if self.group.phase is Phase.READY and self.store.launch == self.group.launch and not self.mail:
+        self.settle()
+        if self.group.phase is Phase.READY and self.store.launch == self.group.launch and not self.inbox:
             self.a_lost_lease_raises_the_generation_and_stops_nothing()
             self.a_death_is_followed_by_a_new_launch()
 
@@ -525,33 +525,33 @@ class GroupWorld(WeightedWorld):
         self.lease_news_arrive()
         assert self.work, "a regained lease asked the store for nothing"
         self.apply(self.work[0])
-        self.mail.append(ev.StoreFailed(type(self.work.pop(0).effect).__name__, launch))
-        self.calm_down()
+        self.inbox.append(ev.StoreFailed(type(self.work.pop(0).effect).__name__, launch))
+        self.settle()
         assert self.group.launch == launch and self.group.generation > generation
 
     def a_death_is_followed_by_a_new_launch(self) -> None:
         launch = self.group.launch
         generation = self.group.generation
         self.a_rank_dies("sglang::scheduler_TP1")
-        self.calm_down()
+        self.settle()
         assert launch in self.store.faults and not self.alive[launch]
         if self.group.phase is not Phase.FAILED:  # one death too many
             assert self.group.launch != launch and self.group.generation > generation
 
-    def calm_down(self) -> None:
+    def settle(self) -> None:
         for _ in range(300):
             if not self.store.lease:
                 self.a_lease_is_granted()
             if self.lease_news:
                 self.lease_news_arrive()
-            elif self.mail:
-                self.feed(self.mail.pop(0))
+            elif self.inbox:
+                self.feed(self.inbox.pop(0))
             elif self.work:
                 work = self.work.pop(0)
                 answer = self.apply(work) if isinstance(work.effect, StoreWork) else self.on_host(work, True)
                 if answer is not None:
-                    self.mail.append(answer)
-            elif self.settled() and not self.timers_of_publish():
+                    self.inbox.append(answer)
+            elif self.is_settled() and not self.timers_of_publish():
                 break
             else:
                 assert self.timers, f"waits for nothing: {self.group}"
@@ -563,7 +563,7 @@ class GroupWorld(WeightedWorld):
             self.at_most_one_launch_runs()
         group = self.group
         store = self.store
-        assert self.settled(), f"does not settle: {group}"
+        assert self.is_settled(), f"does not settle: {group}"
         running = [x for x, ranks in self.alive.items() if ranks]
         if not self.wanted:
             assert group.phase is Phase.IDLE
@@ -581,15 +581,15 @@ class GroupWorld(WeightedWorld):
     def timers_of_publish(self) -> bool:
         return self.group.phase is Phase.READY and any(t.name == "publish" for t in self.timers)
 
-    def settled(self) -> bool:
+    def is_settled(self) -> bool:
         expected = (Phase.READY, Phase.FAILED) if self.wanted else (Phase.IDLE,)
         return self.group.phase in expected
 
 
-GroupWorld.TestCase.settings = settings(stateful_step_count=80)
+GroupModel.TestCase.settings = settings(stateful_step_count=80)
 
 
-class TestGroupMachine(GroupWorld.TestCase):  # type: ignore[misc, name-defined]
+class TestGroupMachine(GroupModel.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
         super().runTest()
-        GroupWorld.assert_coverage()
+        GroupModel.assert_coverage()

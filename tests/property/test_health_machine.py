@@ -18,7 +18,7 @@ from infctl.domain.group import health as machine
 from infctl.domain.group import health_events as ev
 from infctl.domain.group.health import HealthPolicy
 from infctl.domain.group.health_events import Layer, Reason
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 
@@ -36,14 +36,14 @@ class Engine:
     unready: bool = False
 
 
-class HealthWorld(WeightedWorld):
+class HealthModel(WeightedModel):
     def __init__(self) -> None:
         super().__init__()
-        self.now = self.heard_at = 10.0
+        self.now = self.last_event_at = 10.0
         self.stamp = 0.0
         self.engine = Engine()
         self.hold = False
-        self.asked: dict[Layer, float] = {}
+        self.in_flight: dict[Layer, float] = {}
         self.waits: dict[Layer, float] = {}
         self.doubted: Reason | None = None
         self.end: ev.End | None = None
@@ -61,34 +61,34 @@ class HealthWorld(WeightedWorld):
 
     def feed(self, event: ev.HealthEvent) -> None:
         before = self.health
-        self.heard_at = self.now
+        self.last_event_at = self.now
         self.health, effects = machine.step(before, event, self.now)
         assert not (before.over and effects), "speaks after the end"
         for effect in effects:
             match effect:
                 case ev.Ask(layer, timeout):
-                    assert layer not in self.asked, f"{layer} is asked twice at once"
+                    assert layer not in self.in_flight, f"{layer} is asked twice at once"
                     assert timeout in (self.policy.of(layer).timeout, self.policy.hang)
-                    self.asked[layer] = self.now
+                    self.in_flight[layer] = self.now
                     self.waits.pop(layer, None)
                 case ev.Wait(layer, delay):
                     assert 0.0 <= delay <= self.policy.of(layer).interval * (1.0 + self.policy.of(layer).jitter / 2)
                     self.waits[layer] = self.now + delay
                 case ev.Doubt(reason):
-                    assert not self.hold_told, "withdraws while it holds"
+                    assert not self.hold_reported, "withdraws while it holds"
                     self.doubted = reason
                 case ev.Trust():
                     self.doubted = None
                 case ev.End():
-                    self.ended(event, effect)
+                    self.check_end(event, effect)
 
-    hold_told = False
+    hold_reported = False
 
-    def ended(self, event: ev.HealthEvent, end: ev.End) -> None:
+    def check_end(self, event: ev.HealthEvent, end: ev.End) -> None:
         assert self.end is None, "ends twice"
         self.end = end
         if end.cause is Cause.CANARY_FAILED:
-            assert self.wrongs >= 2 and not self.hold_told
+            assert self.wrongs >= 2 and not self.hold_reported
             return
         assert end.cause is Cause.HANG
         assert isinstance(event, ev.Polled), "the heartbeat has the last word"
@@ -99,19 +99,19 @@ class HealthWorld(WeightedWorld):
     def every_layer_is_asked_or_waits(self) -> None:
         if self.end is None and hasattr(self, "health"):
             for layer in Layer:
-                assert (layer in self.asked) != (layer in self.waits), f"{layer} is forgotten"
+                assert (layer in self.in_flight) != (layer in self.waits), f"{layer} is forgotten"
 
     @invariant()
-    def what_was_said_is_what_is_found(self) -> None:
+    def routing_matches_conditions(self) -> None:
         if self.end is None and hasattr(self, "health"):
             # two looks in a row may find a stamp still before the stall time is over: what time alone adds is said at
             # the next event
-            ready = machine.findings(self.health, self.heard_at)[-1]
-            found = machine.suspicion(self.health, self.heard_at)
+            ready = machine.findings(self.health, self.last_event_at)[-1]
+            doubt = machine.suspicion(self.health, self.last_event_at)
             if ready.holds:
                 assert self.doubted is None
             else:
-                assert found is not None and self.doubted is found[0]
+                assert doubt is not None and self.doubted is doubt[0]
 
     # the world goes on
     @action(30, lambda self: self.waits and not self.end)
@@ -120,15 +120,15 @@ class HealthWorld(WeightedWorld):
         self.now = max(self.now, self.waits.pop(layer))
         self.feed(ev.Due(layer))
 
-    @action(40, lambda self: self.asked and not self.end, pick=st.integers(0, 2), late=st.booleans())
+    @action(40, lambda self: self.in_flight and not self.end, pick=st.integers(0, 2), late=st.booleans())
     def an_answer_comes(self, pick: int, late: bool) -> None:
-        layer = sorted(self.asked)[pick % len(self.asked)]
+        layer = sorted(self.in_flight)[pick % len(self.in_flight)]
         self.answer(layer, late)
 
     def answer(self, layer: Layer, late: bool = False) -> None:
         engine = self.engine
         timeout = self.policy.of(layer).timeout
-        at = self.asked.pop(layer)
+        at = self.in_flight.pop(layer)
         if layer is Layer.PROCESS:
             self.poll(at + timeout if engine.blocked else at)
         elif layer is Layer.MODEL:
@@ -150,7 +150,7 @@ class HealthWorld(WeightedWorld):
 
     def poll(self, now: float) -> None:
         self.now = max(self.now, now)
-        self.hold_told = self.hold
+        self.hold_reported = self.hold
         engine = self.engine
         if engine.blocked or engine.frozen:
             self.unmoved += 1
@@ -163,9 +163,9 @@ class HealthWorld(WeightedWorld):
         else:
             self.feed(ev.Polled((self.stamp,), running=running, hold=self.hold))
 
-    @action(2, lambda self: not self.end, what=st.sampled_from(["frozen", "blocked", "mute", "full", "unready"]))
-    def something_breaks(self, what: str) -> None:
-        setattr(self.engine, what, True)
+    @action(2, lambda self: not self.end, fault=st.sampled_from(["frozen", "blocked", "mute", "full", "unready"]))
+    def something_breaks(self, fault: str) -> None:
+        setattr(self.engine, fault, True)
 
     @action(1, lambda self: not self.end, right=st.integers(1, 8))
     def its_tokens_go_wrong(self, right: int) -> None:
@@ -176,7 +176,7 @@ class HealthWorld(WeightedWorld):
         self.engine = Engine()
 
     @action(1, lambda self: not self.end, by=st.lists(st.sampled_from(SUSPICIONS), max_size=2, unique=True))
-    def gateways_tell(self, by: list[ev.Suspicion]) -> None:
+    def gateways_report(self, by: list[ev.Suspicion]) -> None:
         self.feed(ev.Suspected(tuple(by)))
 
     @action(1)
@@ -185,7 +185,7 @@ class HealthWorld(WeightedWorld):
 
     @action(2, lambda self: not self.end, layer=st.sampled_from(Layer))
     def it_could_not_be_asked(self, layer: Layer) -> None:
-        if self.asked.pop(layer, None) is not None:
+        if self.in_flight.pop(layer, None) is not None:
             self.feed(ev.Unasked(layer))
 
     @action(2, seconds=st.sampled_from([0.1, 1.0, 30.0]))
@@ -197,8 +197,8 @@ class HealthWorld(WeightedWorld):
         for _ in range(4000):
             if self.end or self.now >= until:
                 return
-            if self.asked:
-                self.answer(min(self.asked, key=lambda name: self.asked[name]))
+            if self.in_flight:
+                self.answer(min(self.in_flight, key=lambda name: self.in_flight[name]))
             else:
                 self.the_next_question_falls_due()
         raise AssertionError("time stands still")
@@ -209,7 +209,7 @@ class HealthWorld(WeightedWorld):
             return
         self.engine = Engine()
         self.hold = False
-        self.gateways_tell([])
+        self.gateways_report([])
         self.run(60.0)
         if self.end:  # the deadline had passed before the first canary could show that it healed
             return
@@ -220,10 +220,10 @@ class HealthWorld(WeightedWorld):
         assert self.end is not None and self.end.cause is Cause.HANG
 
 
-HealthWorld.TestCase.settings = settings(stateful_step_count=60)
+HealthModel.TestCase.settings = settings(stateful_step_count=60)
 
 
-class TestHealthMachine(HealthWorld.TestCase):  # type: ignore[misc, name-defined]
+class TestHealthMachine(HealthModel.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
         super().runTest()
-        HealthWorld.assert_coverage()
+        HealthModel.assert_coverage()

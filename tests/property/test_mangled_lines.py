@@ -25,7 +25,7 @@ JUNK = st.text(max_size=40)
 
 
 @given(STAMPS, st.sampled_from(MESSAGES))
-def test_what_stands_before_a_message_changes_nothing(stamp: str, message: str) -> None:
+def test_log_prefix_is_ignored(stamp: str, message: str) -> None:
     assert parse(stamp + message) == parse(message) == parse_message(message)
 
 
@@ -44,7 +44,7 @@ def test_a_mangled_line_gives_a_sound_answer_or_none(text: str, cut: int, at: in
 
 
 @given(st.text() | st.builds(lambda a, b: a + "NVRM: Xid (" + b, JUNK, st.text()))
-def test_any_text_is_read_without_complaint(text: str) -> None:
+def test_any_text_parses(text: str) -> None:
     parse(text)
     parse_message(text)
     unescape(text)
@@ -52,7 +52,7 @@ def test_any_text_is_read_without_complaint(text: str) -> None:
 
 
 @given(st.binary() | st.builds(lambda a, b: b"4,1,2,-;" + a + b"NVRM: Xid (" + b, st.binary(), st.binary()))
-def test_any_bytes_are_read_without_complaint(raw: bytes) -> None:
+def test_any_bytes_parse(raw: bytes) -> None:
     record = split_record(raw)
     if record is not None:
         parse_message(record.text)

@@ -25,7 +25,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.groups.members import MemberRegistry
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 RANKS = 2
@@ -34,9 +34,9 @@ SPEC = GroupSpec(
     max_queued=1, tp=4,
 )  # fmt: skip
 # our own part is why the launch is over: never without a notice
-OURS = ev.ProcessExited | ev.PartRefused | ev.PartGone | ev.PartFound | ev.LeaderProbed | ev.TimerFired
+LOCAL_FAILURES = ev.ProcessExited | ev.PartRefused | ev.PartGone | ev.PartFound | ev.LeaderProbed | ev.TimerFired
 # somebody else, or the store, has ended it
-THEIRS = ev.FaultSeen | ev.LaunchClosed | ev.PlanSeen
+REMOTE_ENDINGS = ev.FaultSeen | ev.LaunchClosed | ev.PlanSeen
 Key = tuple[str, ...]
 
 
@@ -56,13 +56,13 @@ class Recorded:
     loaded: bool = False
 
 
-class MemberWorld(WeightedWorld):
+class MemberModel(WeightedModel):
     def __init__(self) -> None:
         super().__init__()
         self.now = 50.0
         # the store and its watches
         self.keys: dict[Key, bytes] = {}
-        self.made = 0
+        self.launch_count = 0
         # the owner: `leader` is the launch of which node-rank 0 runs
         self.leader = ""
         self.listens = False
@@ -73,7 +73,7 @@ class MemberWorld(WeightedWorld):
         self.alive: dict[str, int] = {}
         self.started: dict[str, int] = {}
         self.recorded = Recorded()
-        self.ghosts: list[ev.WriteFault] = []
+        self.late_writes: list[ev.WriteFault] = []
         self.crashes = 0
         self.prefix: int | None = None
         self.adopts = False
@@ -81,17 +81,17 @@ class MemberWorld(WeightedWorld):
         self.counts.setdefault("a_part_is_adopted", 0)
         self.counts.setdefault("two_classes_end_it", 0)
         self.counts.setdefault("node_rank_0_goes_first", 0)
-        self.begin_life()
+        self.start_daemon()
 
-    def begin_life(self) -> None:
+    def start_daemon(self) -> None:
         recorded = self.recorded
         self.member = Member("g", launch="" if recorded.unfinished else recorded.launch)
         self.work: list[ev.MemberEffect] = []
-        self.mail: list[ev.MemberEvent] = []
+        self.inbox: list[ev.MemberEvent] = []
         self.posted: list[ev.MemberEvent] = []
         self.timers: list[Timer] = []
-        self.said: dict[str, str] = {}
-        self.over_here: set[str] = set()
+        self.published: dict[str, str] = {}
+        self.known_ended: set[str] = set()
         self.failed_probes = 0
         self.listed = False
         self.news: dict[str, list[tuple[Key, bytes | None]]] = {"groups": [], "faults": []}
@@ -100,7 +100,7 @@ class MemberWorld(WeightedWorld):
             node="me", world=ClusterSnapshot(), state=SimpleNamespace(read=lambda _: self.recorded)
         )
         self.members = MemberRegistry(context)
-        self.world: ClusterSnapshot = context.world
+        self.cluster: ClusterSnapshot = context.world
         loop: Any = SimpleNamespace(post=self.posted.append)
         self.members.loops["g"] = loop
 
@@ -114,19 +114,19 @@ class MemberWorld(WeightedWorld):
     # the store
     def put(self, key: Key, record: Any) -> None:
         self.keys[key] = encode(record)
-        self.tell(key, self.keys[key])
+        self.notify_watch(key, self.keys[key])
 
     def delete(self, key: Key) -> None:
         if self.keys.pop(key, None) is not None:
-            self.tell(key, None)
+            self.notify_watch(key, None)
 
-    def tell(self, key: Key, value: bytes | None) -> None:
+    def notify_watch(self, key: Key, value: bytes | None) -> None:
         if self.listed:
             self.news[key[0]].append((key, value))
 
     @property
     def launch(self) -> str:
-        return f"g-{self.made}" if self.made else ""
+        return f"g-{self.launch_count}" if self.launch_count else ""
 
     def record_key(self, launch: str) -> Key:
         return ("groups", "g", "launches", launch)
@@ -154,20 +154,20 @@ class MemberWorld(WeightedWorld):
         self.put(self.fault_key(launch), notice)
 
     # what our daemon hears
-    def hear(self, key: Key, value: bytes | None) -> None:
+    def apply_change(self, key: Key, value: bytes | None) -> None:
         if value is None:
             self.seen.discard(key)
         else:
             self.seen.add(key)
         self.members.changed(key, value)
         if key[:3] == ("groups", "g", "ranks"):
-            self.world.set_part(key[3], key[4], decode(RankPart, value) if value else None)
+            self.cluster.set_part(key[3], key[4], decode(RankPart, value) if value else None)
 
     @action(20, lambda self: not self.listed)
     def the_store_is_listed(self) -> None:
         for prefix in ("groups", "faults"):
             for key in sorted(k for k in self.keys if k[0] == prefix):
-                self.hear(key, self.keys[key])
+                self.apply_change(key, self.keys[key])
         self.members.begin()
         self.listed = True
 
@@ -177,26 +177,26 @@ class MemberWorld(WeightedWorld):
         groups = self.news["groups"]
         faults = self.news["faults"]
         news = groups if groups and (first or not faults) else faults
-        self.hear(*news.pop(0))
+        self.apply_change(*news.pop(0))
 
     @action(1, lambda self: self.listed, prefix=st.sampled_from(["groups", "faults"]))
     def a_watch_lists_anew(self, prefix: str) -> None:
-        here = sorted(k for k in self.keys if k[0] == prefix)
+        present = sorted(k for k in self.keys if k[0] == prefix)
         gone = sorted(k for k in self.seen if k[0] == prefix and k not in self.keys)
         self.news[prefix].clear()
-        for key in (*gone, *here):
-            self.hear(key, self.keys.get(key))
+        for key in (*gone, *present):
+            self.apply_change(key, self.keys.get(key))
 
     # the owner
-    @action(2, lambda self: self.daemon and not self.leader and (not self.made or self.ended(self.launch)))
+    @action(2, lambda self: self.daemon and not self.leader and (not self.launch_count or self.ended(self.launch)))
     def the_owner_claims(self) -> None:
         for key in [k for k in self.keys if k[:3] == ("groups", "g", "launches")]:
             self.delete(key)
-        self.made += 1
+        self.launch_count += 1
         self.ending = ""
         self.put(self.record_key(self.launch), LaunchRecord(launch=self.launch, group="g", node="z"))
 
-    @action(1, lambda self: self.made and self.made < 6, sure=st.sampled_from([False, False, True]))
+    @action(1, lambda self: self.launch_count and self.launch_count < 6, sure=st.sampled_from([False, False, True]))
     def another_owner_claims(self, sure: bool) -> None:
         """The group was moved while the launch ran, and the old owner's engine is killed."""
         if sure:
@@ -207,7 +207,7 @@ class MemberWorld(WeightedWorld):
             self.the_owner_claims()
 
     def may_plan(self) -> bool:
-        return self.daemon and self.made > 0 and not self.ended(self.launch)
+        return self.daemon and self.launch_count > 0 and not self.ended(self.launch)
 
     @action(25, lambda self: self.may_plan() and self.plan_key(self.launch) not in self.keys)
     def the_owner_plans(self) -> None:
@@ -233,7 +233,7 @@ class MemberWorld(WeightedWorld):
     @action(5, lambda self: not self.daemon)
     def the_owner_comes_back(self) -> None:
         self.daemon = True
-        if not self.leader and self.made and not self.ended(self.launch):
+        if not self.leader and self.launch_count and not self.ended(self.launch):
             self.write_fault(self.launch, Cause.HOST_REBOOTED)
 
     @action(1, lambda self: self.leader, daemon=st.booleans())
@@ -292,13 +292,13 @@ class MemberWorld(WeightedWorld):
                 pass
             case ev.SayPart(launch, state):
                 if state:
-                    self.said[launch] = state
+                    self.published[launch] = state
                 else:
-                    self.said.pop(launch, None)
+                    self.published.pop(launch, None)
             case ev.KillPart(launch):
                 if ev.SpawnPart(launch) in self.work:
                     self.work.remove(ev.SpawnPart(launch))
-                    self.mail.append(ev.PartRefused(launch, "ended before it was started"))
+                    self.inbox.append(ev.PartRefused(launch, "ended before it was started"))
                 self.work.append(effect)
             case _:
                 self.work.append(effect)
@@ -306,9 +306,9 @@ class MemberWorld(WeightedWorld):
     def crash(self) -> None:
         """Our daemon dies; what it sent may still take effect. The next one knows the state file and the processes."""
         self.crashes += 1
-        self.ghosts += [w for w in self.work if isinstance(w, ev.WriteFault)]
+        self.late_writes += [w for w in self.work if isinstance(w, ev.WriteFault)]
         recorded = self.recorded
-        self.begin_life()
+        self.start_daemon()
         if not recorded.unfinished:
             return
         if self.adopts and self.alive.get(recorded.launch) == RANKS:
@@ -317,13 +317,13 @@ class MemberWorld(WeightedWorld):
         else:
             self.feed(ev.PartFound(recorded.launch, Cause.DAEMON_RESTARTED, "not all of it lives"))
 
-    def on_host(self, effect: ev.MemberEffect, well: bool) -> ev.MemberEvent | None:
+    def on_host(self, effect: ev.MemberEffect, succeeds: bool) -> ev.MemberEvent | None:
         match effect:
             case ev.SpawnPart(launch):
                 running = [x for x, ranks in self.alive.items() if ranks]
                 assert not running, f"{launch} starts beside {running}"
                 self.recorded = Recorded(launch, unfinished=True)
-                if not well:
+                if not succeeds:
                     return ev.PartRefused(launch, "no such file")
                 self.started[launch] = self.started.get(launch, 0) + 1
                 self.alive[launch] = RANKS
@@ -350,7 +350,7 @@ class MemberWorld(WeightedWorld):
         same = event.launch == before.launch
         planned = isinstance(event, ev.FaultSeen) and traits(event.reason).planned
         if isinstance(event, ev.FaultSeen | ev.LaunchClosed):
-            self.over_here.add(event.launch)
+            self.known_ended.add(event.launch)
         if isinstance(event, ev.LeaderProbed) and same:
             self.failed_probes = 0 if event.reached else self.failed_probes + 1
         if after.launch != before.launch or (isinstance(event, ev.OwnerBack) and same):
@@ -359,12 +359,12 @@ class MemberWorld(WeightedWorld):
             assert after == before and not {ev.KillPart, ev.SpawnPart} & set(kinds), "an unknown answer did something"
         if ev.KillPart in kinds:
             leaving = before.phase is Phase.LEAVING
-            assert isinstance(event, OURS | THEIRS) or (leaving and isinstance(event, ev.OwnerAway) and event.lost), (
-                f"kills on {event}"
-            )
-            if before.phase in ALIVE and isinstance(event, OURS):
+            assert isinstance(event, LOCAL_FAILURES | REMOTE_ENDINGS) or (
+                leaving and isinstance(event, ev.OwnerAway) and event.lost
+            ), f"kills on {event}"
+            if before.phase in ALIVE and isinstance(event, LOCAL_FAILURES):
                 assert ev.WriteFault in kinds, "kills without a notice"
-            if isinstance(event, THEIRS):
+            if isinstance(event, REMOTE_ENDINGS):
                 assert ev.WriteFault not in kinds, "another one's end is told as ours"
             if isinstance(event, ev.LeaderProbed):
                 assert before.owner_away and self.failed_probes >= MAX_FAILED_PROBES and before.phase is Phase.SERVING
@@ -386,7 +386,7 @@ class MemberWorld(WeightedWorld):
             assert over, "goes on without a notice"
         for effect in effects:
             if isinstance(effect, ev.SpawnPart):
-                assert effect.launch not in self.over_here, "begins what is over"
+                assert effect.launch not in self.known_ended, "begins what is over"
                 assert before.phase in (Phase.IDLE, Phase.ENDING)
         born = ev.PlanSeen | ev.PartFound | ev.PartAdopted
         if not same and not isinstance(event, born):
@@ -411,22 +411,22 @@ class MemberWorld(WeightedWorld):
         effect = self.work.pop(pick % len(self.work))
         if not isinstance(effect, ev.WriteFault):
             if (answer := self.on_host(effect, fate != "unknown-lost")) is not None:
-                self.mail.append(answer)
+                self.inbox.append(answer)
             return
         if fate in ("done", "unknown-done"):
             self.write_fault(effect.launch, effect.reason)
         if fate == "unknown-late":
-            self.ghosts.append(effect)
-        self.mail.append(ev.FaultWritten(effect.launch) if fate == "done" else ev.StoreFailed(effect.launch))
+            self.late_writes.append(effect)
+        self.inbox.append(ev.FaultWritten(effect.launch) if fate == "done" else ev.StoreFailed(effect.launch))
 
-    @action(2, lambda self: self.ghosts, pick=st.integers(0, 63))
+    @action(2, lambda self: self.late_writes, pick=st.integers(0, 63))
     def a_write_takes_effect_late(self, pick: int) -> None:
-        ghost = self.ghosts.pop(pick % len(self.ghosts))
+        ghost = self.late_writes.pop(pick % len(self.late_writes))
         self.write_fault(ghost.launch, ghost.reason)
 
-    @action(40, lambda self: self.mail, pick=st.integers(0, 63), twice=st.booleans())
+    @action(40, lambda self: self.inbox, pick=st.integers(0, 63), twice=st.booleans())
     def news_of_the_host_arrive(self, pick: int, twice: bool) -> None:
-        event = self.mail.pop(pick % len(self.mail))
+        event = self.inbox.pop(pick % len(self.inbox))
         crashes = self.crashes
         self.feed(event)
         if twice and crashes == self.crashes:
@@ -436,13 +436,13 @@ class MemberWorld(WeightedWorld):
     def news_of_the_store_arrive(self) -> None:
         self.feed(self.posted.pop(0))
 
-    @action(2, lambda self: any(self.alive.values()), told=st.sampled_from([True, True, False]))
-    def a_rank_dies(self, told: bool) -> None:
+    @action(2, lambda self: any(self.alive.values()), is_noticed=st.sampled_from([True, True, False]))
+    def a_rank_dies(self, is_noticed: bool) -> None:
         """Unseen only where no daemon is there to see it."""
         launch = next(x for x, ranks in self.alive.items() if ranks)
         self.alive[launch] -= 1
-        self.mail.append(ev.ProcessExited(launch, 1, "sglang::scheduler_TP1", "SIGKILL"))
-        if not told:
+        self.inbox.append(ev.ProcessExited(launch, 1, "sglang::scheduler_TP1", "SIGKILL"))
+        if not is_noticed:
             self.crash()
 
     @action(4, lambda self: self.timers, pick=st.integers(0, 63), far=st.booleans())
@@ -457,9 +457,9 @@ class MemberWorld(WeightedWorld):
         self.now = max(self.now, timer.due)
         self.feed(ev.TimerFired(timer.name, timer.launch))
 
-    @action(2, lambda self: self.made > 1, pick=st.integers(0, 63), kind=st.integers(0, 9))
+    @action(2, lambda self: self.launch_count > 1, pick=st.integers(0, 63), kind=st.integers(0, 9))
     def an_old_launch_is_heard_of(self, pick: int, kind: int) -> None:
-        old = f"g-{1 + pick % (self.made - 1)}"
+        old = f"g-{1 + pick % (self.launch_count - 1)}"
         if old == self.member.launch or old not in self.started:
             return
         self.feed(
@@ -487,17 +487,17 @@ class MemberWorld(WeightedWorld):
         """The store answers, the network is whole, nothing dies, all news arrive: then the part serves, or is over."""
         self.prefix = None
         self.reachable = True
-        for ghost in self.ghosts:
+        for ghost in self.late_writes:
             self.write_fault(ghost.launch, ghost.reason)
-        self.ghosts = []
-        self.calm_down()
+        self.late_writes = []
+        self.settle()
         if self.member.phase is Phase.SERVING and self.member.launch == self.leader:
             getattr(self, f"then_{self.finale}")()
 
     def then_death(self) -> None:
         launch = self.leader
         self.a_rank_dies(True)
-        self.calm_down()
+        self.settle()
         assert self.ended(launch) and not self.alive[launch]
 
     def then_host(self) -> None:
@@ -507,7 +507,7 @@ class MemberWorld(WeightedWorld):
         self.leader = ""
         self.listens = False
         self.delete(self.owner_key(launch))
-        self.calm_down()
+        self.settle()
         assert self.ended(launch) and not self.alive[launch]
         assert self.member.end_reason == Cause.HOST_LOST
 
@@ -516,22 +516,22 @@ class MemberWorld(WeightedWorld):
         launch = self.leader
         self.daemon = False
         self.delete(self.owner_key(launch))
-        self.calm_down()
+        self.settle()
         for _ in range(10):
             self.fire(next(t for t in self.timers if t.name == "probe"))
-            self.calm_down()
+            self.settle()
         assert self.alive[launch] == RANKS and not self.ended(launch) and self.member.phase is Phase.SERVING
 
     def then_planned(self) -> None:
         launch = self.leader
         was_lost = self.member.owner_lost
-        there = self.owner_key(launch) in self.keys
+        has_owner_key = self.owner_key(launch) in self.keys
         self.a_planned_end_begins()
-        if there and not was_lost:
-            self.calm_down(timers=False)
+        if has_owner_key and not was_lost:
+            self.settle(timers=False)
             assert self.alive[launch] == RANKS, "goes before node-rank 0"
         self.node_rank_0_has_left()
-        self.calm_down(timers=not (there or was_lost))  # of one that never said that it was there nobody hears
+        self.settle(timers=not (has_owner_key or was_lost))  # of one that never said that it was there nobody hears
         assert not self.alive[launch]
 
     def then_relaunch(self) -> None:
@@ -539,11 +539,11 @@ class MemberWorld(WeightedWorld):
         self.another_owner_claims(True)
         self.the_owner_plans()
         self.the_owner_says_its_part()
-        self.calm_down()
+        self.settle()
         assert not self.alive[old] and self.alive[self.launch] == RANKS
         assert self.member.phase is Phase.SERVING
 
-    def calm_down(self, timers: bool = True) -> None:
+    def settle(self, timers: bool = True) -> None:
         for _ in range(400):
             if not self.listed:
                 self.the_store_is_listed()
@@ -551,16 +551,16 @@ class MemberWorld(WeightedWorld):
                 self.a_change_is_heard_of(True)
             elif self.posted:
                 self.news_of_the_store_arrive()
-            elif self.mail:
-                self.feed(self.mail.pop(0))
+            elif self.inbox:
+                self.feed(self.inbox.pop(0))
             elif self.ready_work():
                 effect = self.ready_work()[0]
                 self.work.remove(effect)
                 if isinstance(effect, ev.WriteFault):
                     self.write_fault(effect.launch, effect.reason)
-                    self.mail.append(ev.FaultWritten(effect.launch))
+                    self.inbox.append(ev.FaultWritten(effect.launch))
                 elif (answer := self.on_host(effect, True)) is not None:
-                    self.mail.append(answer)
+                    self.inbox.append(answer)
             elif self.resting() or not timers:
                 break
             else:
@@ -590,18 +590,18 @@ class MemberWorld(WeightedWorld):
             launch = self.member.launch
             assert running == [launch] and self.alive[launch] == RANKS
             assert launch == self.launch and not self.ended(launch), "lives on though it is over"
-            assert self.said == {launch: "loaded"}
+            assert self.published == {launch: "loaded"}
         else:
-            assert not running and not self.said, "something of a launch that is over is left"
+            assert not running and not self.published, "something of a launch that is over is left"
             assert not self.recorded.unfinished
             planned = self.plan_key(self.launch) in self.keys
             assert not planned or self.ended(self.launch), "a launch was planned, and its part is not there"
 
 
-MemberWorld.TestCase.settings = settings(stateful_step_count=80)
+MemberModel.TestCase.settings = settings(stateful_step_count=80)
 
 
-class TestMemberMachine(MemberWorld.TestCase):  # type: ignore[misc, name-defined]
+class TestMemberMachine(MemberModel.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
         super().runTest()
-        MemberWorld.assert_coverage()
+        MemberModel.assert_coverage()

@@ -102,7 +102,7 @@ def cut(text: str, places: list[int]) -> list[str]:
 
 @given(parsings, st.lists(st.sampled_from(MARKS), max_size=25).map("".join), st.lists(st.integers(0, 500), max_size=9))
 @example(ParserOptions(calls="mistral", tools=TOOLS), "[TOOL_CALLS]look[ARGS]{}", [14, 20])
-def test_any_cut_of_any_text_says_the_same(parsing: ParserOptions, text: str, places: list[int]) -> None:
+def test_chunking_changes_nothing(parsing: ParserOptions, text: str, places: list[int]) -> None:
     whole = OutputParser(parsing)
     one_by_one = OutputParser(parsing)
     pieces = cut(text, places)
@@ -122,20 +122,22 @@ def test_any_cut_of_any_text_says_the_same(parsing: ParserOptions, text: str, pl
 @given(calls=calls, places=st.lists(st.integers(0, 500), max_size=9), before=st.sampled_from(["", "Let me look."]))
 def test_calls_are_read_as_they_were_written(parser: str, calls: Any, places: list[int], before: str) -> None:
     text = f"<think>\nWhich tool?</think>{before}\n{WRITTEN[parser](calls)}\n"
-    got = read(ParserOptions(reasoning="qwen3", calls=parser, tools=TOOLS), cut(text, places))
-    assert got == {"reasoning": "\nWhich tool?", "content": before, "calls": calls, "unread": ""}
+    answer = read(ParserOptions(reasoning="qwen3", calls=parser, tools=TOOLS), cut(text, places))
+    assert answer == {"reasoning": "\nWhich tool?", "content": before, "calls": calls, "unread": ""}
 
 
 @given(calls=calls, places=st.lists(st.integers(0, 500), max_size=9))
 def test_a_forced_answer_is_calls_and_nothing_else(calls: Any, places: list[int]) -> None:
     text = "[" + ",".join(_object(*call, "parameters") for call in calls) + "]"
-    got = read(ParserOptions(calls="qwen25", tools=TOOLS, forced=True), cut(text, places))
-    assert got["calls"] == calls and not got["content"]
+    answer = read(ParserOptions(calls="qwen25", tools=TOOLS, forced=True), cut(text, places))
+    assert answer["calls"] == calls and not answer["content"]
 
 
 @given(st.text(max_size=12), st.booleans(), st.integers(0, 99))
 def test_arguments_never_end_in_half_an_escape(text: str, plain: bool, place: int) -> None:
     written = json.dumps(text, ensure_ascii=plain)[1:-1]
     reader = OutputParser(ParserOptions(calls="hermes", tools=TOOLS))
-    said = joined([reader.feed('<tool_call>{"name": "look", "arguments": {"a": "' + written[:place])])["calls"][0][1]
-    assert text.startswith(json.loads(said + '"}')["a"])
+    streamed = joined([reader.feed('<tool_call>{"name": "look", "arguments": {"a": "' + written[:place])])["calls"][0][
+        1
+    ]
+    assert text.startswith(json.loads(streamed + '"}')["a"])

@@ -16,7 +16,7 @@ from infctl.domain.operations.planner.actions import Action, Create, Drain
 from infctl.domain.operations.planner.cluster import DrainedBy, Group
 from infctl.domain.operations.planner.history import MAX_HISTORY
 from infctl.domain.operations.planner.timers import Memory
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 from tests.support.fakes.model_cluster import ModelCluster, node, role
 
 NODES = st.sampled_from("abcd")
@@ -31,7 +31,7 @@ def serving(cluster: ModelCluster, name: str) -> int:
     return sum(group.role == name and group.template_hash in versions for group in ready)
 
 
-class World(WeightedWorld):
+class PlannerModel(WeightedModel):
     @initialize(
         gpus=st.integers(1, 4),
         roles=st.sampled_from([("unified",), PAIR]),
@@ -58,28 +58,30 @@ class World(WeightedWorld):
         roles = {name: role(n, ranks, self.spares, hosts=hosts) for name, n in self.counts_by_role.items()}
         self.cluster.apply(self.version, roles, **self.rules)
 
-    def execute(self, one: Action) -> None:
+    def execute(self, step: Action) -> None:
         cluster = self.cluster
         before = {name: serving(cluster, name) for name in self.counts_by_role}
-        cluster.execute([one])
-        if isinstance(one, Drain) and cluster.groups[one.group].pool == "chat":
+        cluster.execute([step])
+        if isinstance(step, Drain) and cluster.groups[step.group].pool == "chat":
             for name, count in self.counts_by_role.items():
                 if (left := serving(cluster, name)) < before[name]:
                     parked = sum(g.role == name and g.drained_by is DrainedBy.OPERATOR for g in cluster.groups.values())
                     assert left >= min(self.rules["min_ready"], count), "minReady"
                     assert left >= count + self.spares - parked - self.rules["max_unavailable"], "maxUnavailable"
-        if isinstance(one, Create) and one.pool == "chat":
-            peers = [group for group in cluster.groups.values() if group.pool == "chat" and group.role == one.role]
+        if isinstance(step, Create) and step.pool == "chat":
+            peers = [group for group in cluster.groups.values() if group.pool == "chat" and group.role == step.role]
             versions = Counter(group.template_hash for group in peers if self.in_good_order(group))
-            size = self.counts_by_role[one.role] + self.spares
+            size = self.counts_by_role[step.role] + self.spares
             surge = self.rules["max_surge"]
-            assert versions[one.template_hash] <= size, "a group was doubled"
+            assert versions[step.template_hash] <= size, "a group was doubled"
             assert versions.total() <= size + (surge and max(surge, self.rules["canary"])), "maxSurge"
 
     def in_good_order(self, group: Group) -> bool:
         """Groups that are being replaced because of a fault do not count against the surge."""
         nodes = [self.cluster.nodes[host.node] for host in group.hosts]
-        sound = all(one.alive and not one.cordoned and not any(gpu.held for gpu in one.gpus) for one in nodes)
+        sound = all(
+            machine.alive and not machine.cordoned and not any(gpu.held for gpu in machine.gpus) for machine in nodes
+        )
         is_moving = any(failure.group == group.name for failure in self.cluster.status.host_failures)
         return sound and not group.drained_by and group.phase != "failed" and not is_moving
 
@@ -88,9 +90,9 @@ class World(WeightedWorld):
         for _ in range(rounds):
             result = self.cluster.plan()
             self.cluster.store(result)
-            assert len({one.group for one in result.actions}) == len(result.actions)
-            for one in result.actions:
-                self.execute(one)
+            assert len({step.group for step in result.actions}) == len(result.actions)
+            for step in result.actions:
+                self.execute(step)
             self.cluster.tick()
         assert len(self.cluster.status.history) <= MAX_HISTORY
 
@@ -99,8 +101,8 @@ class World(WeightedWorld):
         result = self.cluster.plan()
         if status_stored:
             self.cluster.store(result)
-        for one in order.sample(result.actions, order.randint(0, len(result.actions))):
-            self.execute(one)
+        for step in order.sample(result.actions, order.randint(0, len(result.actions))):
+            self.execute(step)
         self.cluster.memory = Memory()
 
     @action(4, version=st.sampled_from(["v0", "v1", "v2", "v3", "broken"]))
@@ -125,7 +127,7 @@ class World(WeightedWorld):
     def hold_or_release_gpu(self, name: str) -> None:
         self.cluster.set_gpu(name, 0, held=not self.cluster.nodes[name].gpus[0].held)
 
-    @action(2, lambda world: world.cluster.ready(), index=st.integers(0, 9), by_hand=st.booleans())
+    @action(2, lambda model: model.cluster.ready(), index=st.integers(0, 9), by_hand=st.booleans())
     def group_stops(self, index: int, by_hand: bool) -> None:
         ready = self.cluster.ready()
         group = ready[index % len(ready)]
@@ -143,9 +145,9 @@ class World(WeightedWorld):
         if not hasattr(self, "cluster"):
             return
         cluster = self.cluster
-        for name, one in list(cluster.nodes.items()):
+        for name, machine in list(cluster.nodes.items()):
             cluster.drain_node(name, False)
-            cluster.set_node(name, alive=True, gpus=[replace(gpu, held=False) for gpu in one.gpus])
+            cluster.set_node(name, alive=True, gpus=[replace(gpu, held=False) for gpu in machine.gpus])
         for group in list(cluster.groups.values()):
             if group.drained_by is DrainedBy.OPERATOR:
                 cluster.set_group(group.name, drained_by=DrainedBy.NOBODY, stopped=False)
@@ -161,14 +163,14 @@ class World(WeightedWorld):
                 break
         self.work(4)
         assert cluster.status.state == "complete", cluster.status.message
-        found = Counter((g.role, g.template_hash, g.ready) for g in cluster.groups.values() if g.pool == "chat")
-        assert found == {(name, "final", True): n + self.spares for name, n in self.counts_by_role.items()}
+        counts = Counter((g.role, g.template_hash, g.ready) for g in cluster.groups.values() if g.pool == "chat")
+        assert counts == {(name, "final", True): n + self.spares for name, n in self.counts_by_role.items()}
         assert not cluster.plan().actions
 
 
 def test_invariants_hold_and_the_pool_converges():
-    run_state_machine_as_test(World, settings=settings(stateful_step_count=25))
-    World.assert_coverage()
+    run_state_machine_as_test(PlannerModel, settings=settings(stateful_step_count=25))
+    PlannerModel.assert_coverage()
 
 
 @given(

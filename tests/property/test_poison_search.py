@@ -9,14 +9,14 @@ from hypothesis import given
 
 from infctl.domain.request.poison import ALONE, MIN_COHORT_SIZE, TRIED, blame, may_board, proven
 
-WHOLE = 40
+ANSWER_TOKENS = 40
 
 
 @dataclass
 class Worker:
-    """`aboard`: what each stream has said here; those in `trial` are suspected."""
+    """`streams`: the tokens that each has generated here; those in `trial` are suspected."""
 
-    aboard: dict[int, int] = field(default_factory=dict)
+    streams: dict[int, int] = field(default_factory=dict)
     trial: set[int] = field(default_factory=set)
 
 
@@ -27,66 +27,66 @@ class Worker:
     st.randoms(use_true_random=False),
     st.lists(st.integers(0, 3), max_size=20),
 )
-def test_the_guilty_is_found_after_four_ends_at_most_and_the_innocent_survive(
+def test_poison_is_found_within_four_crashes(
     streams: int, workers: int, kills_after: int, random: object, late: list[int]
 ) -> None:
     """`kills_after`: tokens that it says on each engine before it ends it. Others come while all that happens."""
     names = {n: str(n) for n in range(streams + len(late))}
     guilty = random.randrange(streams)  # type: ignore[attr-defined]
     marks: dict[str, int] = {}
-    said = dict.fromkeys(range(streams), 0)
+    generated = dict.fromkeys(range(streams), 0)
     before: dict[int, int] = {}
     moves = dict.fromkeys(names, 0)
     fleet = [Worker() for _ in range(workers)]
     waiting = list(range(streams))
-    ends = 0
+    crashes = 0
     done = set[int]()
-    found = None
+    convicted = None
     for turn in range(20_000):
         if late and turn % 7 == 3:
             late.pop()
-            said[len(said)] = 0
-            waiting.append(len(said) - 1)
+            generated[len(generated)] = 0
+            waiting.append(len(generated) - 1)
         for stream in list(waiting):
             count = marks.get(names[stream], 0)
             suspects = sum(count >= TRIED for count in marks.values())
             free = [w for w in fleet if may_board(count, [marks[names[s]] for s in w.trial], suspects)]
             if not free:
                 continue
-            worker = min(free, key=lambda w: len(w.aboard))
-            worker.aboard[stream] = 0
+            worker = min(free, key=lambda w: len(w.streams))
+            worker.streams[stream] = 0
             if count >= TRIED:
                 worker.trial.add(stream)
                 alone = [s for s in worker.trial if marks[names[s]] >= ALONE]
                 assert len(worker.trial) <= MIN_COHORT_SIZE and (not alone or len(worker.trial) == 1)
             waiting.remove(stream)
         for worker in fleet:
-            if worker.aboard.get(guilty, -1) >= kills_after:
-                ends += 1
-                told = blame(marks, [names[s] for s in worker.aboard], [names[s] for s in worker.trial])
-                for stream, here in worker.aboard.items():
-                    blamed = told.marks.get(names[stream], 0) > marks.get(names[stream], 0)
+            if worker.streams.get(guilty, -1) >= kills_after:
+                crashes += 1
+                verdict = blame(marks, [names[s] for s in worker.streams], [names[s] for s in worker.trial])
+                for stream, tokens in worker.streams.items():
+                    blamed = verdict.marks.get(names[stream], 0) > marks.get(names[stream], 0)
                     moves[stream] += blamed
-                    before[stream] = here
-                    if names[stream] == told.guilty:
-                        found = stream
+                    before[stream] = tokens
+                    if names[stream] == verdict.guilty:
+                        convicted = stream
                     else:
                         waiting.append(stream)
-                marks = dict(told.marks)
-                worker.aboard = {}
+                marks = dict(verdict.marks)
+                worker.streams = {}
                 worker.trial = set()
-            for stream in list(worker.aboard):
-                worker.aboard[stream] += 1
-                said[stream] += 1
-                if stream in worker.trial and proven(worker.aboard[stream], before[stream]):
+            for stream in list(worker.streams):
+                worker.streams[stream] += 1
+                generated[stream] += 1
+                if stream in worker.trial and proven(worker.streams[stream], before[stream]):
                     worker.trial.discard(stream)
                     marks[names[stream]] = 1
-                if said[stream] >= WHOLE and stream != guilty:
+                if generated[stream] >= ANSWER_TOKENS and stream != guilty:
                     done.add(stream)
-                    worker.aboard.pop(stream)
+                    worker.streams.pop(stream)
                     worker.trial.discard(stream)
-        if found is not None and not waiting and not any(w.aboard for w in fleet):
+        if convicted is not None and not waiting and not any(w.streams for w in fleet):
             break
-    assert found == guilty and ends <= 4
-    assert done == set(said) - {guilty}
-    assert max(count for stream, count in moves.items() if stream != guilty) <= 3 if len(said) > 1 else True
+    assert convicted == guilty and crashes <= 4
+    assert done == set(generated) - {guilty}
+    assert max(count for stream, count in moves.items() if stream != guilty) <= 3 if len(generated) > 1 else True

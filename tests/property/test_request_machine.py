@@ -19,7 +19,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import ON_WORKER, TERMINAL, Phase, Request
-from tests.property.weighted import WeightedWorld, action
+from tests.property.weighted import WeightedModel, action
 
 ANSWER = tuple(range(1000, 1009))
 POISON = -1
@@ -32,7 +32,7 @@ WORKER_BREAKS = sorted(set(Break) - {Break.ERROR_FRAME})
 class Attempt:
     """What an engine does for us: `open` while it holds a worker, `barred` once the machine was told of its end.
 
-    `told`: the machine knows that it was sent; whoever sends it says so before he reads its first byte. `prefill`
+    `reported`: the machine knows that it was sent, which is before its first byte is read. `prefill`
     holds a part of it, until the cache has arrived.
     """
 
@@ -42,7 +42,7 @@ class Attempt:
     at: int
     open: bool = True
     barred: bool = False
-    told: bool = False
+    reported: bool = False
     prefill: str = ""
 
 
@@ -59,14 +59,14 @@ class Gateway:
 
     state: Request
     pending: list[ev.Dispatch] = field(default_factory=list)
-    mail: list[ev.RequestEvent] = field(default_factory=list)
+    inbox: list[ev.RequestEvent] = field(default_factory=list)
     timers: list[Timer] = field(default_factory=list)
     endings: list[ev.Finish | ev.Fail] = field(default_factory=list)
     silent: bool = False
     cancelled: bool = False
 
 
-class RequestWorld(WeightedWorld):
+class RequestModel(WeightedModel):
     @initialize(
         limit=st.sampled_from([0, 1, 2, 3, 3]),
         grace=st.sampled_from([0.0, 15.0, 15.0]),
@@ -79,7 +79,7 @@ class RequestWorld(WeightedWorld):
         self.attempts: list[Attempt] = []
         self.launches = [f"a-{n}" for n in range(launches)]
         self.lost: set[str] = set()
-        self.made = launches
+        self.launch_count = launches
         self.prefix: int | None = None
         self.lives = 1
         self.readers = 1
@@ -108,43 +108,43 @@ class RequestWorld(WeightedWorld):
 
     def bar(self, event: ev.RequestEvent, before: Request) -> None:
         """Who may not speak any more, told from the event alone."""
-        for one in self.attempts:
+        for attempt in self.attempts:
             match event:
                 case ev.WorkerChosen(epoch, launch):
-                    one.told |= one.epoch == epoch and one.launch == launch
+                    attempt.reported |= attempt.epoch == epoch and attempt.launch == launch
                 case ev.AttemptFinished(epoch, launch) | ev.AttemptBroken(epoch, launch):
-                    one.barred |= one.epoch == epoch and one.launch == launch
-                case ev.TransferDone(epoch, launch) if one.epoch == epoch and one.launch == launch:
-                    one.prefill = ""
+                    attempt.barred |= attempt.epoch == epoch and attempt.launch == launch
+                case ev.TransferDone(epoch, launch) if attempt.epoch == epoch and attempt.launch == launch:
+                    attempt.prefill = ""
                 case ev.LaunchLost(launch):
-                    one.barred |= launch in (one.launch, one.prefill)
-                case ev.TokensArrived(epoch) if one.epoch == epoch and self.gateway.state.phase is Phase.DECODING:
-                    one.prefill = ""  # nothing can be said before the cache is there
+                    attempt.barred |= launch in (attempt.launch, attempt.prefill)
+                case ev.TokensArrived(epoch) if attempt.epoch == epoch and self.gateway.state.phase is Phase.DECODING:
+                    attempt.prefill = ""  # nothing can be said before the cache is there
                 case ev.CancelRequested() | ev.Condemned() | ev.GatewayFailed():
-                    one.barred = True
+                    attempt.barred = True
                 case ev.TermSeen(term):
-                    one.barred |= term > one.epoch.term
+                    attempt.barred |= term > attempt.epoch.term
 
     def execute(self, effect: ev.RequestEffect, event: ev.RequestEvent) -> None:
         gateway = self.gateway
         match effect:
             case ev.Dispatch():
                 gateway.pending.append(effect)
-                for one in self.attempts:
-                    one.barred = True
+                for attempt in self.attempts:
+                    attempt.barred = True
             case ev.Deliver(skip, count):
                 assert isinstance(event, ev.TokensArrived)
                 assert skip >= 0 and count > 0 and skip + count == event.count
-                speaker = self.speaker(event)
-                assert speaker is not None and not speaker.barred, "a frame of a barred attempt was delivered"
+                sender = self.sender_of(event)
+                assert sender is not None and not sender.barred, "a frame of a barred attempt was delivered"
                 self.delivered += self.frame(event)[skip : skip + count]
             case ev.AbortAttempt(epoch, launch, prefill):
-                for one in self.attempts:
-                    if one.epoch == epoch and one.launch == launch:
-                        one.open = False
-                        one.barred = True
-                        assert one.prefill in ("", prefill), "half of an attempt was left running"
-                        one.prefill = ""
+                for attempt in self.attempts:
+                    if attempt.epoch == epoch and attempt.launch == launch:
+                        attempt.open = False
+                        attempt.barred = True
+                        assert attempt.prefill in ("", prefill), "half of an attempt was left running"
+                        attempt.prefill = ""
             case ev.SetTimer(name, epoch, delay):
                 assert delay >= 0
                 gateway.timers.append(Timer(name, epoch, self.now + delay))
@@ -153,28 +153,28 @@ class RequestWorld(WeightedWorld):
             case ev.Silence():
                 gateway.silent = True
 
-    def speaker(self, event: ev.TokensArrived) -> Attempt | None:
+    def sender_of(self, event: ev.TokensArrived) -> Attempt | None:
         fits = [a for a in self.attempts if a.epoch == event.epoch and a.launch == event.launch]
         return fits[-1] if fits else None
 
     def frame(self, event: ev.TokensArrived) -> list[int]:
-        speaker = self.speaker(event)
-        if speaker is None or speaker.barred:
+        sender = self.sender_of(event)
+        if sender is None or sender.barred:
             return [POISON] * event.count
         return list(ANSWER[event.start : event.start + event.count])
 
     def die(self) -> None:
         """The gateway is gone; another takes the stream over where the client is, by a higher term."""
         old = self.gateway.state
-        for one in self.attempts:
-            one.open = False
-            one.barred = True
-            one.prefill = ""
-        heir = replace(old, phase=Phase.ADMITTED, epoch=Epoch(old.epoch.term + 1, 0), launch="", migrations=0)
-        heir = replace(heir, committed=len(self.delivered), excluded=(), retries=0, waiting=False, owned=True)
-        heir = replace(heir, readers=1, detached=False, prefill="")
+        for attempt in self.attempts:
+            attempt.open = False
+            attempt.barred = True
+            attempt.prefill = ""
+        successor = replace(old, phase=Phase.ADMITTED, epoch=Epoch(old.epoch.term + 1, 0), launch="", migrations=0)
+        successor = replace(successor, committed=len(self.delivered), excluded=(), retries=0, waiting=False, owned=True)
+        successor = replace(successor, readers=1, detached=False, prefill="")
         self.readers = 1
-        self.gateway = Gateway(heir)
+        self.gateway = Gateway(successor)
         self.lives += 1
         self.feed(ev.Started())
 
@@ -198,8 +198,8 @@ class RequestWorld(WeightedWorld):
             assert after.epoch > before.epoch
             if isinstance(event, ev.TimerFired):
                 assert self.now >= self.left_at + after.grace, "cancelled before the grace was over"
-        said = [e for e in effects if isinstance(e, ev.Deliver | ev.Finish | ev.Fail)]
-        assert not (gateway.silent and said), "spoke after another gateway took over"
+        client_effects = [e for e in effects if isinstance(e, ev.Deliver | ev.Finish | ev.Fail)]
+        assert not (gateway.silent and client_effects), "spoke after another gateway took over"
         if isinstance(event, ev.CancelRequested) and before.phase not in TERMINAL:
             gateway.cancelled = True
         if isinstance(event, ev.TermSeen) and event.term > before.epoch.term and before.phase not in TERMINAL:
@@ -251,62 +251,62 @@ class RequestWorld(WeightedWorld):
             self.attempts.append(Attempt(dispatch.epoch, launch, dispatch.base, dispatch.base, prefill=prefill))
             event = ev.WorkerChosen(dispatch.epoch, launch, dispatch.base, prefill)
         if hold_back:
-            self.gateway.mail.append(event)
+            self.gateway.inbox.append(event)
         else:
             self.feed(event)
 
-    @action(14, lambda self: self.gateway.mail, pick=st.integers(0, 63), twice=st.booleans())
+    @action(14, lambda self: self.gateway.inbox, pick=st.integers(0, 63), twice=st.booleans())
     def held_back_news_arrive(self, pick: int, twice: bool) -> None:
-        mail = self.gateway.mail
+        mail = self.gateway.inbox
         life = self.lives
         event = mail.pop(pick % len(mail))
         self.feed(event)
         if twice and life == self.lives:
             self.feed(event)
 
-    def speaking(self) -> list[Attempt]:
-        return [a for a in self.attempts if a.open and a.told and a.launch not in self.lost]
+    def live_attempts(self) -> list[Attempt]:
+        return [a for a in self.attempts if a.open and a.reported and a.launch not in self.lost]
 
     @action(
         30,
-        lambda self: self.speaking(),
+        lambda self: self.live_attempts(),
         count=st.integers(1, 4),
         back=st.sampled_from([0, 0, 1, 3]),
         ahead=st.sampled_from([0, 0, 0, 0, 0, 1]),
     )
-    def the_engine_speaks(self, count: int, back: int, ahead: int) -> None:
+    def the_engine_sends_tokens(self, count: int, back: int, ahead: int) -> None:
         """`back` repeats tokens that were said before; `ahead` means that a frame was lost on the way."""
-        one = self.speaking()[-1]
-        start = max(one.base, one.at - back) + ahead
-        end = min(len(ANSWER), max(one.at + ahead, start) + count)
+        attempt = self.live_attempts()[-1]
+        start = max(attempt.base, attempt.at - back) + ahead
+        end = min(len(ANSWER), max(attempt.at + ahead, start) + count)
         if end > start:
-            one.at = end
-            self.feed(ev.TokensArrived(one.epoch, one.launch, start, end - start))
+            attempt.at = end
+            self.feed(ev.TokensArrived(attempt.epoch, attempt.launch, start, end - start))
 
     @action(
         20,
-        lambda self: self.speaking() and self.speaking()[-1].at == len(ANSWER),
+        lambda self: self.live_attempts() and self.live_attempts()[-1].at == len(ANSWER),
         twice=st.booleans(),
         hold_back=st.booleans(),
     )
     def the_engine_finishes(self, twice: bool, hold_back: bool) -> None:
-        one = self.speaking()[-1]
-        one.open = False
-        event = ev.AttemptFinished(one.epoch, one.launch, "length", one.at)
+        attempt = self.live_attempts()[-1]
+        attempt.open = False
+        event = ev.AttemptFinished(attempt.epoch, attempt.launch, "length", attempt.at)
         if hold_back:
-            self.gateway.mail += [event] * (1 + twice)
+            self.gateway.inbox += [event] * (1 + twice)
             return
         life = self.lives
         self.feed(event)
         if twice and life == self.lives:
             self.feed(event)
 
-    @action(1, lambda self: self.speaking(), total=st.integers(0, 12))
+    @action(1, lambda self: self.live_attempts(), total=st.integers(0, 12))
     def the_engine_finishes_at_a_token_we_do_not_have(self, total: int) -> None:
-        one = self.speaking()[-1]
+        attempt = self.live_attempts()[-1]
         if total != self.gateway.state.committed:
-            one.open = False
-            self.feed(ev.AttemptFinished(one.epoch, one.launch, "stop", total))
+            attempt.open = False
+            self.feed(ev.AttemptFinished(attempt.epoch, attempt.launch, "stop", total))
 
     @action(
         3,
@@ -321,8 +321,8 @@ class RequestWorld(WeightedWorld):
         old = self.attempts[pick % len(self.attempts)]
         epoch = state.epoch if kind == "launch" else old.epoch
         launch = state.launch if kind == "epoch" else old.launch
-        speaker = next((a for a in self.attempts if a.epoch == epoch and a.launch == launch), None)
-        if speaker is None or speaker.barred:
+        sender = next((a for a in self.attempts if a.epoch == epoch and a.launch == launch), None)
+        if sender is None or sender.barred:
             self.feed(ev.TokensArrived(epoch, launch, state.committed, count))
 
     @action(2, lambda self: self.gateway.state.phase in ON_WORKER, count=st.integers(1, 3), term=st.booleans())
@@ -360,17 +360,17 @@ class RequestWorld(WeightedWorld):
 
     @action(
         3,
-        lambda self: self.speaking(),
+        lambda self: self.live_attempts(),
         kind=st.sampled_from(WORKER_BREAKS),
         hold_back=st.booleans(),
         spends=st.booleans(),
     )
     def the_attempt_breaks(self, kind: Break, hold_back: bool, spends: bool) -> None:
-        one = self.speaking()[-1]
-        one.open = False
-        event = ev.AttemptBroken(one.epoch, one.launch, kind, "broken", spends)
+        attempt = self.live_attempts()[-1]
+        attempt.open = False
+        event = ev.AttemptBroken(attempt.epoch, attempt.launch, kind, "broken", spends)
         if hold_back:
-            self.gateway.mail.append(event)
+            self.gateway.inbox.append(event)
             return
         life = self.lives
         before = self.gateway.state
@@ -400,9 +400,9 @@ class RequestWorld(WeightedWorld):
     @action(4, lambda self: any(a.open and a.prefill for a in self.attempts), notice=st.booleans(), twice=st.booleans())
     def its_prefill_worker_is_lost(self, notice: bool, twice: bool) -> None:
         """Before the cache has arrived the attempt is over; after it, nobody needs that worker any more."""
-        one = next(a for a in self.attempts if a.open and a.prefill)
-        prefill = one.prefill
-        event = ev.AttemptBroken(one.epoch, one.prefill, Break.EOF, "gone")
+        attempt = next(a for a in self.attempts if a.open and a.prefill)
+        prefill = attempt.prefill
+        event = ev.AttemptBroken(attempt.epoch, attempt.prefill, Break.EOF, "gone")
         lost = ev.LaunchLost(prefill, Break.FAULT, "lost") if notice else event
         needed = self.gateway.state.prefill == prefill
         life = self.lives
@@ -452,8 +452,8 @@ class RequestWorld(WeightedWorld):
 
     @action(2)
     def a_new_launch_is_ready(self) -> None:
-        self.launches.append(f"a-{self.made}")
-        self.made += 1
+        self.launches.append(f"a-{self.launch_count}")
+        self.launch_count += 1
 
     @action(2, lambda self: self.readers)
     def a_reader_leaves(self) -> None:
@@ -557,15 +557,15 @@ class RequestWorld(WeightedWorld):
             gateway = self.gateway
             if gateway.pending:
                 self.a_worker_is_picked(2, False)
-            elif gateway.mail:
-                self.feed(gateway.mail.pop(0))
+            elif gateway.inbox:
+                self.feed(gateway.inbox.pop(0))
             elif gateway.state.phase in TERMINAL:
                 break
-            elif speaking := self.speaking():
-                one = speaking[-1]
-                if one.at < len(ANSWER):
-                    self.feed(ev.TokensArrived(one.epoch, one.launch, one.at, 1))
-                    one.at += 1
+            elif live := self.live_attempts():
+                attempt = live[-1]
+                if attempt.at < len(ANSWER):
+                    self.feed(ev.TokensArrived(attempt.epoch, attempt.launch, attempt.at, 1))
+                    attempt.at += 1
                 else:
                     self.the_engine_finishes(False, False)
             else:
@@ -583,10 +583,10 @@ class RequestWorld(WeightedWorld):
         assert deadline_passed or not late, f"only the deadline ended it: {state}"
 
 
-RequestWorld.TestCase.settings = settings(stateful_step_count=60)
+RequestModel.TestCase.settings = settings(stateful_step_count=60)
 
 
-class TestRequestMachine(RequestWorld.TestCase):  # type: ignore[misc, name-defined]
+class TestRequestMachine(RequestModel.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
         super().runTest()
-        RequestWorld.assert_coverage()
+        RequestModel.assert_coverage()

@@ -22,7 +22,7 @@ POLICIES = st.builds(
 )
 
 
-def lived(policy: RestartPolicy, ends: list[tuple[float, Cause, float]]) -> tuple[Failures, float]:
+def record_exits(policy: RestartPolicy, ends: list[tuple[float, Cause, float]]) -> tuple[Failures, float]:
     failures = Failures()
     now = 0.0
     for gap, cause, served in ends:
@@ -32,10 +32,8 @@ def lived(policy: RestartPolicy, ends: list[tuple[float, Cause, float]]) -> tupl
 
 
 @given(POLICIES, ENDS)
-def test_only_recent_ends_that_nobody_ordered_count(
-    policy: RestartPolicy, ends: list[tuple[float, Cause, float]]
-) -> None:
-    failures, now = lived(policy, ends)
+def test_only_recent_unplanned_exits_count(policy: RestartPolicy, ends: list[tuple[float, Cause, float]]) -> None:
+    failures, now = record_exits(policy, ends)
     assert set(failures.vain) <= set(failures.at)
     assert list(failures.at) == sorted(failures.at)
     ordered = [c for _, c, _ in ends if traits(c).recovery is Recovery.NONE]
@@ -46,19 +44,17 @@ def test_only_recent_ends_that_nobody_ordered_count(
 
 
 @given(POLICIES, ENDS, CAUSES)
-def test_a_long_good_life_clears_what_was_before(
+def test_long_healthy_run_clears_failures(
     policy: RestartPolicy, ends: list[tuple[float, Cause, float]], cause: Cause
 ) -> None:
-    failures, now = lived(policy, ends)
+    failures, now = record_exits(policy, ends)
     after = failures.with_end(policy, cause, now + policy.good_life, policy.good_life)
     assert len(after.at) <= 1
 
 
 @given(POLICIES, ENDS, st.text(max_size=12))
-def test_a_verdict_waits_within_bounds_or_gives_up_for_a_reason_that_is_counted(
-    policy: RestartPolicy, ends: list[tuple[float, Cause, float]], launch: str
-) -> None:
-    failures, _ = lived(policy, ends)
+def test_verdict_respects_limits(policy: RestartPolicy, ends: list[tuple[float, Cause, float]], launch: str) -> None:
+    failures, _ = record_exits(policy, ends)
     match verdict(policy, failures, launch):
         case Again(delay):
             assert 0.0 <= delay <= policy.max_delay
@@ -70,9 +66,7 @@ def test_a_verdict_waits_within_bounds_or_gives_up_for_a_reason_that_is_counted(
 
 
 @given(POLICIES, CAUSES)
-def test_a_crash_loop_ends_after_the_attempts_and_what_only_a_change_helps_not_later(
-    policy: RestartPolicy, cause: Cause
-) -> None:
+def test_crash_loop_gives_up(policy: RestartPolicy, cause: Cause) -> None:
     failures = Failures()
     tries = 0
     while isinstance(verdict(policy, failures, "a-1", cause if tries else ""), Again) and tries < 10:
@@ -92,9 +86,7 @@ def test_a_crash_loop_ends_after_the_attempts_and_what_only_a_change_helps_not_l
 
 
 @given(POLICIES, st.integers(0, 10_000), st.floats(0.0, 1.0, exclude_max=True))
-def test_the_jitter_stays_in_its_share_and_never_exceeds_the_longest_delay(
-    policy: RestartPolicy, failures: int, luck: float
-) -> None:
+def test_jitter_is_bounded(policy: RestartPolicy, failures: int, luck: float) -> None:
     plain = policy.delay(failures)
     assert plain <= policy.max_delay
     assert policy.delay(failures, luck) <= policy.max_delay
@@ -102,6 +94,6 @@ def test_the_jitter_stays_in_its_share_and_never_exceeds_the_longest_delay(
 
 
 @given(st.text())
-def test_the_chance_of_a_name_is_one_number_below_one(name: str) -> None:
+def test_chance_is_stable_and_below_one(name: str) -> None:
     assert 0.0 <= chance(name) < 1.0
     assert chance(name) == chance(name)

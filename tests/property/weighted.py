@@ -16,17 +16,19 @@ from hypothesis.stateful import RuleBasedStateMachine, rule
 Body = Callable[..., None]
 
 
-def action(weight: int, when: Callable[[Any], object] = lambda world: True, **given: st.SearchStrategy[Any]) -> Any:
-    """Mark a method as an action: possible `when`, called with one draw of each of `given`."""
+def action(
+    weight: int, when: Callable[[Any], object] = lambda model: True, **strategies: st.SearchStrategy[Any]
+) -> Any:
+    """Mark a method as an action: possible `when`, called with one draw of each of `strategies`."""
 
     def mark(body: Body) -> Body:
-        body.__dict__["action"] = (weight, when, given)
+        body.__dict__["action"] = (weight, when, strategies)
         return body
 
     return mark
 
 
-class WeightedWorld(RuleBasedStateMachine):
+class WeightedModel(RuleBasedStateMachine):
     """A state machine of which every step is one of its actions. `counts` tells what was done in all runs together."""
 
     counts: ClassVar[dict[str, int]]
@@ -47,6 +49,6 @@ class WeightedWorld(RuleBasedStateMachine):
     def something_happens(self, data: st.DataObject) -> None:
         possible = [name for name, (weight, when, _) in self._actions.items() if when(self) for _ in range(weight)]
         name = data.draw(st.sampled_from(possible), label="action")
-        given = self._actions[name][2]
+        strategies = self._actions[name][2]
         type(self).counts[name] += 1
-        getattr(self, name)(**{key: data.draw(draws, label=key) for key, draws in given.items()})
+        getattr(self, name)(**{key: data.draw(draws, label=key) for key, draws in strategies.items()})

@@ -67,7 +67,7 @@ async def pool_phase(operator):
     return json.loads(await operator.infctl("get", "pools", "-o", "json"))["items"][0]["status"]["phase"]
 
 
-async def test_a_failing_canary_is_reverted_although_the_old_groups_have_the_prompt_cached(operator):
+async def test_failing_canary_reverts_despite_cached_prompt(operator):
     write_model(Path(operator.template["modelPath"]), context=16384)
     operator.spec["rollout"] = {"canary": 1}
     await operator.roll_out()

@@ -32,7 +32,7 @@ async def attempts(operator: Operator, launch: str) -> int:
     return record.launches.get(launch, LaunchLoad()).attempts
 
 
-async def test_only_other_arithmetic_may_change_the_canarys_answer(operator: Operator) -> None:
+async def test_canary_answer_may_change_only_with_numerics(operator: Operator) -> None:
     await operator.start()
     operator.template["engineArgs"] = ["--sim-seed", "7"]
     operator.template["restart"] = {"firstDelaySeconds": 8, "maxDelaySeconds": 8}  # for the controller to see why
@@ -89,7 +89,11 @@ async def test_a_rollout_of_prefill_and_decode_groups(operator: Operator) -> Non
         await operator.roll_out()
         operator.template["modelPath"] = operator.weights("second")
         await operator.roll_out()
-    assert sorted(one.role for one in (await operator.endpoints()).values()) == ["decode", "decode", "prefill"]
+    assert sorted(endpoint.role for endpoint in (await operator.endpoints()).values()) == [
+        "decode",
+        "decode",
+        "prefill",
+    ]
     assert not before & await operator.launches()
 
 
@@ -104,7 +108,7 @@ async def test_autoscaling_follows_the_queue_up_and_down(operator: Operator) -> 
         await operator.until(lambda ready: len(ready) == 2, "it is removed again")
 
 
-async def test_a_rollout_without_a_spare_gpu_and_the_replacement_of_a_held_gpu(tmp_path: Path) -> None:
+async def test_rollout_without_spare_gpu_and_held_gpu_replacement(tmp_path: Path) -> None:
     gpus = FakeGpus(tmp_path, count=3)
     try:
         async with running(tmp_path, (), **watching(tmp_path, gpus)) as cluster:
@@ -116,7 +120,7 @@ async def test_a_rollout_without_a_spare_gpu_and_the_replacement_of_a_held_gpu(t
                 operator.template["engineArgs"] = ["--max-total-tokens", "123456"]
                 rollout = asyncio.create_task(operator.roll_out())
                 while not (await asyncio.wait([rollout], timeout=0.1))[0]:
-                    states = [one.state for one in (await operator.endpoints()).values()]
+                    states = [endpoint.state for endpoint in (await operator.endpoints()).values()]
                     assert len(states) <= 2 and "ready" in states
                 await rollout
                 rolled = await operator.launches()

@@ -39,7 +39,7 @@ async def test_a_rollout_of_weights(operator: Operator) -> None:
     new = operator.outputs[operator.template["modelPath"]]
     assert all(old[prompt] != new[prompt] for prompt in PROMPTS)
     for outputs in (old, new):
-        assert any(seen.ids == outputs[prompt] for prompt, _, seen in load.results), "both served long streams"
+        assert any(response.ids == outputs[prompt] for prompt, _, response in load.results), "both served long streams"
 
 
 async def test_a_broken_template_reverts_by_itself(operator: Operator) -> None:
@@ -47,9 +47,9 @@ async def test_a_broken_template_reverts_by_itself(operator: Operator) -> None:
     good = operator.template["engineArgs"]
     async with operator.load():
         operator.template["engineArgs"] = ["--max-total-tokens", "plenty"]
-        said = await operator.roll_out(code=1)
+        output = await operator.roll_out(code=1)
         await operator.cluster.settled("reverted")
-    assert "plenty" in said and await operator.launches() == before
+    assert "plenty" in output and await operator.launches() == before
     operator.template["engineArgs"] = good
     await operator.roll_out()
     assert await operator.launches() == before
@@ -59,10 +59,10 @@ async def test_scaling_from_two_to_six_and_back(operator: Operator) -> None:
     async with operator.load():
         await operator.infctl("scale", POOL, "--replicas", "6", "--yes")
         six = await operator.endpoints()
-        assert Counter(one.node for one in six.values()) == {"n1": 3, "n2": 3}
+        assert Counter(endpoint.node for endpoint in six.values()) == {"n1": 3, "n2": 3}
         await operator.infctl("scale", POOL, "--replicas", "2", "--yes")
         assert len(await operator.cluster.groups()) == 2
-        assert await operator.launches() < {one.launch for one in six.values()}
+        assert await operator.launches() < {endpoint.launch for endpoint in six.values()}
 
 
 async def test_a_node_drain(operator: Operator) -> None:
@@ -70,7 +70,9 @@ async def test_a_node_drain(operator: Operator) -> None:
     async with operator.load():
         await operator.infctl("drain", f"node/{node}", "--yes")
         serving = await operator.endpoints()
-        assert len(serving) == 2 and node not in {one.node for one in serving.values()}, "the replacement came first"
+        assert len(serving) == 2 and node not in {endpoint.node for endpoint in serving.values()}, (
+            "the replacement came first"
+        )
         await operator.cluster.settled()
         await operator.infctl("undrain", f"node/{node}")
     assert len(await operator.cluster.settled()) == 2

@@ -28,7 +28,7 @@ def test_every_cause_has_its_traits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen", "cause"),
+    ("evidence", "cause"),
     [
         (Evidence(exited=True, exit_code=-11), Cause.CRASH),
         (Evidence(exited=True, exit_code=0), Cause.CRASH),
@@ -52,8 +52,8 @@ def test_every_cause_has_its_traits() -> None:
         (Evidence(), Cause.OTHER),
     ],
 )
-def test_evidence_gives_the_most_definite_cause(seen: Evidence, cause: Cause) -> None:
-    assert classify(seen) is cause
+def test_evidence_gives_the_most_definite_cause(evidence: Evidence, cause: Cause) -> None:
+    assert classify(evidence) is cause
 
 
 def test_overload_lowers_the_weight_and_is_never_a_fault() -> None:
@@ -61,13 +61,13 @@ def test_overload_lowers_the_weight_and_is_never_a_fault() -> None:
     assert full.routing is Routing.LOWER and full.recovery is Recovery.NONE and not full.unexplained
 
 
-def test_poison_is_looked_for_only_where_a_request_may_have_done_it() -> None:
+def test_only_crashes_and_oom_suggest_poison() -> None:
     """R8: no Xid, no lost host, no order of an operator, no hang that we killed ourselves."""
     suspects = {cause for cause in Cause if traits(cause).unexplained}
     assert suspects == {Cause.CRASH, Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY}
 
 
-def test_what_was_ordered_needs_no_recovery_and_stops_routing() -> None:
+def test_planned_causes_need_no_recovery() -> None:
     for cause in Cause:
         if traits(cause).planned:
             assert traits(cause).recovery is Recovery.NONE and traits(cause).routing is Routing.STOP
@@ -87,18 +87,18 @@ EVIDENCE = st.builds(
 
 
 @given(EVIDENCE)
-def test_every_evidence_has_a_cause_and_an_exit_is_never_called_overload(seen: Evidence) -> None:
-    cause = classify(seen)
+def test_classify_is_total(evidence: Evidence) -> None:
+    cause = classify(evidence)
     assert cause in Cause
-    if seen.ordered is not None:
-        assert cause is seen.ordered
-    elif seen.exited:
+    if evidence.ordered is not None:
+        assert cause is evidence.ordered
+    elif evidence.exited:
         assert cause not in (Cause.OVERLOADED, Cause.TIMEOUT, Cause.CONNECTION_CUT, Cause.OTHER)
         assert traits(cause).kind is not Kind.PLANNED
 
 
 @pytest.mark.parametrize(
-    ("word", "other", "is_so"),
+    ("cause", "other", "expected"),
     [
         (Cause.HANG, Cause.CRASH, True),
         (Cause.DRAINED, Cause.CRASH, True),
@@ -109,8 +109,8 @@ def test_every_evidence_has_a_cause_and_an_exit_is_never_called_overload(seen: E
         (Cause.HANG, Cause.CANARY_FAILED, False),
     ],
 )
-def test_only_what_says_why_explains_an_end_that_nobody_could(word: Cause, other: Cause, is_so: bool) -> None:
-    assert explains(word, other) is is_so
+def test_explains_root_cause(cause: Cause, other: Cause, expected: bool) -> None:
+    assert explains(cause, other) is expected
 
 
 USAGE = "usage: sglang serve [-h]\n   [--config CONFIG]\nsglang serve: error: unrecognized arguments: --x\n"
@@ -135,8 +135,8 @@ DEEPER = CHECK.replace("AssertionError", '  File "/venv/sglang/srt/utils/common.
         (-9, USAGE, ""),
     ],
 )
-def test_only_an_argument_error_at_the_start_is_taken_for_one(code: int | None, output: str, quoted: str) -> None:
-    seen = Evidence(exited=True, exit_code=code, output=output, starting=True)
-    assert argument_error(seen) == quoted
-    assert classify(seen) is (Cause.ARGUMENTS_REFUSED if quoted else Cause.CRASH)
+def test_argument_error_only_at_startup(code: int | None, output: str, quoted: str) -> None:
+    evidence = Evidence(exited=True, exit_code=code, output=output, starting=True)
+    assert argument_error(evidence) == quoted
+    assert classify(evidence) is (Cause.ARGUMENTS_REFUSED if quoted else Cause.CRASH)
     assert classify(Evidence(exited=True, exit_code=code, output=output)) is Cause.CRASH

@@ -34,9 +34,9 @@ def test_streams_that_are_made_later_sort_later(now: int, later: int, entropy: b
 
 @pytest.mark.parametrize("entropy", [b"\x00" * 11, b"\xff" * 11, b"\xff" * 40])
 def test_a_stream_id_has_one_length_and_is_recognised(entropy: bytes) -> None:
-    made = stream_id(1_790_000_000_000, entropy)
-    assert len(made) == 27
-    assert is_stream_id(made) and is_stream_id(made + "0a")
+    stream = stream_id(1_790_000_000_000, entropy)
+    assert len(stream) == 27
+    assert is_stream_id(stream) and is_stream_id(stream + "0a")
 
 
 @pytest.mark.parametrize(
@@ -48,16 +48,16 @@ def test_other_texts_are_no_stream_ids(text: str) -> None:
 
 def test_different_entropy_gives_different_ids_and_all_of_it_counts() -> None:
     base = b"\x00" * 11
-    made = {stream_id(1, base[:i] + b"\x80" + base[i + 1 :]) for i in range(11)}
-    assert len(made) == 11
+    streams = {stream_id(1, base[:i] + b"\x80" + base[i + 1 :]) for i in range(11)}
+    assert len(streams) == 11
     assert len({launch_id("a", bytes([0] * i + [128] + [0] * (4 - i))) for i in range(5)}) == 5
 
 
 def test_a_launch_names_its_group_and_eight_characters() -> None:
-    made = launch_id("group-a", os.urandom(5))
-    group, _, tail = made.rpartition("-")
+    launch = launch_id("group-a", os.urandom(5))
+    group, _, tail = launch.rpartition("-")
     assert (group, len(tail)) == ("group-a", 8)
-    assert check_name(made) == made
+    assert check_name(launch) == launch
 
 
 @settings(max_examples=60)
@@ -74,7 +74,7 @@ def test_base32_is_that_of_rfc_4648_with_other_digits(raw: bytes, length: int) -
     assert base32(raw, length) == b32encode(raw.ljust(25, b"\0")).decode().translate(digits)[:length]
 
 
-def test_base32_fills_up_what_is_too_short() -> None:
+def test_base32_pads_short_input() -> None:
     assert len(base32(b"\x01", 8)) == 8
     assert base32(b"\xf8", 1) == base32(b"\xf8\x00", 1)
 
@@ -86,9 +86,9 @@ def test_an_engine_rid_has_one_length_whatever_the_numbers(epoch: Epoch) -> None
 
 
 def test_no_engine_rid_is_a_prefix_of_another() -> None:
-    one = stream_id(5, b"\x07" * 11)
-    two = stream_id(6, b"\x07" * 11)
-    streams = [one, two, one + "00", one + "0a"]
+    first = stream_id(5, b"\x07" * 11)
+    second = stream_id(6, b"\x07" * 11)
+    streams = [first, second, first + "00", first + "0a"]
     rids = [engine_rid(s, Epoch(t, a), g) for s in streams for t in (1, 16) for a in (1, 17) for g in (1, 0xABCD)]
     assert len(set(rids)) == len(rids)
     assert not [(a, b) for a in rids for b in rids if a != b and b.startswith(a)]
@@ -109,7 +109,7 @@ def test_an_address_gives_its_kind_and_name(text: str, kind: str, name: str) -> 
 
 
 @pytest.mark.parametrize("text", ["", "node", "node/", "pod/a", "/a", "node/a/b", "node/A", "node/../x", "node/a "])
-def test_what_is_no_address_is_refused_and_never_reaches_a_key(text: str) -> None:
+def test_invalid_address_is_refused(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_address(text, KINDS)
     assert caught.value.hint

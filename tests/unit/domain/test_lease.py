@@ -13,7 +13,7 @@ LEASE = LeaseClock.granted(7, 10.0, sent_at=100.0)
     ("now", "holding"),
     [(100.0, LeaseState.HELD), (109.9, LeaseState.HELD), (110.0, LeaseState.UNCERTAIN), (1e9, LeaseState.UNCERTAIN)],
 )
-def test_a_lease_is_held_until_its_ttl_after_the_moment_it_was_asked_for(now: float, holding: LeaseState) -> None:
+def test_lease_is_held_until_ttl(now: float, holding: LeaseState) -> None:
     assert LEASE.holding(now) is holding
 
 
@@ -25,17 +25,17 @@ def test_an_answer_out_of_order_never_shortens_the_deadline() -> None:
     assert LEASE.renewed(10.0, sent_at=108.0).renewed(10.0, sent_at=103.0).deadline == 118.0
 
 
-def test_a_shorter_ttl_from_the_store_never_shortens_what_was_granted_before() -> None:
+def test_shorter_ttl_keeps_deadline() -> None:
     shorter = LEASE.renewed(2.0, sent_at=101.0)
     assert (shorter.ttl, shorter.deadline) == (2.0, 110.0)
 
 
-def test_a_past_deadline_alone_is_uncertain_and_a_renewal_makes_it_held_again() -> None:
+def test_renewal_ends_uncertainty() -> None:
     assert LEASE.holding(200.0) is LeaseState.UNCERTAIN
     assert LEASE.renewed(10.0, sent_at=199.0).holding(200.0) is LeaseState.HELD
 
 
-def test_only_a_definite_answer_loses_the_lease_and_nothing_brings_it_back() -> None:
+def test_lost_lease_is_final() -> None:
     lost = LEASE.answered_gone()
     assert lost.holding(100.0) is LeaseState.LOST
     assert lost.renewed(10.0, sent_at=101.0) == lost

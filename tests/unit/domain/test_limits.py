@@ -34,7 +34,7 @@ def test_the_defaults_fit_together() -> None:
         ({"resume_window": 14.0}, "detach_grace"),
     ],
 )
-def test_a_timer_that_does_not_fit_is_named_with_both_numbers(change: dict[str, float], field: str) -> None:
+def test_timer_conflict_names_values(change: dict[str, float], field: str) -> None:
     problems = replace(DEFAULT, **change).problems()  # type: ignore[arg-type]
     assert [name for name, _ in problems] == [field]
     assert f"{next(iter(change.values())):g} s" in problems[0][1]
@@ -46,11 +46,11 @@ def test_a_grace_as_long_as_the_resume_window_is_allowed() -> None:
 
 @pytest.mark.parametrize("field", Limits.__slots__)
 @pytest.mark.parametrize("value", [-1.0, float("nan")])
-def test_a_negative_number_and_no_number_at_all_are_found_in_every_field(field: str, value: float) -> None:
+def test_negative_and_nan_are_refused(field: str, value: float) -> None:
     assert field in broken(replace(DEFAULT, **{field: value}))  # type: ignore[arg-type]
 
 
-def test_all_problems_are_told_at_once() -> None:
+def test_all_problems_are_reported() -> None:
     limits = replace(DEFAULT, probe=5.0, sigterm=1000.0, detach_grace=500.0, migrations=-1)
     assert broken(limits) == {"probe", "sigterm", "detach_grace", "migrations"}
 

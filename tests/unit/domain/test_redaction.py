@@ -9,37 +9,37 @@ from hypothesis import given
 from infctl.domain.redaction import MAX_LINE_LENGTH, REDACTED, Redactor, redact
 from tests.support.inputs.long_lines import secret_like_lines
 
-S = "s3cr3t-value-4711"
+SECRET = "s3cr3t-value-4711"
 
 
 @pytest.mark.parametrize(
     "line",
     [
-        f"--api-key {S}",
-        f"python -m sglang --api-key={S} --tp 2",
-        f"--admin-api-key '{S}'",
-        f"['--api-key', '{S}', '--tp', '2']",
-        f"ServerArgs(api_key='{S}', tp=2)",
-        f'{{"api_key": "{S}"}}',
-        f"Authorization: Bearer {S}",
-        f"authorization: Basic {S}",
-        f"'Authorization': 'Bearer {S}'",
-        f"curl -H bearer {S}",
-        f"HF_TOKEN={S} python",
-        f"AWS_SECRET_ACCESS_KEY={S}",
-        f"DB_PASSWORD: {S}",
-        f"export WANDB_API_KEY={S}",
-        f"password = {S}",
-        f"hf_token='{S}'",
-        f"--ssl-keyfile-password {S}",
-        f"https://user:{S}@example.org/x",
-        f"-----BEGIN RSA PRIVATE KEY-----\n{S}\nabc\n-----END RSA PRIVATE KEY-----\nafter",
-        f"-----BEGIN PRIVATE KEY-----\n{S}",
+        f"--api-key {SECRET}",
+        f"python -m sglang --api-key={SECRET} --tp 2",
+        f"--admin-api-key '{SECRET}'",
+        f"['--api-key', '{SECRET}', '--tp', '2']",
+        f"ServerArgs(api_key='{SECRET}', tp=2)",
+        f'{{"api_key": "{SECRET}"}}',
+        f"Authorization: Bearer {SECRET}",
+        f"authorization: Basic {SECRET}",
+        f"'Authorization': 'Bearer {SECRET}'",
+        f"curl -H bearer {SECRET}",
+        f"HF_TOKEN={SECRET} python",
+        f"AWS_SECRET_ACCESS_KEY={SECRET}",
+        f"DB_PASSWORD: {SECRET}",
+        f"export WANDB_API_KEY={SECRET}",
+        f"password = {SECRET}",
+        f"hf_token='{SECRET}'",
+        f"--ssl-keyfile-password {SECRET}",
+        f"https://user:{SECRET}@example.org/x",
+        f"-----BEGIN RSA PRIVATE KEY-----\n{SECRET}\nabc\n-----END RSA PRIVATE KEY-----\nafter",
+        f"-----BEGIN PRIVATE KEY-----\n{SECRET}",
     ],
 )
-def test_a_secret_is_gone_and_its_name_stays(line: str) -> None:
+def test_secret_values_are_redacted(line: str) -> None:
     text = redact(line)
-    assert S not in text
+    assert SECRET not in text
     assert REDACTED in text
     assert ("after" in text) == ("after" in line)
 
@@ -59,7 +59,7 @@ def test_a_key_is_known_by_its_shape(word: str) -> None:
     assert redact(f"got {word}, went on") == f"got {REDACTED}, went on"
 
 
-def test_a_secret_that_is_known_goes_wherever_it_stands() -> None:
+def test_known_secret_is_redacted_anywhere() -> None:
     assert redact("x=plain-words-of-it;", ["plain-words-of-it"]) == f"x={REDACTED};"
     assert redact("short a", ["a"]) == "short a"
 
@@ -77,12 +77,12 @@ def test_a_secret_that_is_known_goes_wherever_it_stands() -> None:
         "bus id 00000000:2A:00.0 aa:bb:cc:dd:ee:ff",
     ],
 )
-def test_what_diagnosis_needs_stays(line: str) -> None:
+def test_diagnostic_values_are_kept(line: str) -> None:
     assert redact(line) == line
     assert Redactor().engine_log(line) == line
 
 
-def test_people_and_machines_get_stable_placeholders() -> None:
+def test_addresses_get_stable_placeholders() -> None:
     redactor = Redactor()
     text = redactor.text("10.0.0.7 -> 10.0.0.8 -> 10.0.0.7, amy@example.org, fe80::1%eth0, 2001:db8::42")
     assert text == "<ip-1> -> <ip-2> -> <ip-1>, <mail-1>, <ip-3>%eth0, <ip-4>"
@@ -105,7 +105,7 @@ def test_engine_lines_with_prompts_are_left_out_and_counted() -> None:
 
 
 @given(st.text(alphabet="abc:=.-@ '\"/kKEYkey01\n", max_size=400))
-def test_any_text_goes_through_line_by_line(text: str) -> None:
+def test_line_count_is_preserved(text: str) -> None:
     if "PRIVATE KEY" not in text:
         assert redact(text).count("\n") == text.count("\n")
 

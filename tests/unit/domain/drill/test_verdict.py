@@ -23,49 +23,51 @@ GOOD = Observations(
     kept=frozenset({"b-1"}),
     busy=0,
 )
-PROMISE = Expectations(pause=2.0, first_token=2.0, ready=10.0)
+EXPECTATIONS = Expectations(pause=2.0, first_token=2.0, ready=10.0)
 
 
-def broken(facts: Observations, promise: Expectations = PROMISE) -> list[str]:
-    return [check.name for check in judge(promise, facts) if not check.holds]
+def failed_checks(facts: Observations, expectations: Expectations = EXPECTATIONS) -> list[str]:
+    return [check.name for check in judge(expectations, facts) if not check.holds]
 
 
 def test_a_good_run_passes() -> None:
-    assert broken(GOOD) == []
+    assert failed_checks(GOOD) == []
 
 
-def test_a_lost_replica_must_be_replaced_by_the_controller_and_not_by_its_returning_host() -> None:
+def test_controller_must_replace_lost_replica() -> None:
     lost = replace(GOOD, hits=(replace(KILL, fault=Fault(Act.KILL, Part.HOST), pool="p"),))
-    assert broken(lost) == []
-    assert broken(replace(lost, felt=("",))) == ["kill host took effect"]
+    assert failed_checks(lost) == []
+    assert failed_checks(replace(lost, felt=("",))) == ["kill host took effect"]
 
 
 @pytest.mark.parametrize("left", [64, None])
-def test_kv_that_is_left_over_or_unknown_fails_a_drill_about_kv(left: int | None) -> None:
-    promise = replace(PROMISE, kv_released=True)
+def test_leftover_or_unknown_kv_fails(left: int | None) -> None:
+    expectations = replace(EXPECTATIONS, kv_released=True)
     lost = replace(GOOD, hits=(KILL, Hit(Fault(Act.KILL, Part.KV_STORE), "")), felt=("a", "b"), kv_used=0, kv_left=0)
-    assert broken(lost, promise) == []
-    assert broken(replace(lost, kv_used=left), promise) == ["KV usage is back at its baseline"]
-    assert broken(replace(lost, kv_left=left), promise) == ["no orphan or corrupt block in the KV store"]
+    assert failed_checks(lost, expectations) == []
+    assert failed_checks(replace(lost, kv_used=left), expectations) == ["KV usage is back at its baseline"]
+    assert failed_checks(replace(lost, kv_left=left), expectations) == ["no orphan or corrupt block in the KV store"]
 
 
-def test_who_may_not_move_fails_where_one_did() -> None:
-    assert broken(GOOD, replace(PROMISE, moved=0)) == ["no stream migrates"]
-    assert broken(GOOD, replace(PROMISE, moved=1)) == []
+def test_migration_limit() -> None:
+    assert failed_checks(GOOD, replace(EXPECTATIONS, moved=0)) == ["no stream migrates"]
+    assert failed_checks(GOOD, replace(EXPECTATIONS, moved=1)) == []
 
 
-def test_without_times_it_counts_what_came_and_not_when() -> None:
+def test_untimed_drill_ignores_latency() -> None:
     late = replace(GOOD, ready_after=99.0, answers=(WHOLE, replace(MOVED, pause=50.0, first=40.0)))
-    assert len(broken(late)) == 3
-    anyhow = replace(PROMISE, timed=False)
-    assert broken(late, anyhow) == []
-    assert broken(replace(late, ready_after=None), anyhow) == ["every group is ready again"]
-    assert broken(replace(late, answers=(WHOLE, replace(MOVED, lost=1))), anyhow) == ["no token is lost or repeated"]
+    assert len(failed_checks(late)) == 3
+    untimed = replace(EXPECTATIONS, timed=False)
+    assert failed_checks(late, untimed) == []
+    assert failed_checks(replace(late, ready_after=None), untimed) == ["every group is ready again"]
+    assert failed_checks(replace(late, answers=(WHOLE, replace(MOVED, lost=1))), untimed) == [
+        "no token is lost or repeated"
+    ]
 
 
-def test_an_engine_that_promises_no_equal_answers_is_not_held_to_them() -> None:
+def test_inexact_drill_skips_output_comparison() -> None:
     other = replace(GOOD, answers=(replace(WHOLE, compared=False), MOVED))
-    assert broken(other, replace(PROMISE, exact=False)) == []
+    assert failed_checks(other, replace(EXPECTATIONS, exact=False)) == []
 
 
 def answers(**changes: Any) -> dict[str, Any]:
@@ -95,33 +97,33 @@ def answers(**changes: Any) -> dict[str, Any]:
         ({"undone": ("etcd does not start",)}, "all faults were reverted"),
     ],
 )
-def test_a_broken_promise_fails_its_check_alone(changes: dict[str, Any], name: str) -> None:
-    (found,) = broken(replace(GOOD, **changes))
-    assert name in found
+def test_violation_fails_only_its_check(changes: dict[str, Any], name: str) -> None:
+    (failed,) = failed_checks(replace(GOOD, **changes))
+    assert name in failed
 
 
-def test_answers_that_nobody_compared_prove_nothing() -> None:
-    alone = tuple(replace(answer, compared=False) for answer in GOOD.answers)
-    assert any("uninterrupted" in name for name in broken(replace(GOOD, answers=alone)))
-    assert len(broken(replace(GOOD, answers=()))) >= 4
+def test_uncompared_answers_fail() -> None:
+    uncompared = tuple(replace(answer, compared=False) for answer in GOOD.answers)
+    assert any("uninterrupted" in name for name in failed_checks(replace(GOOD, answers=uncompared)))
+    assert len(failed_checks(replace(GOOD, answers=()))) >= 4
 
 
-def test_an_error_that_the_drill_allows_is_none() -> None:
+def test_allowed_error_passes() -> None:
     refused = RequestResult(2, 1.0, 1.1, "refused", "overloaded")
     facts = replace(GOOD, answers=(*GOOD.answers, refused))
-    assert broken(facts) == ["every request completes"]
-    assert broken(facts, replace(PROMISE, errors=frozenset({"overloaded"}))) == []
+    assert failed_checks(facts) == ["every request completes"]
+    assert failed_checks(facts, replace(EXPECTATIONS, errors=frozenset({"overloaded"}))) == []
 
 
-def test_a_late_machine_stretches_times_and_says_so() -> None:
+def test_scheduling_lag_extends_limits() -> None:
     late = replace(GOOD, ready_after=11.0, late=1.5)
-    assert broken(late) == []
-    assert any("local scheduling lag" in check.name for check in judge(PROMISE, late))
+    assert failed_checks(late) == []
+    assert any("local scheduling lag" in check.name for check in judge(EXPECTATIONS, late))
 
 
-def test_what_was_stopped_is_judged_by_its_roll_back_alone() -> None:
+def test_stopped_drill_checks_only_rollback() -> None:
     stopped = Observations((), (KILL,), stopped="by amy")
-    assert [check.holds for check in judge(PROMISE, stopped)] == [False, True]
+    assert [check.holds for check in judge(EXPECTATIONS, stopped)] == [False, True]
 
 
 @pytest.mark.parametrize("sender", ["interactive", "other-key"])
@@ -132,7 +134,9 @@ def test_burst_must_be_overtaken(sender: str) -> None:
 
     def count_broken(request: RequestResult) -> int:
         hit = Hit(Fault(Act.BURST, Part.CLIENTS), "")
-        return len(broken(replace(GOOD, answers=(refused, *waiting, request), hits=(hit,), replaced=frozenset())))
+        return len(
+            failed_checks(replace(GOOD, answers=(refused, *waiting, request), hits=(hit,), replaced=frozenset()))
+        )
 
     assert count_broken(late) == 0
     assert count_broken(replace(late, first=3.0)) == 1

@@ -35,7 +35,7 @@ FINE = _FINE.split()
 
 
 @pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS}))
-def test_each_flag_is_refused_by_documents_and_by_the_daemon_for_the_same_reason(flag: str) -> None:
+def test_document_and_daemon_refuse_flag_alike(flag: str) -> None:
     reason = OURS.get(flag) or BREAKS[flag]
     with pytest.raises(ConfigError) as by_daemon:
         build(spec(engine_args=[flag, "x"]))
@@ -52,12 +52,12 @@ def test_no_spelling_gets_through(flag: str) -> None:
 
 
 def test_short_forms_and_the_end_of_flags_are_refused() -> None:
-    for word in ("--tp", "--dp=2", "--pp", "--ep", "-h", "--"):
-        assert refusal(word), word
+    for flag in ("--tp", "--dp=2", "--pp", "--ep", "-h", "--"):
+        assert refusal(flag), flag
 
 
 @pytest.mark.parametrize("flag", FINE)
-def test_what_is_not_named_passes_through(flag: str) -> None:
+def test_other_flags_pass_through(flag: str) -> None:
     assert refusal(flag) == ""
     assert flag in build(spec(engine_args=[flag, "x"])).argv
 
@@ -66,12 +66,12 @@ def test_values_are_no_flags() -> None:
     assert refused(["--chat-template", "port", "-1", "", "api-key"]) == []
 
 
-def test_an_abbreviation_says_what_it_stands_for() -> None:
+def test_refusal_expands_abbreviation() -> None:
     assert refusal("--allow-auto").startswith("--allow-auto (--allow-auto-truncate) breaks recovery: ")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "found"),
+    ("arguments", "expected"),
     [
         (["--a", "1"], "1"),
         (["--a=1"], "1"),
@@ -81,14 +81,14 @@ def test_an_abbreviation_says_what_it_stands_for() -> None:
         (["--b", "a"], None),
     ],
 )
-def test_the_value_of_a_flag(arguments: list[str], found: str | None) -> None:
-    assert value_of(arguments, "--a") == found
+def test_the_value_of_a_flag(arguments: list[str], expected: str | None) -> None:
+    assert value_of(arguments, "--a") == expected
 
 
 @pytest.mark.parametrize(
     "name",
-    [*engine_env.RESERVED, *engine_env.BREAKS_RECOVERY, "INFCTL_LAUNCH", "HF_TOKEN", "hf_token", "AWS_SECRET_ACCESS_KEY", "TOKEN",
-     "OPENAI_API_KEY", "DB_PASSWORD", "A-B", "", "1A"],
+    [*engine_env.RESERVED, *engine_env.BREAKS_RECOVERY, "INFCTL_LAUNCH", "HF_TOKEN", "hf_token",
+     "AWS_SECRET_ACCESS_KEY", "TOKEN", "OPENAI_API_KEY", "DB_PASSWORD", "A-B", "", "1A"],
 )  # fmt: skip
 def test_variables_that_would_leak_or_break_are_refused(name: str) -> None:
     assert engine_env.refusal(name)
@@ -99,13 +99,13 @@ def test_variables_that_would_leak_or_break_are_refused(name: str) -> None:
     ["TOKENIZERS_PARALLELISM", "SGLANG_USE_CPU_ENGINE", "SGLANG_MAX_NEW_TOKENS_LIMIT", "NCCL_DEBUG", "HF_HOME", "KEY",
      "SGLANG_NIXL_CONFIG_KEYS", "SGLANG_TEST_CRASH_AFTER_STREAM_OUTPUTS", "LD_PRELOAD", "_"],
 )  # fmt: skip
-def test_other_variables_are_the_groups_own(name: str) -> None:
+def test_other_variables_are_allowed(name: str) -> None:
     assert engine_env.refusal(name) == ""
 
 
-@pytest.mark.parametrize("words", [["--device", "cpu"], ["--devic=cpu"], ["--device", "cuda", "--devi", "cpu"]])
-def test_the_device_counts_in_every_spelling_and_the_last_one_wins(words: list[str]) -> None:
-    assert not uses_gpus(spec(engine="sglang", engine_args=words))
+@pytest.mark.parametrize("arguments", [["--device", "cpu"], ["--devic=cpu"], ["--device", "cuda", "--devi", "cpu"]])
+def test_last_device_flag_wins_in_any_spelling(arguments: list[str]) -> None:
+    assert not uses_gpus(spec(engine="sglang", engine_args=arguments))
 
 
 def test_abbreviated_adapters_and_revisions_are_known() -> None:

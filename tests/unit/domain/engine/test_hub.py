@@ -29,6 +29,6 @@ def test_one_copy_of_the_weights_is_selected() -> None:
     assert weight_files(names[3:]) == []
 
 
-def test_templates_code_and_tokenizers_are_needed_and_other_files_are_not() -> None:
+def test_needed_files() -> None:
     needed = ["additional_chat_templates/tools.jinja", "config.json", "modeling.py", "tokenizer.model.v3", "w.gguf"]
     assert needed_files([*needed, "README.md", "logo.png", "original/params.json"]) == needed

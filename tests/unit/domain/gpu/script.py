@@ -43,16 +43,16 @@ def meaning_of(line: KernelLine) -> XidMeaning:
 
 
 def gpu(pci: str, **fields: Any) -> GpuSample:
-    given = {"index": [A, B].index(pci), "uuid": UUIDS[pci], "name": "Test GPU", "recovery_action": 0, **fields}
-    return GpuSample(pci=pci, **given)
+    values = {"index": [A, B].index(pci), "uuid": UUIDS[pci], "name": "Test GPU", "recovery_action": 0, **fields}
+    return GpuSample(pci=pci, **values)
 
 
 class Script:
-    """`feed` returns the effects of one step; `go` lets seconds pass and feeds each wake that was asked for."""
+    """`feed` returns the effects of one step; `advance` lets seconds pass and feeds each wake that was asked for."""
 
-    def __init__(self, *kept: Finding, boot: str = "boot-1") -> None:
+    def __init__(self, *stored: Finding, boot: str = "boot-1") -> None:
         self.now = 100.0
-        self.state = machine.restore(kept, boot, "node-1")
+        self.state = machine.restore(stored, boot, "node-1")
         self.wake: float | None = None
         self.state, self.begun = machine.begin(self.state, self.now, EPOCH)
         self.all: list[ev.GpuEffect] = []
@@ -73,43 +73,43 @@ class Script:
             if isinstance(effect, ev.Wake):
                 self.wake = self.now + effect.delay
 
-    def go(self, seconds: float) -> tuple[ev.GpuEffect, ...]:
+    def advance(self, seconds: float) -> tuple[ev.GpuEffect, ...]:
         end = self.now + seconds
-        done = len(self.all)
+        start = len(self.all)
         while self.wake is not None and self.wake <= end:
             self.now = max(self.now, self.wake)
             self.wake = None
             self.feed(ev.Ticked())
         self.now = end
-        return tuple(self.all[done:])
+        return tuple(self.all[start:])
 
-    def xid(self, number: int, pci: str = A, **more: Any) -> tuple[ev.GpuEffect, ...]:
-        seen = {key: more.pop(key) for key in ("replayed", "count") if key in more}
-        line = KernelLine(LineKind.XID, pci, number, more.pop("text", f"Xid {number}"), **more)
-        return self.feed(ev.LineSeen(line, self.epoch, **seen))
+    def xid(self, number: int, pci: str = A, **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        event_fields = {key: fields.pop(key) for key in ("replayed", "count") if key in fields}
+        line = KernelLine(LineKind.XID, pci, number, fields.pop("text", f"Xid {number}"), **fields)
+        return self.feed(ev.LineSeen(line, self.epoch, **event_fields))
 
-    def line(self, kind: LineKind, pci: str = "", **more: Any) -> tuple[ev.GpuEffect, ...]:
-        return self.feed(ev.LineSeen(KernelLine(kind, pci, text=kind.value, **more), self.epoch))
+    def line(self, kind: LineKind, pci: str = "", **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        return self.feed(ev.LineSeen(KernelLine(kind, pci, text=kind.value, **fields), self.epoch))
 
     def verdict(self, action: int, pci: str = A, before: int = 0) -> tuple[ev.GpuEffect, ...]:
         return self.xid(154, pci, action=(before, action))
 
-    def look(self, *gpus: GpuSample, **fields: Any) -> tuple[ev.GpuEffect, ...]:
-        """A look at both GPUs; a field given is that of A."""
-        shown = gpus or (gpu(A, **fields), gpu(B))
-        return self.feed(ev.SampleTaken(NodeSample(self.epoch, took_ms=5.0, gpus=shown)))
+    def sample(self, *gpus: GpuSample, **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        """Sample both GPUs; a field given is that of A."""
+        sampled = gpus or (gpu(A, **fields), gpu(B))
+        return self.feed(ev.SampleTaken(NodeSample(self.epoch, took_ms=5.0, gpus=sampled)))
 
-    def looks(self, times: int, every: float = 5.0, **fields: Any) -> tuple[ev.GpuEffect, ...]:
-        done = len(self.all)
+    def samples(self, times: int, every: float = 5.0, **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        start = len(self.all)
         for _ in range(times):
-            self.look(**fields)
-            self.go(every)
-        return tuple(self.all[done:])
+            self.sample(**fields)
+            self.advance(every)
+        return tuple(self.all[start:])
 
-    def one(self, key: str, pci: str = A) -> Finding:
-        found = self.state.of(pci, key)
-        assert found is not None, f"{key} is not open: {[f.key for f in self.state.open.values()]}"
-        return found
+    def finding(self, key: str, pci: str = A) -> Finding:
+        finding = self.state.of(pci, key)
+        assert finding is not None, f"{key} is not open: {[f.key for f in self.state.open.values()]}"
+        return finding
 
 
 def kinds(effects: tuple[ev.GpuEffect, ...]) -> list[type]:
@@ -120,5 +120,5 @@ def judged(effects: tuple[ev.GpuEffect, ...]) -> list[ev.Judge]:
     return [effect for effect in effects if isinstance(effect, ev.Judge)]
 
 
-def said(effects: tuple[ev.GpuEffect, ...], kind: type[Any]) -> list[Any]:
+def effects_of(effects: tuple[ev.GpuEffect, ...], kind: type[Any]) -> list[Any]:
     return [effect for effect in effects if isinstance(effect, kind)]

@@ -14,28 +14,28 @@ from tests.support.gpu.kernel_lines import samples, shown
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "
 
 
-def seen(text: str) -> KernelLine:
+def parse_line(text: str) -> KernelLine:
     line = parse(text)
     assert line is not None, text
     return line
 
 
-def test_there_are_as_many_samples_as_ever() -> None:
+def test_sample_count() -> None:
     assert len(samples()) == 72
 
 
 @pytest.mark.parametrize(("text", "parts"), samples(), ids=[f"{i}" for i in range(72)])
-def test_each_sample_is_read_as_stated(text: str, parts: dict[str, object]) -> None:
+def test_samples_parse_as_expected(text: str, parts: dict[str, object]) -> None:
     assert shown(parse(text)) == parts
 
 
 @pytest.mark.parametrize(("text", "parts"), samples(), ids=[f"{i}" for i in range(72)])
-def test_no_line_of_interest_is_sorted_out_beforehand(text: str, parts: dict[str, object]) -> None:
+def test_prefilter_keeps_gpu_lines(text: str, parts: dict[str, object]) -> None:
     assert parts["kind"] is None or concerns_gpu(text.encode())
 
 
-def test_a_line_is_the_frozen_one_and_equal_to_one_made_by_hand() -> None:
-    line = seen(HEAD + "13, pid=9, name=a, Graphics Exception")
+def test_parsed_line_is_a_frozen_kernel_line() -> None:
+    line = parse_line(HEAD + "13, pid=9, name=a, Graphics Exception")
     assert type(line) is KernelLine
     by_hand = KernelLine(LineKind.XID, "00000000:3b:00", 13, "Graphics Exception", pid=9, process="a")
     assert (line, hash(line)) == (by_hand, hash(by_hand))
@@ -45,8 +45,8 @@ def test_a_line_is_the_frozen_one_and_equal_to_one_made_by_hand() -> None:
 
 
 @pytest.mark.parametrize("name", ["sglang::schedul", "nvc:[driver]", "a b c", "train.3", "x): 79, y"])
-def test_a_name_may_hold_nearly_anything(name: str) -> None:
-    line = seen(f"{HEAD}43, pid=7, name={name}, Ch 00000008")
+def test_unusual_process_names(name: str) -> None:
+    line = parse_line(f"{HEAD}43, pid=7, name={name}, Ch 00000008")
     if "," not in name:
         assert (line.process, line.text) == (name, "Ch 00000008")
     assert (line.xid, line.pid, line.pci) == (43, 7, "00000000:3b:00")
@@ -62,25 +62,25 @@ def test_a_name_may_hold_nearly_anything(name: str) -> None:
         ", no number",
     ],
 )
-def test_a_number_that_is_none_makes_no_line(text: str) -> None:
+def test_invalid_xid_number_is_ignored(text: str) -> None:
     assert parse(HEAD + text) is None
 
 
-def test_numbers_without_end_are_no_numbers() -> None:
-    line = seen(f"{HEAD}43, pid={'9' * 500}, name=a, Ch 8")
+def test_overlong_numbers_are_ignored() -> None:
+    line = parse_line(f"{HEAD}43, pid={'9' * 500}, name=a, Ch 8")
     assert (line.xid, line.pid) == (43, None)
-    assert seen(f"{HEAD}154, GPU recovery action changed from 0x0 (None) to 0x{'f' * 500}").action is None
+    assert parse_line(f"{HEAD}154, GPU recovery action changed from 0x0 (None) to 0x{'f' * 500}").action is None
 
 
-def test_an_address_that_cannot_be_read_does_not_lose_the_fault() -> None:
-    line = seen("NVRM: Xid (PCI:????): 79, GPU has fallen off the bus.")
+def test_unreadable_address_keeps_fault() -> None:
+    line = parse_line("NVRM: Xid (PCI:????): 79, GPU has fallen off the bus.")
     assert (line.xid, line.pci) == (79, "")
 
 
-def test_the_verdict_is_the_number_behind_to() -> None:
-    assert seen(HEAD + "154, GPU recovery action changed from 0x0 (new words) to 0x9 (others)").action == (0, 9)
-    assert seen(HEAD + "154, recovery action changed to 0x2").action == (-1, 2)
-    assert seen(HEAD + "154, GPU recovery action changed from 0x0 (None) to 0x").action is None
+def test_xid_154_action() -> None:
+    assert parse_line(HEAD + "154, GPU recovery action changed from 0x0 (new words) to 0x9 (others)").action == (0, 9)
+    assert parse_line(HEAD + "154, recovery action changed to 0x2").action == (-1, 2)
+    assert parse_line(HEAD + "154, GPU recovery action changed from 0x0 (None) to 0x").action is None
 
 
 @pytest.mark.parametrize(
@@ -94,13 +94,13 @@ def test_the_verdict_is_the_number_behind_to() -> None:
         ("RLW_CTRL Fatal XC0 i0 Link 13", ()),
     ],
 )
-def test_registers_are_read_up_to_the_first_that_is_none(text: str, registers: tuple[int, ...]) -> None:
-    line = seen(f"{HEAD}145, {text}")
+def test_registers_end_at_first_invalid_one(text: str, registers: tuple[int, ...]) -> None:
+    line = parse_line(f"{HEAD}145, {text}")
     assert (line.registers, line.unit, line.severity, line.link) == (registers, "RLW_CTRL", Severity.FATAL, 13)
 
 
-def test_an_injected_event_says_so() -> None:
-    assert seen(f"{HEAD}145, RLW_CTRL Link Fatal XC0 i1 Link -1 (0x0)").injected == 1
+def test_injected_nvlink_event() -> None:
+    assert parse_line(f"{HEAD}145, RLW_CTRL Link Fatal XC0 i1 Link -1 (0x0)").injected == 1
 
 
 @pytest.mark.parametrize(
@@ -113,26 +113,28 @@ def test_an_injected_event_says_so() -> None:
         "10.0.0.1: user: warning: [x]: ",
     ],
 )
-def test_what_a_program_wrote_is_told_apart(prefix: str) -> None:
-    line = seen(f"{prefix}{HEAD}79, GPU has fallen off the bus.")
+def test_user_space_line_is_marked_injected(prefix: str) -> None:
+    line = parse_line(f"{prefix}{HEAD}79, GPU has fallen off the bus.")
     assert (line.kind, line.xid) == (LineKind.USER_INJECTED, None)
     assert "79" in line.text
 
 
 @pytest.mark.parametrize("prefix", ["<4>", "kern  :err   : [1.0] ", "Sep 18 20:07:01 host kernel: ", "4,5,6,-;"])
-def test_what_the_kernel_wrote_counts(prefix: str) -> None:
-    assert seen(f"{prefix}{HEAD}79, GPU has fallen off the bus.").xid == 79
+def test_kernel_prefixes_are_accepted(prefix: str) -> None:
+    assert parse_line(f"{prefix}{HEAD}79, GPU has fallen off the bus.").xid == 79
 
 
 def test_a_message_of_the_kernel_is_anchored_at_its_beginning() -> None:
     forged = f"audit: comm=\\x0a{HEAD}79, GPU has fallen off the bus."
     assert parse_message(forged) is None
     assert parse(f"4,1,2,-;{forged}") is None
-    assert parse_message(f"{HEAD}79, GPU has fallen off the bus.") == seen(f"{HEAD}79, GPU has fallen off the bus.")
+    assert parse_message(f"{HEAD}79, GPU has fallen off the bus.") == parse_line(
+        f"{HEAD}79, GPU has fallen off the bus."
+    )
 
 
 def test_a_line_that_was_cut_does_not_hide_the_next_one() -> None:
-    assert seen(f"NVRM: Xid (PCI:0000:01{HEAD}79, gone").pci == "00000000:3b:00"
+    assert parse_line(f"NVRM: Xid (PCI:0000:01{HEAD}79, gone").pci == "00000000:3b:00"
 
 
 def test_escapes_become_characters_once() -> None:
@@ -164,20 +166,20 @@ TORN = [
 ]
 
 
-def test_a_record_that_a_text_reader_tore_is_one_again() -> None:
+def test_split_record_is_joined() -> None:
     between = "[1.0] usb 1-1: new device"
-    found = list(parse_stream([TORN[0], between, *TORN[1:], HEAD + "79"]))
-    assert [(n, line.kind, line.pci) for n, line in found] == [
+    lines = list(parse_stream([TORN[0], between, *TORN[1:], HEAD + "79"]))
+    assert [(n, line.kind, line.pci) for n, line in lines] == [
         (4, LineKind.GPU_LOST, "00000000:b3:00"),
         (5, LineKind.XID, "00000000:3b:00"),
     ]
     part1 = parse(TORN[0])
     part3 = parse(TORN[2])
     assert part1 is not None and part3 is not None
-    assert join_lost(part1, part3) == found[0][1]
+    assert join_lost(part1, part3) == lines[0][1]
 
 
-def test_the_first_part_alone_is_no_fault_and_joins_nothing_far_away() -> None:
+def test_distant_parts_are_not_joined() -> None:
     assert list(parse_stream(TORN[:2])) == []
     ((_, line),) = parse_stream([TORN[0], *["x"] * 20, TORN[2]])
     assert (line.kind, line.pci) == (LineKind.GPU_LOST, "")
@@ -200,5 +202,5 @@ def test_the_first_part_alone_is_no_fault_and_joins_nothing_far_away() -> None:
         (b"", None),
     ],
 )
-def test_records_of_the_kernel(raw: bytes, record: Record | None) -> None:
+def test_split_record(raw: bytes, record: Record | None) -> None:
     assert split_record(raw) == record

@@ -19,21 +19,21 @@ FREE = GpuSample(0, PCI, owners=())
 GOOD = ResetConditions(enabled=True, per_day=1, done=0, used=(), idle=True, virtual=False, switches=False, tool=True)
 
 
-def one(fault_class: FaultClass, **more: object) -> Finding:
-    found = Finding("f1", PCI, "xid-95", fault_class, Source.KERNEL_LOG, "line", 1.0, 1.0, "boot")
-    return replace(found, **more)  # type: ignore[arg-type]
+def make_finding(fault_class: FaultClass, **changes: object) -> Finding:
+    finding = Finding("f1", PCI, "xid-95", fault_class, Source.KERNEL_LOG, "line", 1.0, 1.0, "boot")
+    return replace(finding, **changes)  # type: ignore[arg-type]
 
 
 def view(*findings: Finding) -> GpuView:
     return GpuView(PCI, "GPU-1", 0, "H200", GpuState.RESET, "xid-95", "", "", True, findings)
 
 
-def test_where_everything_holds_it_may() -> None:
+def test_reset_is_allowed() -> None:
     assert refuse(FREE, GOOD) == ""
 
 
 @pytest.mark.parametrize(
-    ("sample", "grounds", "why"),
+    ("sample", "conditions", "why"),
     [
         (FREE, replace(GOOD, enabled=False), "operator"),
         (FREE, replace(GOOD, done=1), "within a day"),
@@ -47,34 +47,32 @@ def test_where_everything_holds_it_may() -> None:
         (FREE, replace(GOOD, tool=False), "nvidia-smi"),
     ],
 )
-def test_one_missing_condition_forbids_it_and_is_named(
-    sample: GpuSample | None, grounds: ResetConditions, why: str
-) -> None:
-    assert why in refuse(sample, grounds)
+def test_refusal_names_missing_condition(sample: GpuSample | None, conditions: ResetConditions, why: str) -> None:
+    assert why in refuse(sample, conditions)
 
 
-def test_shared_switches_forbid_nothing_on_a_node_that_does_nothing() -> None:
+def test_idle_node_may_reset_despite_nvswitches() -> None:
     assert refuse(FREE, replace(GOOD, switches=True)) == ""
 
 
 @pytest.mark.parametrize(
-    ("findings", "found"),
+    ("findings", "expected"),
     [
-        ((one(FaultClass.RESET),), "f1"),
-        ((one(FaultClass.DRAIN_RESET),), "f1"),
+        ((make_finding(FaultClass.RESET),), "f1"),
+        ((make_finding(FaultClass.DRAIN_RESET),), "f1"),
         ((), ""),
-        ((one(FaultClass.INFO),), ""),
-        ((one(FaultClass.REBOOT),), ""),
-        ((one(FaultClass.RESET), one(FaultClass.HW, id="f2")), ""),
-        ((one(FaultClass.RESET, settled=False),), ""),
-        ((one(FaultClass.RESET, pci=""),), ""),
+        ((make_finding(FaultClass.INFO),), ""),
+        ((make_finding(FaultClass.REBOOT),), ""),
+        ((make_finding(FaultClass.RESET), make_finding(FaultClass.HW, id="f2")), ""),
+        ((make_finding(FaultClass.RESET, settled=False),), ""),
+        ((make_finding(FaultClass.RESET, pci=""),), ""),
     ],
 )
-def test_only_what_a_reset_answers_is_answered_by_one(findings: tuple[Finding, ...], found: str) -> None:
-    assert wanted(view(*findings)) == found
+def test_reset_is_wanted_only_if_it_helps(findings: tuple[Finding, ...], expected: str) -> None:
+    assert wanted(view(*findings)) == expected
 
 
-def test_a_processor_that_names_a_hypervisor_is_a_virtual_one(tmp_path: Path) -> None:
+def test_virtual_machine_detection(tmp_path: Path) -> None:
     file = tmp_path / "cpuinfo"
     file.write_text("flags\t\t: fpu vme hypervisor lahf_lm\n")
     assert is_virtual(file)

@@ -7,7 +7,7 @@ import pytest
 from infctl.domain.gpu import devices
 from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.start_check import MIB, StartRules, refuse
-from tests.unit.domain.gpu.test_checks import stand
+from tests.unit.domain.gpu.test_checks import sample_host
 
 GIB = 1 << 30
 
@@ -23,7 +23,7 @@ GIB = 1 << 30
     ids=["small processes", "small and unreported", "unified memory", "unified memory, old driver"],
 )
 def test_a_healthy_gpu_starts_with_the_defaults(fields):
-    assert refuse(*stand(**fields), ["0"]) == ""
+    assert refuse(*sample_host(**fields), ["0"]) == ""
 
 
 @pytest.mark.parametrize(
@@ -37,8 +37,8 @@ def test_a_healthy_gpu_starts_with_the_defaults(fields):
     ],
 )
 def test_the_setting_that_a_refusal_names_lifts_it(fields, setting, rules):
-    assert setting in refuse(*stand(**fields), ["0", "1"])
-    assert refuse(*stand(**fields), ["0", "1"], rules=StartRules(**rules)) == ""
+    assert setting in refuse(*sample_host(**fields), ["0", "1"])
+    assert refuse(*sample_host(**fields), ["0", "1"], rules=StartRules(**rules)) == ""
 
 
 @pytest.mark.parametrize("sample", [None, NodeSample(0), NodeSample(0, error=9), NodeSample(0, error=18)])
@@ -48,10 +48,10 @@ def test_nvml_may_be_optional(sample):
 
 
 def test_a_known_fault_holds_its_gpu_even_if_nvml_is_optional():
-    seen, _ = stand(rows_failed=True)
+    gpu_views, _ = sample_host(rows_failed=True)
     rules = StartRules(require_nvml=False)
-    assert "rows-failed" in refuse(seen, None, ["0"], rules=rules)
-    assert refuse(seen, None, ["1"], rules=rules) == ""
+    assert "rows-failed" in refuse(gpu_views, None, ["0"], rules=rules)
+    assert refuse(gpu_views, None, ["1"], rules=rules) == ""
 
 
 def test_other_accelerators_serve_without_an_nvidia_driver():
@@ -60,14 +60,14 @@ def test_other_accelerators_serve_without_an_nvidia_driver():
     assert "NVML cannot be used" in refuse((), NodeSample(0, error=18), ["0"], rules=rules)
 
 
-def test_a_group_without_named_gpus_waits_only_for_those_it_will_use():
-    seen, sample = stand(error=15)
-    assert refuse(seen, sample, [], rules=StartRules(visible="1")) == ""
-    assert "lost" in refuse(seen, sample, [], ranks=2, rules=StartRules(visible="1,0"))
-    assert "CUDA_VISIBLE_DEVICES=''" in refuse(seen, sample, [], rules=StartRules(visible=""))
-    seen, sample = stand()
+def test_only_default_gpus_in_use_are_checked():
+    gpu_views, sample = sample_host(error=15)
+    assert refuse(gpu_views, sample, [], rules=StartRules(visible="1")) == ""
+    assert "lost" in refuse(gpu_views, sample, [], ranks=2, rules=StartRules(visible="1,0"))
+    assert "CUDA_VISIBLE_DEVICES=''" in refuse(gpu_views, sample, [], rules=StartRules(visible=""))
+    gpu_views, sample = sample_host()
     sample = replace(sample, gpus=(sample.gpus[0], replace(sample.gpus[1], owners=(Owner(9, 70 * GIB),))))
-    assert refuse(seen, sample, []) == ""
+    assert refuse(gpu_views, sample, []) == ""
 
 
 @pytest.mark.parametrize(
@@ -77,4 +77,4 @@ def test_a_group_without_named_gpus_waits_only_for_those_it_will_use():
 def test_default_devices_are_in_the_order_of_cuda(visible, indexes):
     small = GpuSample(0, "00000000:10:00", "GPU-aa", "T400", memory_total=4 * GIB)
     large = GpuSample(1, "00000000:11:00", "GPU-bb", "H100", memory_total=80 * GIB)
-    assert [one.gpu.index for one in devices.by_default([small, large], visible)] == indexes
+    assert [device.gpu.index for device in devices.by_default([small, large], visible)] == indexes

@@ -9,7 +9,7 @@ from infctl.domain.group.machine import Phase, step
 from tests.unit.domain.group.test_machine import READY
 
 
-def test_a_held_group_serves_on_and_what_dies_then_is_not_started_again() -> None:
+def test_held_group_serves_but_is_not_relaunched() -> None:
     held, effects = step(READY, ev.GroupHeld(), 50.0)
     assert (held.phase, held.wanted, effects) == (Phase.READY, "", ())
     ending, _ = step(held, ev.ProcessExited("a-1", 7, "scheduler"), 51.0)
@@ -21,12 +21,12 @@ def test_a_held_group_serves_on_and_what_dies_then_is_not_started_again() -> Non
     assert again.phase is Phase.CLAIMING
 
 
-def test_a_hold_that_is_taken_back_leaves_no_trace() -> None:
+def test_released_hold_restores_state() -> None:
     held, _ = step(READY, ev.GroupHeld(), 50.0)
     assert step(held, ev.SpecApplied(READY.wanted), 51.0) == (READY, ())
 
 
-def test_a_drained_launch_is_stopped_with_its_grace_and_is_nobodys_failure() -> None:
+def test_drained_launch_stops_without_failure() -> None:
     held, _ = step(READY, ev.GroupHeld(), 50.0)
     ending, effects = step(held, ev.LaunchDrained("a-1", "drained", 12.5), 51.0)
     assert ending.phase is Phase.ENDING and ending.failures == READY.failures
@@ -34,7 +34,7 @@ def test_a_drained_launch_is_stopped_with_its_grace_and_is_nobodys_failure() -> 
     assert step(READY, ev.LaunchDrained("a-0", "drained", 1.0), 51.0) == (READY, ())
 
 
-def test_a_hold_takes_a_group_that_waits_or_has_failed_to_rest() -> None:
+def test_held_group_without_launch_goes_idle() -> None:
     for phase in (Phase.BACKOFF, Phase.FAILED, Phase.CLAIMING):
         held, _ = step(replace(READY, phase=phase), ev.GroupHeld(), 50.0)
         assert (held.phase, held.wanted) == (Phase.IDLE, "")

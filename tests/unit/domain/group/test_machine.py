@@ -106,16 +106,16 @@ SOME_EVENTS: tuple[ev.GroupEvent, ...] = tuple(
 )
 
 
-def test_the_events_here_are_all_there_are() -> None:
+def test_all_event_types_are_covered() -> None:
     assert {type(e) for e in SOME_EVENTS} == set(get_args(ev.GroupEvent))
 
 
-def test_the_states_here_are_the_phases_they_are_named_after() -> None:
+def test_all_phases_are_covered() -> None:
     assert {s.phase for s in EVERY_STATE.values()} == set(Phase)
 
 
 @pytest.mark.parametrize("state", EVERY_STATE.values(), ids=EVERY_STATE.keys())
-def test_no_event_raises_in_any_state_and_no_generation_falls(state: Group) -> None:
+def test_step_is_total_and_generation_never_falls(state: Group) -> None:
     for event in SOME_EVENTS:
         moved, effects = step(state, event, 50.0)
         assert moved.generation >= state.generation
@@ -123,7 +123,7 @@ def test_no_event_raises_in_any_state_and_no_generation_falls(state: Group) -> N
 
 
 @pytest.mark.parametrize("state", EVERY_STATE.values(), ids=EVERY_STATE.keys())
-def test_a_store_that_does_not_answer_moves_nothing_and_kills_nothing(state: Group) -> None:
+def test_store_failure_only_sets_timers(state: Group) -> None:
     for event in SOME_EVENTS:
         if isinstance(event, ev.StoreFailed):
             moved, effects = step(state, event, 50.0)
@@ -146,9 +146,9 @@ def test_an_event_of_another_launch_changes_nothing(state: Group) -> None:
 
 
 # the straight road
-def test_a_group_is_claimed_spawned_loaded_checked_and_published_in_that_order() -> None:
+def test_startup_order() -> None:
     group = Group("a", POLICY)
-    done = []
+    actions = []
     for event in (
         ev.LeaseHeld(1),
         ev.SpecApplied("v1"),
@@ -159,9 +159,9 @@ def test_a_group_is_claimed_spawned_loaded_checked_and_published_in_that_order()
         ev.EndpointPublished("a-1", 4),
     ):
         group, effects = step(group, event, 0.0)
-        done += [e for e in effects if not isinstance(e, ev.SetTimer | ev.Announce)]
+        actions += [e for e in effects if not isinstance(e, ev.SetTimer | ev.Announce)]
     assert group.phase is Phase.READY and group.running == "v1"
-    assert done == [
+    assert actions == [
         ev.ClaimLaunch(0),
         ev.SpawnLaunch("a-1"),
         ev.AwaitLoad("a-1"),
@@ -170,7 +170,7 @@ def test_a_group_is_claimed_spawned_loaded_checked_and_published_in_that_order()
     ]
 
 
-def test_nothing_is_claimed_without_a_lease_and_the_lease_starts_it() -> None:
+def test_claim_waits_for_lease() -> None:
     waiting, effects = step(Group("a"), ev.SpecApplied("v1"), 0.0)
     assert (waiting.phase, effects) == (Phase.CLAIMING, ())
     assert step(waiting, ev.LeaseHeld(1), 0.0)[1] == (ev.ClaimLaunch(0),)
@@ -182,13 +182,13 @@ def test_a_claim_that_does_not_raise_the_generation_is_refused(generation: int) 
     assert step(state, ev.LaunchClaimed("a-2", generation), 0.0) == (state, ())
 
 
-def test_a_passed_canary_without_a_lease_waits_for_the_lease_before_it_publishes() -> None:
+def test_publish_waits_for_lease() -> None:
     waiting, effects = step(after(CANARY, ev.LeaseEnded()), ev.CanaryPassed("a-1"), 0.0)
     assert (waiting.phase, effects) == (Phase.PUBLISHING, ())
     assert step(waiting, ev.LeaseHeld(2), 0.0)[1] == (ev.ClaimGeneration("a-1", 4),)
 
 
-def test_an_answer_to_an_older_publish_does_not_make_the_group_ready() -> None:
+def test_stale_publish_result_is_ignored() -> None:
     raised = after(PUBLISHING, ev.GenerationClaimed("a-1", 5))
     assert step(raised, ev.EndpointPublished("a-1", 4), 0.0) == (raised, ())
     assert after(raised, ev.EndpointPublished("a-1", 5)).phase is Phase.READY
@@ -207,7 +207,7 @@ def test_an_answer_to_an_older_publish_does_not_make_the_group_ready() -> None:
     ],
     ids=lambda e: type(e).__name__,
 )
-def test_an_end_makes_the_kill_and_the_notice_in_one_step(state: Group, event: ev.GroupEvent) -> None:
+def test_failure_kills_and_writes_notice_in_one_step(state: Group, event: ev.GroupEvent) -> None:
     ending, effects = step(state, event, 10.0)
     assert ending.phase is Phase.ENDING and ending.fault_pending
     assert isinstance(effects[0], ev.KillLaunch), "the kill is first: a crash after it leaves nothing alive"
@@ -216,7 +216,7 @@ def test_an_end_makes_the_kill_and_the_notice_in_one_step(state: Group, event: e
 
 
 @pytest.mark.parametrize("state", ALIVE_STATES, ids=lambda s: s.phase)
-def test_a_notice_of_another_member_is_obeyed_and_not_written_again(state: Group) -> None:
+def test_member_notice_kills_without_second_notice(state: Group) -> None:
     ending, effects = step(state, ev.FaultSeen("a-1", "host lost"), 10.0)
     assert ending.phase is Phase.ENDING and not ending.fault_pending
     assert effects[0] == ev.KillLaunch("a-1", "host lost")
@@ -224,14 +224,14 @@ def test_a_notice_of_another_member_is_obeyed_and_not_written_again(state: Group
     assert after(ending, ev.LaunchGone("a-1"), now=10.0).phase is Phase.BACKOFF
 
 
-def test_the_processes_that_follow_the_first_death_change_nothing() -> None:
+def test_events_after_first_exit_are_ignored() -> None:
     assert step(ENDING, ev.ProcessExited("a-1", 102, "main"), 10.0) == (ENDING, ())
     assert step(ENDING, ev.CanaryPassed("a-1"), 10.0) == (ENDING, ())
     assert step(ENDING, ev.EndpointPublished("a-1", 4), 10.0) == (ENDING, ())
 
 
 @pytest.mark.parametrize("first", [ev.FaultWritten("a-1"), ev.LaunchGone("a-1")], ids=lambda e: type(e).__name__)
-def test_a_new_launch_waits_for_both_the_notice_and_the_last_process(first: ev.GroupEvent) -> None:
+def test_relaunch_waits_for_notice_and_exit(first: ev.GroupEvent) -> None:
     half = after(ENDING, first, now=10.0)
     assert half.phase is Phase.ENDING
     assert after(half, first, now=10.0).phase is Phase.ENDING
@@ -239,19 +239,19 @@ def test_a_new_launch_waits_for_both_the_notice_and_the_last_process(first: ev.G
     assert whole.phase is Phase.BACKOFF
 
 
-def test_a_launch_whose_processes_are_all_gone_needs_no_second_word_of_it() -> None:
+def test_launch_gone_is_needed_only_once() -> None:
     ending = after(READY, ev.LaunchGone("a-1"), now=10.0)
     assert after(ending, ev.FaultWritten("a-1"), now=10.0).phase is Phase.BACKOFF
 
 
-def test_a_notice_that_could_not_be_written_is_tried_again_with_the_same_words() -> None:
+def test_failed_notice_is_retried() -> None:
     _, effects = step(ENDING, ev.StoreFailed("WriteFault", "a-1"), 10.0)
     assert effects == (ev.SetTimer("fault", "a-1", STORE_RETRY),)
     _, effects = step(ENDING, ev.TimerFired("fault", "a-1"), 10.5)
     assert effects == (ev.WriteFault("a-1", "process-exited", "scheduler_TP1 (pid 101) ended"),)
 
 
-def test_a_notice_that_is_refused_because_another_launch_is_registered_does_not_hold_the_group() -> None:
+def test_refused_notice_does_not_block_relaunch() -> None:
     gone = after(ENDING, ev.LaunchGone("a-1"), now=10.0)
     assert after(gone, ev.ClaimRefused("a-1", "another launch"), now=10.0).phase is Phase.BACKOFF
 
@@ -265,25 +265,25 @@ def test_a_notice_that_is_refused_because_another_launch_is_registered_does_not_
         (CANARY, "canary", "canary-failed"),
     ],
 )
-def test_a_launch_that_does_not_come_up_in_time_is_ended(state: Group, name: str, reason: str) -> None:
+def test_startup_timeouts_end_launch(state: Group, name: str, reason: str) -> None:
     ending, effects = step(state, ev.TimerFired(name, "a-1"), 10.0)
     assert ending.phase is Phase.ENDING
     assert effects[0] == ev.KillLaunch("a-1", reason)
 
 
 @pytest.mark.parametrize("name", ["load", "canary", "recheck", "publish", "fault", "relaunch", "claim"])
-def test_a_timer_that_outlived_its_reason_does_nothing(name: str) -> None:
+def test_stale_timer_is_ignored(name: str) -> None:
     assert step(READY, ev.TimerFired(name, "a-1"), 10.0) == (READY, ())
 
 
-def test_a_claim_is_tried_again_after_an_unknown_answer_and_after_a_refusal() -> None:
+def test_failed_claim_is_retried() -> None:
     for event in (ev.StoreFailed("ClaimLaunch", ""), ev.ClaimRefused("", "raced"), ev.ClaimRefused("a-77", "raced")):
         state, effects = step(CLAIMING, event, 0.0)
         assert effects[0] == ev.SetTimer("claim", "", STORE_RETRY)
         assert step(state, ev.TimerFired("claim", ""), 1.0)[1] == (ev.ClaimLaunch(0),)
 
 
-def test_a_canary_that_the_store_could_not_judge_is_asked_again() -> None:
+def test_canary_is_retried_after_store_failure() -> None:
     state, effects = step(CANARY, ev.StoreFailed("RunCanary", "a-1"), 1.0)
     assert ev.SetTimer("recheck", "a-1", STORE_RETRY) in effects
     assert step(state, ev.TimerFired("recheck", "a-1"), 2.0)[1] == (ev.RunCanary("a-1"),)
@@ -292,7 +292,7 @@ def test_a_canary_that_the_store_could_not_judge_is_asked_again() -> None:
 @pytest.mark.parametrize(
     ("failures", "delay"), [(0, 2.0), (1, 2.0), (2, 4.0), (3, 8.0), (5, 32.0), (6, 60.0), (10_000, 60.0)]
 )
-def test_the_wait_before_a_relaunch_doubles_to_its_most(failures: int, delay: float) -> None:
+def test_backoff_doubles_up_to_maximum(failures: int, delay: float) -> None:
     assert RestartPolicy().delay(failures) == delay
 
 
@@ -302,7 +302,7 @@ def test_a_relaunch_claims_above_the_generation_it_had() -> None:
     assert effects == (ev.ClaimLaunch(4),)
 
 
-def test_too_many_ends_within_the_interval_give_up_and_a_new_spec_begins_again() -> None:
+def test_failed_group_restarts_only_on_new_spec() -> None:
     assert FAILED.phase is Phase.FAILED
     assert step(FAILED, ev.SpecApplied("v1"), 11.0) == (FAILED, ())
     again, effects = step(FAILED, ev.SpecApplied("v2"), 11.0)
@@ -316,13 +316,13 @@ def test_ends_outside_the_interval_are_forgotten() -> None:
 
 
 # wanted and not wanted
-def test_a_new_spec_of_a_running_group_is_noted_and_restarts_nothing() -> None:
+def test_new_spec_does_not_restart() -> None:
     noted, effects = step(READY, ev.SpecApplied("v2"), 1.0)
     assert (noted.phase, noted.wanted, noted.running, effects) == (Phase.READY, "v2", "v1", ())
 
 
 @pytest.mark.parametrize("state", ALIVE_STATES, ids=lambda s: s.phase)
-def test_a_deleted_group_is_stopped_not_killed_and_rests_when_all_is_gone(state: Group) -> None:
+def test_deleted_group_stops_gracefully(state: Group) -> None:
     stopping, effects = step(state, ev.SpecDeleted(), 1.0)
     assert effects[0] == ev.StopLaunch("a-1", POLICY.kill_deadline)
     assert ev.WriteFault("a-1", "deleted", "planned") in effects
@@ -333,7 +333,7 @@ def test_a_deleted_group_is_stopped_not_killed_and_rests_when_all_is_gone(state:
     assert (idle.phase, idle.failures) == (Phase.IDLE, ())
 
 
-def test_a_group_that_is_wanted_again_while_it_stops_starts_after_it_has_stopped() -> None:
+def test_spec_applied_while_stopping_relaunches() -> None:
     wanted = after(STOPPING, ev.SpecApplied("v2"))
     assert wanted.phase is Phase.ENDING
     backoff = after(wanted, ev.LaunchGone("a-1"), ev.FaultWritten("a-1"))
@@ -341,34 +341,34 @@ def test_a_group_that_is_wanted_again_while_it_stops_starts_after_it_has_stopped
 
 
 @pytest.mark.parametrize("state", [CLAIMING, BACKOFF, FAILED], ids=lambda s: s.phase)
-def test_a_deleted_group_without_a_launch_rests_at_once(state: Group) -> None:
+def test_deleted_group_without_launch_goes_idle(state: Group) -> None:
     idle, effects = step(state, ev.SpecDeleted(), 1.0)
     assert (idle.phase, effects) == (Phase.IDLE, ())
     assert step(idle, ev.TimerFired("relaunch", ""), 5.0) == (idle, ())
 
 
-def test_a_claim_that_arrives_after_the_deletion_spawns_nothing_and_raises_the_floor() -> None:
+def test_claim_after_deletion_spawns_nothing() -> None:
     idle, effects = step(after(CLAIMING, ev.SpecDeleted()), ev.LaunchClaimed("a-1", 4), 1.0)
     assert (idle.phase, idle.generation, effects) == (Phase.IDLE, 4, ())
 
 
-def test_a_second_claim_of_ours_ends_the_launch_that_it_replaced_in_the_store() -> None:
+def test_second_claim_supersedes_launch() -> None:
     ending, effects = step(LOADING, ev.LaunchClaimed("a-2", 5), 1.0)
     assert (ending.phase, ending.launch, ending.generation) == (Phase.ENDING, "a-1", 5)
     assert effects[0] == ev.KillLaunch("a-1", "superseded")
 
 
-def test_a_launch_of_an_earlier_life_is_ended_before_anything_starts_and_is_nobodys_failure() -> None:
-    found, effects = step(replace(IDLE, generation=9), ev.LaunchFound("a-7", 8), 1.0)
-    assert (found.phase, found.generation, found.failures) == (Phase.ENDING, 9, ())
+def test_leftover_launch_is_killed_without_failure() -> None:
+    ending, effects = step(replace(IDLE, generation=9), ev.LaunchFound("a-7", 8), 1.0)
+    assert (ending.phase, ending.generation, ending.failures) == (Phase.ENDING, 9, ())
     assert isinstance(effects[0], ev.KillLaunch) and isinstance(effects[1], ev.WriteFault)
-    wanted, effects = step(found, ev.SpecApplied("v1"), 1.0)
+    wanted, effects = step(ending, ev.SpecApplied("v1"), 1.0)
     assert (wanted.phase, effects) == (Phase.ENDING, ())
 
 
-def test_a_launch_that_died_while_no_daemon_was_there_counts_as_a_failure() -> None:
-    found, effects = step(IDLE, ev.LaunchFound("a-7", 8, "process-exited", "scheduler_TP1 ended"), 3.0)
-    assert (found.phase, found.failures) == (Phase.ENDING, (3.0,))
+def test_exit_while_daemon_was_down_counts_as_failure() -> None:
+    ending, effects = step(IDLE, ev.LaunchFound("a-7", 8, "process-exited", "scheduler_TP1 ended"), 3.0)
+    assert (ending.phase, ending.failures) == (Phase.ENDING, (3.0,))
     assert effects[1] == ev.WriteFault("a-7", "process-exited", "scheduler_TP1 ended")
 
 
@@ -377,7 +377,7 @@ FRESH = Group("a", POLICY, generation=4)
 ADOPTED = after(FRESH, ev.LaunchAdopted("a-1", 4, True, 7, "v1"))
 
 
-def test_an_adopted_launch_waits_for_the_lease_and_keeps_its_generation_under_the_same_one() -> None:
+def test_adoption_keeps_generation_under_same_lease() -> None:
     assert (ADOPTED.phase, ADOPTED.gone, ADOPTED.running) == (Phase.PUBLISHING, False, "v1")
     held, effects = step(ADOPTED, ev.LeaseHeld(7), 1.0)
     assert effects == (ev.PublishEndpoint("a-1", 4),)
@@ -397,14 +397,14 @@ def test_an_adopted_launch_that_still_loads_goes_on_loading() -> None:
     assert after(loading, ev.EngineLoaded("a-1", 2)).phase is Phase.CANARY
 
 
-def test_a_death_right_after_the_adoption_ends_the_launch_without_lease_or_specification() -> None:
+def test_exit_after_adoption_needs_no_lease() -> None:
     ending, effects = step(ADOPTED, ev.ProcessExited("a-1", 9, "scheduler_TP0"), 1.0)
     assert ending.phase is Phase.ENDING and isinstance(effects[0], ev.KillLaunch)
     rest = after(ending, ev.FaultWritten("a-1"), ev.LaunchGone("a-1"))
     assert rest.phase is Phase.IDLE and after(rest, ev.LeaseHeld(7), ev.SpecApplied("v1")).phase is Phase.CLAIMING
 
 
-def test_a_specification_that_changed_meanwhile_restarts_nothing() -> None:
+def test_adopted_launch_survives_spec_change() -> None:
     applied, effects = step(ADOPTED, ev.SpecApplied("v2"), 1.0)
     assert (applied.phase, applied.wanted, applied.running, effects) == (Phase.PUBLISHING, "v2", "v1", ())
 
@@ -416,7 +416,7 @@ def test_a_lost_lease_stops_nothing_by_itself(state: Group) -> None:
 
 
 @pytest.mark.parametrize("state", [PUBLISHING, READY], ids=lambda s: s.phase)
-def test_a_lease_that_was_lost_is_followed_by_a_new_generation_of_the_same_launch(state: Group) -> None:
+def test_lease_loss_raises_generation_of_same_launch(state: Group) -> None:
     held, effects = step(after(state, ev.LeaseEnded()), ev.LeaseHeld(2), 1.0)
     assert (held.phase, held.launch, effects) == (Phase.PUBLISHING, "a-1", (ev.ClaimGeneration("a-1", 4),))
     raised, effects = step(held, ev.GenerationClaimed("a-1", 5), 1.0)
@@ -424,32 +424,32 @@ def test_a_lease_that_was_lost_is_followed_by_a_new_generation_of_the_same_launc
     assert after(raised, ev.EndpointPublished("a-1", 5)).phase is Phase.READY
 
 
-def test_holding_the_lease_twice_does_nothing_twice() -> None:
+def test_repeated_lease_event_is_ignored() -> None:
     for state in (CLAIMING, PUBLISHING, READY):
         assert step(state, ev.LeaseHeld(1), 1.0) == (state, ())
 
 
-def test_an_unknown_answer_to_the_new_generation_asks_again_and_never_publishes_the_old_one() -> None:
+def test_failed_generation_claim_is_retried() -> None:
     held = after(READY, ev.LeaseEnded(), ev.LeaseHeld(2))
     state, effects = step(held, ev.StoreFailed("ClaimGeneration", "a-1"), 1.0)
     assert effects == (ev.SetTimer("publish", "a-1", STORE_RETRY),)
     assert step(state, ev.TimerFired("publish", "a-1"), 2.0)[1] == (ev.ClaimGeneration("a-1", 4),)
 
 
-def test_an_unknown_answer_to_a_publish_asks_again_while_the_lease_is_held() -> None:
+def test_failed_publish_is_retried_only_with_lease() -> None:
     state, _ = step(PUBLISHING, ev.StoreFailed("PublishEndpoint", "a-1"), 1.0)
     assert step(state, ev.TimerFired("publish", "a-1"), 2.0)[1] == (ev.PublishEndpoint("a-1", 4),)
     unleased = after(state, ev.LeaseEnded())
     assert step(unleased, ev.TimerFired("publish", "a-1"), 2.0) == (unleased, ())
 
 
-def test_a_ready_group_whose_generation_rose_in_the_store_publishes_again() -> None:
+def test_higher_generation_is_republished() -> None:
     raised, effects = step(READY, ev.GenerationClaimed("a-1", 6), 1.0)
     assert (raised.phase, effects) == (Phase.PUBLISHING, (ev.PublishEndpoint("a-1", 6),))
 
 
 @pytest.mark.parametrize("state", [PUBLISHING, READY], ids=lambda s: s.phase)
-def test_a_generation_that_an_operator_raised_is_followed_by_one_of_the_owner(state: Group) -> None:
+def test_operator_bump_triggers_new_claim(state: Group) -> None:
     raised, effects = step(state, ev.GenerationRaised("a-1", 5), 1.0)
     assert (raised.phase, effects) == (Phase.PUBLISHING, (ev.ClaimGeneration("a-1", 4),))
     late = step(raised, ev.EndpointPublished("a-1", 4), 1.0)
@@ -462,7 +462,7 @@ def test_a_generation_that_an_operator_raised_is_followed_by_one_of_the_owner(st
 
 
 @pytest.mark.parametrize("state", [SPAWNING, LOADING, CANARY], ids=lambda s: s.phase)
-def test_a_generation_raised_while_it_starts_is_followed_when_the_canary_has_passed(state: Group) -> None:
+def test_bump_during_startup_waits_for_canary(state: Group) -> None:
     raised, effects = step(state, ev.GenerationRaised("a-1", 5), 1.0)
     assert (raised.phase, effects) == (state.phase, ())
     passed, effects = step(replace(raised, phase=Phase.CANARY), ev.CanaryPassed("a-1"), 1.0)
@@ -480,7 +480,7 @@ def test_every_phase_with_processes_is_known_as_alive() -> None:
 
 # doubts
 @pytest.mark.parametrize("state", [DOUBTED, WITHDRAWN], ids=["doubted", "withdrawn"])
-def test_a_doubt_takes_the_endpoint_out_of_routing_and_ends_nothing(state: Group) -> None:
+def test_doubt_only_stops_routing(state: Group) -> None:
     _, effects = step(READY, ev.HealthDoubted("a-1", "WrongAnswer", "7 for 9"), 1.0)
     assert effects[0] == ev.PublishEndpoint("a-1", 4, "unfit")
     assert state.phase is Phase.READY and state.launch == "a-1"
@@ -492,7 +492,7 @@ def test_a_doubt_takes_the_endpoint_out_of_routing_and_ends_nothing(state: Group
     [("SchedulerStandsStill", "suspect"), ("EventLoopSilent", "suspect"), ("CanarySilent", "suspect"),
      ("EngineNotReady", "unfit"), ("WrongWeights", "unfit"), ("a later word", "unfit")],
 )  # fmt: skip
-def test_what_may_only_be_busy_is_suspect_and_everything_else_unfit(reason: str, state: str) -> None:
+def test_doubt_reason_selects_endpoint_state(reason: str, state: str) -> None:
     _, effects = step(READY, ev.HealthDoubted("a-1", reason, ""), 1.0)
     assert effects[0] == ev.PublishEndpoint("a-1", 4, state)
 
@@ -504,13 +504,13 @@ def test_a_doubt_that_is_over_brings_the_endpoint_back() -> None:
     assert step(READY, ev.HealthTrusted("a-1"), 2.0) == (READY, ())
 
 
-def test_a_doubt_that_changed_its_mind_while_it_was_written_is_written_again() -> None:
+def test_outdated_endpoint_state_is_rewritten() -> None:
     trusted = after(DOUBTED, ev.HealthTrusted("a-1"))
     _, effects = step(trusted, ev.EndpointPublished("a-1", 4, "unfit"), 2.0)
     assert ev.PublishEndpoint("a-1", 4, "ready") in effects
 
 
-def test_a_doubt_before_the_endpoint_is_written_is_in_it_in_the_end() -> None:
+def test_doubt_while_publishing_is_published() -> None:
     early = after(PUBLISHING, ev.HealthDoubted("a-1", "WrongAnswer", "7 for 9"))
     assert early.phase is Phase.PUBLISHING
     ready, effects = step(early, ev.EndpointPublished("a-1", 4), 2.0)
@@ -518,13 +518,13 @@ def test_a_doubt_before_the_endpoint_is_written_is_in_it_in_the_end() -> None:
     assert ev.PublishEndpoint("a-1", 4, "unfit") in effects
 
 
-def test_a_doubt_that_the_store_did_not_take_is_told_again() -> None:
+def test_failed_doubt_write_is_retried() -> None:
     failed, effects = step(DOUBTED, ev.StoreFailed("PublishEndpoint", "a-1"), 2.0)
     assert effects == (ev.SetTimer("publish", "a-1", STORE_RETRY),)
     assert step(failed, ev.TimerFired("publish", "a-1"), 3.0)[1] == (ev.PublishEndpoint("a-1", 4, "unfit"),)
 
 
-def test_a_doubted_launch_that_lost_its_lease_is_registered_again_as_doubted() -> None:
+def test_doubt_survives_lease_loss() -> None:
     again = after(WITHDRAWN, ev.LeaseEnded(), ev.LeaseHeld(2))
     _, effects = step(again, ev.GenerationClaimed("a-1", 5), 2.0)
     assert effects == (ev.PublishEndpoint("a-1", 5, "unfit"),)
@@ -540,26 +540,26 @@ def test_a_doubt_does_not_outlive_its_launch() -> None:
 
 
 # causes and giving up
-def test_a_wrong_answer_that_was_confirmed_while_serving_ends_the_launch() -> None:
+def test_canary_failure_while_serving_ends_launch() -> None:
     for state in (READY, WITHDRAWN):
         ending, effects = step(state, ev.CanaryFailed("a-1", "7 for 9, twice"), 10.0)
         assert effects[0] == ev.KillLaunch("a-1", "canary-failed")
         assert ending.failures == (10.0,)
 
 
-def test_the_cause_of_an_exit_and_of_a_failed_start_is_the_reason_of_the_notice() -> None:
+def test_notice_carries_cause() -> None:
     _, effects = step(READY, ev.ProcessExited("a-1", 1, "main", "signal 9", Cause.OUT_OF_MEMORY), 10.0)
     assert ev.WriteFault("a-1", "out-of-memory", "main (pid 1) ended: signal 9") in effects
     _, effects = step(SPAWNING, ev.SpawnFailed("a-1", "port 1 is taken", Cause.PORT_TAKEN), 10.0)
     assert ev.WriteFault("a-1", "port-taken", "port 1 is taken") in effects
 
 
-def test_whoever_gives_up_says_why_and_what_clears_it() -> None:
+def test_give_up_message_has_reason_and_hint() -> None:
     assert "4 failures within 100 s" in FAILED.gave_up
     assert "infctl restart group/a" in FAILED.gave_up and "change its spec" in FAILED.gave_up
 
 
-def test_what_only_a_change_can_help_is_given_up_sooner_than_a_crash() -> None:
+def test_config_errors_get_fewer_attempts() -> None:
     state = BACKOFF
     tries = 0
     while state.phase is not Phase.FAILED:
@@ -574,13 +574,13 @@ def test_what_only_a_change_can_help_is_given_up_sooner_than_a_crash() -> None:
     assert "does not fix" in state.gave_up
 
 
-def test_a_long_good_life_forgets_the_failures_before_it() -> None:
+def test_long_healthy_run_clears_failures() -> None:
     lived = replace(READY, failures=(7.0, 8.0, 9.0), ready_at=10.0, policy=replace(POLICY, interval=1e6))
     assert after(lived, ev.ProcessExited("a-1", 1, "main"), now=20.0).failures == (7.0, 8.0, 9.0, 20.0)
     assert after(lived, ev.ProcessExited("a-1", 1, "main"), now=310.0).failures == (310.0,)
 
 
-@pytest.mark.parametrize("word", ["operator", "drained", "deleted"])
-def test_an_end_that_was_ordered_by_another_member_is_no_failure(word: str) -> None:
-    assert after(READY, ev.FaultSeen("a-1", word), now=10.0).failures == ()
+@pytest.mark.parametrize("reason", ["operator", "drained", "deleted"])
+def test_planned_notice_is_no_failure(reason: str) -> None:
+    assert after(READY, ev.FaultSeen("a-1", reason), now=10.0).failures == ()
     assert after(READY, ev.FaultSeen("a-1", "host-lost"), now=10.0).failures == (10.0,)

@@ -24,5 +24,5 @@ def code(*fates: Fate, named: bool = False) -> int:
         ((Fate.ENDED, Fate.REFUSED), 6, 6),
     ],
 )
-def test_the_code_tells_all_part_or_what_stood_against_it(fates: tuple[Fate, ...], chosen: int, named: int) -> None:
+def test_exit_code(fates: tuple[Fate, ...], chosen: int, named: int) -> None:
     assert (code(*fates), code(*fates, named=True)) == (chosen, named)

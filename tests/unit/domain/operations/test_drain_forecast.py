@@ -8,11 +8,11 @@ from infctl.domain.operations.drain_forecast import Forecast, RunningStream, for
 TIMES = DrainSchedule(hand_over=120.0, stop=870.0, kill=900.0)
 
 
-def stream(asked: int, *, age: float = 10.0, left: float = 600.0, movable: bool = True) -> RunningStream:
-    return RunningStream(age=age, asked=asked, prompt=100, left=left, movable=movable)
+def stream(max_tokens: int, *, age: float = 10.0, left: float = 600.0, movable: bool = True) -> RunningStream:
+    return RunningStream(age=age, asked=max_tokens, prompt=100, left=left, movable=movable)
 
 
-def test_each_stream_has_one_fate() -> None:
+def test_streams_finish_move_or_are_cut() -> None:
     """Three streams of ten seconds with 300 tokens: ten tokens a second each."""
     streams = [stream(200), stream(5000), stream(50_000, left=9000.0, movable=False)]
     assert forecast(streams, TIMES, 300, 4) == Forecast(finish=1, move=1, cut=1, replayed=200, room=4)
@@ -24,7 +24,7 @@ def test_without_room_a_stream_stays_to_its_end_or_is_cut() -> None:
     assert forecast(streams, TIMES, 200, 1) == Forecast(finish=0, move=1, cut=1, replayed=200, room=1)
 
 
-def test_what_has_put_out_nothing_yet_has_until_its_deadline() -> None:
+def test_stream_without_output_runs_until_deadline() -> None:
     assert forecast([stream(10, left=100.0)], TIMES, 0, 0) == Forecast(finish=1)
     assert forecast([stream(10, left=1000.0)], TIMES, 0, 0) == Forecast(cut=1)
     assert forecast([], TIMES, 0, 3) == Forecast(room=3)

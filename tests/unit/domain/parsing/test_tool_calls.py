@@ -41,7 +41,7 @@ def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]
         ("mistral", 'Of [TOOL_CALLS] "x"' + "y" * 300, 'Of [TOOL_CALLS] "x"' + "y" * 300, []),
     ],
 )
-def test_what_a_text_says(parser, text, content, calls):
+def test_content_and_calls_are_parsed(parser, text, content, calls):
     assert read(text, calls=parser) == ("", content, calls)
 
 
@@ -58,37 +58,37 @@ def test_a_single_call_ends_the_output(parser, text):
     assert read(text, calls=parser, single=True) == ("", "", [("look", '{"a": 1}')])
 
 
-def test_a_single_call_is_kept_of_those_that_a_worker_parsed():
+def test_single_limits_worker_parsed_calls():
     reader = OutputParser(ParserOptions(calls="pythonic", tools=TOOLS, single=True))
     deltas = [("call", "look"), ("arguments", "[1]"), ("call", "look"), ("arguments", "[2]")]
     assert reader.track(deltas) == deltas[:2]
 
 
-def test_a_call_breaks_thinking_off_that_was_never_closed():
+def test_call_ends_unclosed_reasoning():
     text = f"<think>I will look.\n<tool_call>\n{GOOD}\n</tool_call>"
     assert read(text, reasoning="qwen3", calls="qwen25") == ("I will look.\n", "", [("look", '{"a": 1}')])
 
 
-def test_thinking_stands_before_the_answer_and_nowhere_else():
+def test_reasoning_only_precedes_content():
     assert read("\n<think>a</think>b<think>c</think>", reasoning="qwen3") == ("a", "b<think>c</think>", [])
     assert read("Say <think>a</think>", reasoning="qwen3") == ("", "Say <think>a</think>", [])
     assert read("a</think>b", reasoning="qwen3", opened=True) == ("a", "b", [])
 
 
-def test_thinking_can_come_in_one_piece():
+def test_unstreamed_reasoning():
     reader = OutputParser(ParserOptions(reasoning="qwen3", stream_reasoning=False))
     deltas = [reader.feed(piece) for piece in ("<think>a", "b", "</think>c", "d")]
     assert deltas == [[], [], [("reasoning", "ab"), ("text", "c")], [("text", "d")]]
 
 
-def test_what_only_the_engine_can_read_waits_from_its_mark_on():
+def test_engine_format_is_deferred_from_marker():
     reader = OutputParser(ParserOptions(calls="qwen3_coder", tools=TOOLS))
     assert reader.feed("Let me see.\n<tool_call>\n<function=look>") == [("text", "Let me see.")]
     assert reader.feed("</function>\n</tool_call>") == [] == finish(reader)
     assert reader.unread == "<tool_call>\n<function=look></function>\n</tool_call>"
 
 
-def test_ids_fit_the_templates_that_read_them():
+def test_call_id_formats():
     assert call_id("qwen25", "rabc", 1, "look", 5) == "call_rabc_1"
     assert call_id("kimi_k2", "rabc", 1, "look", 5) == "functions.look:6"
     short = call_id("mistral", "rabc", 1, "look", 5)

@@ -96,17 +96,17 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
 )
 
 
-def test_the_events_here_are_all_there_are() -> None:
+def test_all_event_types_are_covered() -> None:
     assert {type(e) for e in SOME_EVENTS} == set(get_args(ev.RequestEvent))
 
 
-def test_the_states_here_are_the_phases_they_are_named_after() -> None:
+def test_all_phases_are_covered() -> None:
     assert {s.phase for s in EVERY_STATE.values()} == set(Phase)
     assert WAITING.waiting and EVERY_STATE["detached"].detached and not TAKEN.owned
 
 
 @pytest.mark.parametrize("state", EVERY_STATE.values(), ids=EVERY_STATE.keys())
-def test_no_event_raises_in_any_state_and_no_epoch_falls(state: Request) -> None:
+def test_step_is_total_and_epoch_never_falls(state: Request) -> None:
     for event in SOME_EVENTS:
         moved, effects = step(state, event, 50.0)
         assert moved.epoch >= state.epoch
@@ -116,7 +116,7 @@ def test_no_event_raises_in_any_state_and_no_epoch_falls(state: Request) -> None
 
 
 @pytest.mark.parametrize("state", [COMPLETED, CANCELLED, FAILED, TAKEN], ids=lambda s: s.phase)
-def test_a_terminal_state_never_leaves_and_says_nothing(state: Request) -> None:
+def test_terminal_states_are_final(state: Request) -> None:
     assert state.phase in TERMINAL
     for event in SOME_EVENTS:
         moved, effects = step(state, event, 1e9)
@@ -125,19 +125,19 @@ def test_a_terminal_state_never_leaves_and_says_nothing(state: Request) -> None:
 
 
 # the straight road
-def test_a_start_sets_the_deadline_and_dispatches_the_first_attempt_once() -> None:
+def test_start_sets_deadline_and_dispatches_once() -> None:
     started, effects = step(replace(NEW, deadline=40.0), ev.Started(), 10.0)
     assert effects == (ev.SetTimer("deadline", E1, 30.0), ev.Dispatch(E1, 0, (), recovering=False))
     assert step(started, ev.Started(), 11.0) == (started, ())
 
 
-def test_a_stream_taken_over_goes_on_where_it_was_committed() -> None:
-    heir = replace(NEW, epoch=Epoch(4, 0), committed=17)
-    _, effects = step(heir, ev.Started(), 0.0)
+def test_start_continues_from_committed_tokens() -> None:
+    taken_over = replace(NEW, epoch=Epoch(4, 0), committed=17)
+    _, effects = step(taken_over, ev.Started(), 0.0)
     assert ev.Dispatch(Epoch(4, 1), 17, (), recovering=False) in effects
 
 
-def test_without_a_deadline_a_stream_runs_while_it_grows_and_no_longer() -> None:
+def test_no_progress_timeout() -> None:
     request = replace(PREFILLING, no_progress=600.0, deadline_setting="limits.noProgressSeconds")
     for period in range(3):  # 20 tokens a second
         request = after(request, ev.TokensArrived(E1, "a-1", 12_000 * period, 12_000))
@@ -152,7 +152,7 @@ def test_a_deadline_in_the_past_does_not_make_a_negative_timer() -> None:
     assert effects[0] == ev.SetTimer("deadline", E1, 0.0)
 
 
-def test_a_split_worker_transfers_before_it_decodes() -> None:
+def test_pair_transfers_before_decoding() -> None:
     assert TRANSFERRING.phase is Phase.TRANSFERRING
     assert after(TRANSFERRING, ev.TransferDone(E1, "a-1")).phase is Phase.PREFILLING
     assert after(TRANSFERRING, ev.TransferDone(E1, "a-2")).phase is Phase.TRANSFERRING
@@ -161,29 +161,29 @@ def test_a_split_worker_transfers_before_it_decodes() -> None:
 @pytest.mark.parametrize(
     "lost", [ev.LaunchLost("p-1", Break.FAULT, "died"), ev.AttemptBroken(E1, "p-1", Break.EOF, "")]
 )
-def test_a_lost_prefill_worker_moves_the_stream_until_the_cache_has_arrived(lost: ev.RequestEvent) -> None:
+def test_prefill_loss_migrates_only_during_transfer(lost: ev.RequestEvent) -> None:
     moving, effects = step(TRANSFERRING, lost, 1.0)
     assert moving.phase is Phase.MIGRATING and moving.excluded == ("p-1",), "its decode worker is well"
     assert ev.AbortAttempt(E1, "a-1", "p-1") in effects
     for arrived in (ev.TransferDone(E1, "a-1"), ev.TokensArrived(E1, "a-1", 0, 1)):
-        there = after(TRANSFERRING, arrived)
-        assert step(there, lost, 1.0) == (there, ())
+        transferred = after(TRANSFERRING, arrived)
+        assert step(transferred, lost, 1.0) == (transferred, ())
 
 
-def test_a_pair_of_which_half_was_lost_while_it_was_chosen_is_left_at_once() -> None:
-    told = after(ADMITTED, ev.LaunchLost("p-1", Break.FAULT, "died"))
-    moving, effects = step(told, ev.WorkerChosen(E1, "a-1", 0, "p-1"), 1.0)
+def test_prefill_lost_during_dispatch_is_excluded() -> None:
+    notified = after(ADMITTED, ev.LaunchLost("p-1", Break.FAULT, "died"))
+    moving, effects = step(notified, ev.WorkerChosen(E1, "a-1", 0, "p-1"), 1.0)
     assert moving.excluded == ("p-1",) and ev.AbortAttempt(E1, "a-1", "p-1") in effects
 
 
-def test_the_first_tokens_are_delivered_and_recorded_the_next_only_delivered() -> None:
+def test_only_first_tokens_are_recorded() -> None:
     decoding, effects = step(PREFILLING, ev.TokensArrived(E1, "a-1", 0, 2), 1.0)
     assert effects == (ev.Deliver(0, 2), ev.Record())
     assert step(decoding, ev.TokensArrived(E1, "a-1", 2, 1), 1.0)[1] == (ev.Deliver(0, 1),)
 
 
 @pytest.mark.parametrize("state", EVERY_STATE.values(), ids=EVERY_STATE)
-def test_the_short_way_for_tokens_does_what_a_step_does_or_nothing(state: Request) -> None:
+def test_fast_path_equals_step(state: Request) -> None:
     taken = 0
     for epoch in (E1, E2, Epoch(1, 1)):
         for launch in ("a-1", "b-1", ""):
@@ -209,8 +209,8 @@ def test_the_short_way_for_tokens_does_what_a_step_does_or_nothing(state: Reques
 def test_only_tokens_that_are_not_committed_yet_are_delivered(
     start: int, count: int, committed: int, effects: tuple[ev.RequestEffect, ...]
 ) -> None:
-    moved, done = step(DECODING, ev.TokensArrived(E1, "a-1", start, count), 1.0)
-    assert (moved.committed, done) == (committed, effects)
+    moved, emitted = step(DECODING, ev.TokensArrived(E1, "a-1", start, count), 1.0)
+    assert (moved.committed, emitted) == (committed, effects)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,7 @@ def test_an_end_at_the_committed_token_completes_once() -> None:
 
 
 @pytest.mark.parametrize("total", [4, 6])
-def test_an_end_at_another_token_than_the_committed_one_is_a_gap_not_an_end(total: int) -> None:
+def test_finish_at_wrong_position_migrates(total: int) -> None:
     moved, effects = step(DECODING, ev.AttemptFinished(E1, "a-1", "stop", total), 1.0)
     assert moved.phase is Phase.MIGRATING
     assert effects[0] == ev.Dispatch(E2, 5, ("a-1",), recovering=True)
@@ -249,7 +249,7 @@ def test_a_plan_with_nothing_left_completes_without_a_worker() -> None:
 
 # moving
 @pytest.mark.parametrize("kind", sorted(set(Break) - {Break.ERROR_FRAME}))
-def test_a_broken_attempt_moves_with_a_higher_attempt_and_avoids_the_launch(kind: Break) -> None:
+def test_broken_attempt_migrates(kind: Break) -> None:
     moved, effects = step(DECODING, ev.AttemptBroken(E1, "a-1", kind, "why"), 3.0)
     assert (moved.phase, moved.epoch, moved.launch, moved.migrations) == (Phase.MIGRATING, E2, "", 1)
     assert effects[0] == ev.Dispatch(E2, 5, ("a-1",), recovering=True)
@@ -262,20 +262,20 @@ def test_a_lost_launch_moves_its_streams_and_no_others() -> None:
     assert MIGRATING.phase is Phase.MIGRATING
 
 
-def test_a_frame_beyond_the_next_token_moves_the_stream_instead_of_skipping() -> None:
+def test_token_gap_migrates() -> None:
     moved, effects = step(DECODING, ev.TokensArrived(E1, "a-1", 6, 1), 1.0)
     assert moved.committed == 5
     assert effects[0] == ev.Dispatch(E2, 5, ("a-1",), recovering=True)
     assert not any(isinstance(e, ev.Deliver) for e in effects)
 
 
-def test_an_error_of_the_request_itself_fails_it_and_moves_nothing() -> None:
+def test_invalid_request_fails_without_migration() -> None:
     failed, effects = step(PREFILLING, ev.AttemptBroken(E1, "a-1", Break.ERROR_FRAME, "too long"), 1.0)
     assert failed.phase is Phase.FAILED
     assert ev.Fail(ErrorType.INVALID_REQUEST, "too long") in effects
 
 
-def test_a_stream_that_cannot_be_replayed_moves_before_its_first_token_and_fails_after_it() -> None:
+def test_unreplayable_stream_migrates_only_before_output() -> None:
     early = replace(PREFILLING, replayable=False)
     assert after(early, ev.LaunchLost("a-1", Break.FAULT, "x")).phase is Phase.MIGRATING
     failed, effects = step(replace(DECODING, replayable=False), ev.LaunchLost("a-1", Break.FAULT, "x"), 1.0)
@@ -285,7 +285,7 @@ def test_a_stream_that_cannot_be_replayed_moves_before_its_first_token_and_fails
 
 
 @pytest.mark.parametrize("limit", [0, 1, 3])
-def test_a_request_moves_as_often_as_its_limit_says(limit: int) -> None:
+def test_migration_limit(limit: int) -> None:
     state = replace(PREFILLING, migration_limit=limit)
     for n in range(limit):
         state = after(state, ev.LaunchLost(state.launch, Break.FAULT, "x"))
@@ -296,7 +296,7 @@ def test_a_request_moves_as_often_as_its_limit_says(limit: int) -> None:
     assert isinstance(effects[1], ev.Fail) and effects[1].error is ErrorType.UNAVAILABLE
 
 
-def test_a_token_forgets_the_launches_that_failed_before_it() -> None:
+def test_token_clears_exclusions() -> None:
     moved = after(MIGRATING, ev.WorkerChosen(E2, "b-1", 5), ev.TokensArrived(E2, "b-1", 5, 1))
     assert moved.excluded == ()
     again, effects = step(moved, ev.LaunchLost("b-1", Break.FAULT, "x"), 0.0)
@@ -304,13 +304,13 @@ def test_a_token_forgets_the_launches_that_failed_before_it() -> None:
     assert again.excluded == ("b-1",)
 
 
-def test_launches_that_fail_without_a_token_between_are_avoided_together() -> None:
+def test_exclusions_accumulate_without_tokens() -> None:
     moved = after(MIGRATING, ev.WorkerChosen(E2, "b-1", 5))
     _, effects = step(moved, ev.LaunchLost("b-1", Break.FAULT, "x"), 0.0)
     assert effects[0] == ev.Dispatch(E3, 5, ("a-1", "b-1"), recovering=True)
 
 
-def test_a_replacement_that_breaks_before_its_first_token_is_followed_by_another_after_a_pause() -> None:
+def test_failing_replacement_backs_off() -> None:
     moved, effects = step(
         after(MIGRATING, ev.WorkerChosen(E2, "b-1", 5)), ev.AttemptBroken(E2, "b-1", Break.REFUSED, "x"), 7.0
     )
@@ -320,7 +320,7 @@ def test_a_replacement_that_breaks_before_its_first_token_is_followed_by_another
     assert effects == (ev.Dispatch(E3, 5, ("a-1", "b-1"), recovering=True),)
 
 
-def test_a_full_worker_costs_no_migration_but_patience() -> None:
+def test_rejections_time_out_without_spending_migrations() -> None:
     state = replace(MIGRATING, migration_limit=1, searching_since=0.0)
     for n in range(6):
         state = after(state, ev.WorkerChosen(state.epoch, f"b-{n}", 5))
@@ -333,26 +333,26 @@ def test_a_full_worker_costs_no_migration_but_patience() -> None:
     assert isinstance(effects[1], ev.Fail) and effects[1].error is ErrorType.OVERLOADED
 
 
-def test_a_request_that_a_living_worker_refused_is_a_retry_and_no_recovery() -> None:
+def test_rejection_is_dispatched_as_retry() -> None:
     _, effects = step(PREFILLING, ev.AttemptBroken(E1, "a-1", Break.OVERLOADED, "full"), 1.0)
     assert effects[0] == ev.Dispatch(E2, 0, ("a-1",), recovering=True, retry=True)
 
 
-def test_a_worker_that_was_lost_between_choice_and_notice_is_left_at_once() -> None:
-    told = after(MIGRATING, ev.LaunchLost("b-1", Break.FAULT, "died"))
-    moved, effects = step(told, ev.WorkerChosen(E2, "b-1", 5), 2.0)
+def test_worker_lost_during_dispatch_is_excluded() -> None:
+    notified = after(MIGRATING, ev.LaunchLost("b-1", Break.FAULT, "died"))
+    moved, effects = step(notified, ev.WorkerChosen(E2, "b-1", 5), 2.0)
     assert (moved.phase, moved.epoch) == (Phase.MIGRATING, E3)
     assert effects[:2] == (ev.Dispatch(E3, 5, ("a-1", "b-1"), recovering=True), ev.AbortAttempt(E2, "b-1"))
 
 
 # searching
-def test_a_new_request_without_a_worker_fails_at_once_and_says_why() -> None:
+def test_new_request_without_worker_fails() -> None:
     failed, effects = step(ADMITTED, ev.NoWorker(E1, ErrorType.OVERLOADED, "full"), 1.0)
     assert failed.phase is Phase.FAILED
     assert effects[0] == ev.Fail(ErrorType.OVERLOADED, "full")
 
 
-def test_a_request_that_its_engine_shed_before_the_first_token_is_refused_at_once_where_nobody_else_has_room() -> None:
+def test_shed_request_fails_when_all_are_full() -> None:
     shed = after(PREFILLING, ev.AttemptBroken(E1, "a-1", Break.OVERLOADED, "queue full"))
     assert shed.phase is Phase.MIGRATING
     failed, effects = step(shed, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), 1.0)
@@ -362,12 +362,12 @@ def test_a_request_that_its_engine_shed_before_the_first_token_is_refused_at_onc
     assert after(moved, ev.NoWorker(E3, ErrorType.UNAVAILABLE, "none")).phase is Phase.MIGRATING
 
 
-def test_a_stream_that_has_spoken_waits_for_room() -> None:
-    spoken = after(DECODING, ev.AttemptBroken(E1, "a-1", Break.OVERLOADED, "queue full"))
-    assert after(spoken, ev.NoWorker(E2, ErrorType.OVERLOADED, "full")).phase is Phase.MIGRATING
+def test_stream_with_output_waits_for_room() -> None:
+    with_output = after(DECODING, ev.AttemptBroken(E1, "a-1", Break.OVERLOADED, "queue full"))
+    assert after(with_output, ev.NoWorker(E2, ErrorType.OVERLOADED, "full")).phase is Phase.MIGRATING
 
 
-def test_a_moving_request_waits_a_little_longer_each_time_it_finds_no_worker() -> None:
+def test_search_backs_off_with_jitter() -> None:
     state = MIGRATING
     delays = []
     for _ in range(8):
@@ -381,7 +381,7 @@ def test_a_moving_request_waits_a_little_longer_each_time_it_finds_no_worker() -
     assert isinstance(effects[0], ev.SetTimer) and effects[0].delay != delays[0], "they do not come back together"
 
 
-def test_a_moving_request_gives_up_when_its_patience_is_over() -> None:
+def test_search_times_out() -> None:
     state = replace(MIGRATING, searching_since=10.0, patience=30.0)
     assert after(state, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), now=39.9).phase is Phase.MIGRATING
     failed, effects = step(state, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), 40.0)
@@ -389,7 +389,7 @@ def test_a_moving_request_gives_up_when_its_patience_is_over() -> None:
     assert isinstance(effects[0], ev.Fail) and effects[0].error is ErrorType.UNAVAILABLE
 
 
-def test_the_same_refusal_twice_sets_one_timer_and_one_retry_follows() -> None:
+def test_duplicate_no_worker_retries_once() -> None:
     assert step(WAITING, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), 1.0) == (WAITING, ())
     retried, effects = step(WAITING, ev.TimerFired("retry", E2), 1.0)
     assert len(effects) == 1 and isinstance(effects[0], ev.Dispatch)
@@ -405,9 +405,7 @@ def test_the_same_refusal_twice_sets_one_timer_and_one_retry_follows() -> None:
         (9, EXCLUSION_SECONDS, ()),
     ],
 )
-def test_launches_that_failed_are_asked_again_the_last_one_last(
-    retries: int, waited: float, exclude: tuple[str, ...]
-) -> None:
+def test_exclusions_expire(retries: int, waited: float, exclude: tuple[str, ...]) -> None:
     state = replace(WAITING, excluded=("a-1", "b-1"), retries=retries, searching_since=20.0)
     moved, effects = step(state, ev.TimerFired("retry", E2), 20.0 + waited)
     assert effects == (ev.Dispatch(E2, 5, exclude, recovering=True),)
@@ -419,12 +417,12 @@ def test_a_retry_of_an_earlier_attempt_does_nothing() -> None:
 
 
 @pytest.mark.parametrize("state", [CANCELLING, COMPLETED, CANCELLED, FAILED, TAKEN, WAITING, DECODING], ids=str)
-def test_a_worker_that_nobody_waits_for_is_told_to_stop(state: Request) -> None:
+def test_unwanted_attempt_is_aborted(state: Request) -> None:
     epoch = Epoch(1, 9)
     assert step(state, ev.WorkerChosen(epoch, "b-1", 5), 1.0) == (state, (ev.AbortAttempt(epoch, "b-1"),))
 
 
-def test_hearing_twice_of_the_live_worker_does_not_stop_it() -> None:
+def test_duplicate_worker_chosen_is_ignored() -> None:
     assert step(PREFILLING, ev.WorkerChosen(E1, "a-1", 0), 1.0) == (PREFILLING, ())
 
 
@@ -449,7 +447,7 @@ def test_a_cancel_beats_a_migration_in_flight() -> None:
     assert step(moved, ev.TokensArrived(E2, "b-1", 5, 1), 1.0)[1] == (ev.Drop("of_epoch", 1),)
 
 
-def test_a_second_cancel_says_nothing_new() -> None:
+def test_second_cancel_is_ignored() -> None:
     assert step(CANCELLING, ev.CancelRequested("operator"), 1.0) == (CANCELLING, ())
 
 
@@ -465,7 +463,7 @@ def test_a_cancelled_request_ends_cancelled_whatever_comes_first(event: ev.Reque
 
 
 @pytest.mark.parametrize("event", [ev.AbortSettled(E1), ev.TimerFired("abort", E1)], ids=lambda e: type(e).__name__)
-def test_news_of_an_earlier_abort_do_not_end_a_cancel(event: ev.RequestEvent) -> None:
+def test_stale_abort_events_are_ignored(event: ev.RequestEvent) -> None:
     assert step(CANCELLING, event, 1.0) == (CANCELLING, ())
 
 
@@ -475,14 +473,14 @@ def test_a_cancel_before_the_start_is_not_undone_by_the_start() -> None:
 
 
 # readers
-def test_a_stream_without_grace_is_cancelled_when_its_last_reader_leaves() -> None:
+def test_disconnect_without_grace_cancels() -> None:
     state = replace(DECODING, grace=0.0, readers=2)
     state = after(state, ev.ReaderLeft())
     assert state.phase is Phase.DECODING
     assert after(state, ev.ReaderLeft()).phase is Phase.CANCELLING
 
 
-def test_a_detached_stream_goes_on_and_is_cancelled_when_the_grace_is_over() -> None:
+def test_detached_stream_is_cancelled_after_grace() -> None:
     detached, effects = step(DECODING, ev.ReaderLeft(), 10.0)
     assert detached.detached and detached.phase is Phase.DECODING
     assert effects == (ev.SetTimer("grace", E1, 15.0), ev.Record())
@@ -497,14 +495,14 @@ def test_the_grace_survives_a_migration() -> None:
     assert after(moved, ev.TimerFired("grace", E1), now=25.0).phase is Phase.CANCELLING
 
 
-def test_a_client_that_comes_back_within_the_grace_keeps_its_stream() -> None:
+def test_reconnect_within_grace_keeps_stream() -> None:
     detached = after(DECODING, ev.ReaderLeft(), now=10.0)
     joined, effects = step(detached, ev.ReaderJoined(), 12.0)
     assert not joined.detached and effects == (ev.Record(),)
     assert step(joined, ev.TimerFired("grace", E1), 25.0) == (joined, ())
 
 
-def test_the_timer_of_an_earlier_detach_does_not_shorten_the_grace_of_a_later_one() -> None:
+def test_stale_grace_timer_is_rescheduled() -> None:
     first = after(DECODING, ev.ReaderLeft(), now=10.0)
     second = after(after(first, ev.ReaderJoined(), now=20.0), ev.ReaderLeft(), now=24.0)
     state, effects = step(second, ev.TimerFired("grace", E1), 25.0)
@@ -513,7 +511,7 @@ def test_the_timer_of_an_earlier_detach_does_not_shorten_the_grace_of_a_later_on
     assert after(state, ev.TimerFired("grace", E1), now=39.0).phase is Phase.CANCELLING
 
 
-def test_leaving_twice_neither_counts_below_zero_nor_prolongs_the_grace() -> None:
+def test_duplicate_reader_left_is_ignored() -> None:
     detached = after(DECODING, ev.ReaderLeft(), now=10.0)
     assert step(detached, ev.ReaderLeft(), 20.0) == (detached, ())
 
@@ -546,7 +544,7 @@ def test_nothing_outlives_the_deadline(state: Request) -> None:
     assert (ev.AbortAttempt(state.epoch, state.launch, state.prefill) in effects) == bool(state.launch)
 
 
-def test_a_planned_move_spends_no_migration_and_avoids_the_old_worker_once() -> None:
+def test_planned_move_spends_no_migration() -> None:
     moving, effects = step(replace(DECODING, migration_limit=0), ev.MigrateRequested("amy", "b"), 1.0)
     assert (moving.phase, moving.epoch, moving.migrations, moving.excluded) == (Phase.MIGRATING, E2, 0, ())
     assert effects[:2] == (
@@ -558,46 +556,46 @@ def test_a_planned_move_spends_no_migration_and_avoids_the_old_worker_once() -> 
     assert again == (ev.Dispatch(E2, 5, (), recovering=True),), "the old worker is as good as any other then"
 
 
-def test_a_stream_that_cannot_be_continued_stays_where_it_is() -> None:
-    bound = replace(DECODING, replayable=False)
-    assert step(bound, ev.MigrateRequested("amy"), 1.0) == (bound, ())
-    unsaid = replace(PREFILLING, replayable=False)
-    assert after(unsaid, ev.MigrateRequested("amy")).phase is Phase.MIGRATING, "nothing was said yet"
+def test_unreplayable_stream_refuses_planned_move() -> None:
+    unreplayable = replace(DECODING, replayable=False)
+    assert step(unreplayable, ev.MigrateRequested("amy"), 1.0) == (unreplayable, ())
+    without_output = replace(PREFILLING, replayable=False)
+    assert after(without_output, ev.MigrateRequested("amy")).phase is Phase.MIGRATING, "nothing was said yet"
 
 
-def test_the_old_workers_frames_are_dropped_after_a_planned_move_and_a_cancel_beats_it() -> None:
+def test_planned_move_drops_old_frames_and_yields_to_cancel() -> None:
     moving = after(DECODING, ev.MigrateRequested("amy"))
     same, effects = step(moving, ev.TokensArrived(E1, "a-1", 5, 2), 1.0)
     assert same.committed == 5 and [type(e) for e in effects] == [ev.Drop]
     assert after(moving, ev.CancelRequested("client")).phase is Phase.CANCELLING
 
 
-def test_a_stream_from_another_gateway_goes_on_from_its_tokens_and_waits_for_a_worker() -> None:
+def test_takeover_resumes_at_committed_token() -> None:
     epoch = Epoch(2, 1)
-    came = replace(NEW, epoch=Epoch(2, 0), committed=40, readers=0)
-    state, effects = step(came, ev.TakenOver(), 1.0)
+    taken_over = replace(NEW, epoch=Epoch(2, 0), committed=40, readers=0)
+    state, effects = step(taken_over, ev.TakenOver(), 1.0)
     assert ev.Dispatch(epoch, 40, (), recovering=True) in effects
     waiting = after(state, ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "none"), now=2.0)
     assert waiting.phase is Phase.MIGRATING and waiting.waiting
-    going = after(state, ev.WorkerChosen(epoch, "b-1", 40), ev.TokensArrived(epoch, "b-1", 40, 2))
-    assert (going.phase, going.committed, going.migrations) == (Phase.DECODING, 42, 0)
-    assert step(going, ev.TakenOver(), 3.0) == (going, ())
+    decoding = after(state, ev.WorkerChosen(epoch, "b-1", 40), ev.TokensArrived(epoch, "b-1", 40, 2))
+    assert (decoding.phase, decoding.committed, decoding.migrations) == (Phase.DECODING, 42, 0)
+    assert step(decoding, ev.TakenOver(), 3.0) == (decoding, ())
 
 
 def test_unseen_output_is_discarded_only_where_it_cannot_be_continued() -> None:
     lost = ev.LaunchLost("a-1", Break.FAULT, "x")
     unseen = replace(DECODING, restartable=True)
     assert step(unseen, lost, 1.0)[1][0] == ev.Dispatch(E2, 5, ("a-1",), recovering=True)
-    bound = replace(unseen, replayable=False)
-    again, effects = step(bound, lost, 1.0)
+    unreplayable = replace(unseen, replayable=False)
+    again, effects = step(unreplayable, lost, 1.0)
     assert effects[:2] == (ev.Rewind(), ev.Dispatch(E2, 0, ("a-1",), recovering=True))
     assert (again.committed, again.migrations) == (0, 1)
-    assert step(after(bound, ev.OutputSeen()), lost, 1.0)[1][1].error is ErrorType.NOT_RECOVERABLE
-    failed, effects = step(replace(bound, migration_limit=0), lost, 1.0)
+    assert step(after(unreplayable, ev.OutputSeen()), lost, 1.0)[1][1].error is ErrorType.NOT_RECOVERABLE
+    failed, effects = step(replace(unreplayable, migration_limit=0), lost, 1.0)
     assert (failed.phase, failed.committed) == (Phase.FAILED, 5) and ev.Rewind() not in effects
 
 
 def test_a_restart_is_not_taken_for_a_lack_of_progress() -> None:
-    bound = replace(DECODING, replayable=False, restartable=True, no_progress=60.0, checked=3)
-    again = after(bound, ev.LaunchLost("a-1", Break.FAULT, "x"), ev.TimerFired("deadline", E1))
+    unreplayable = replace(DECODING, replayable=False, restartable=True, no_progress=60.0, checked=3)
+    again = after(unreplayable, ev.LaunchLost("a-1", Break.FAULT, "x"), ev.TimerFired("deadline", E1))
     assert again.phase is Phase.MIGRATING and after(again, ev.TimerFired("deadline", E1)).phase is Phase.FAILED

@@ -13,20 +13,20 @@ SID = "r" + "a" * 26
 WORK = EngineWork(SID, "gw1", 1, "DECODING", engine_rid(SID, Epoch(1, 2), 77), "a-23456723")
 
 
-def said(
-    left: EngineWork = WORK,
+def decide(
+    abandoned: EngineWork = WORK,
     recorded: EngineWork | None = WORK,
     now: float = 200.0,
     back: bool = False,
     answers: bool = False,
 ) -> OrphanAction:
-    return judge(left, recorded, since=0.0, now=now, window=120.0, back=back, answers=answers)
+    return judge(abandoned, recorded, since=0.0, now=now, window=120.0, back=back, answers=answers)
 
 
-def test_what_nobody_took_over_is_ended_after_the_whole_time_for_it() -> None:
-    assert said(now=119.9) is OrphanAction.WAIT
-    assert said(now=120.0) is OrphanAction.ABORT
-    assert said(recorded=None) is OrphanAction.ABORT, "the record faded: with it the chance of a takeover"
+def test_orphan_is_aborted_after_takeover_window() -> None:
+    assert decide(now=119.9) is OrphanAction.WAIT
+    assert decide(now=120.0) is OrphanAction.ABORT
+    assert decide(recorded=None) is OrphanAction.ABORT, "the record faded: with it the chance of a takeover"
 
 
 @pytest.mark.parametrize(
@@ -38,19 +38,19 @@ def test_what_nobody_took_over_is_ended_after_the_whole_time_for_it() -> None:
         replace(WORK, state="COMPLETED"),
     ],
 )
-def test_what_somebody_wrote_since_is_left_alone(recorded: EngineWork) -> None:
-    assert said(recorded=recorded) is OrphanAction.LEAVE
+def test_changed_record_is_left_alone(recorded: EngineWork) -> None:
+    assert decide(recorded=recorded) is OrphanAction.LEAVE
 
 
-def test_a_gateway_that_is_there_after_all_keeps_its_work() -> None:
-    assert said(back=True) is OrphanAction.LEAVE
-    assert said(answers=True) is OrphanAction.WAIT
+def test_live_gateway_keeps_its_requests() -> None:
+    assert decide(back=True) is OrphanAction.LEAVE
+    assert decide(answers=True) is OrphanAction.WAIT
 
 
 @pytest.mark.parametrize(
     "rid", ["", "r", SID, SID + "-", SID + "-00010002", "canary-00", "r" + "b" * 26 + WORK.rid[27:]]
 )
-def test_a_name_that_is_not_the_streams_own_in_full_is_never_ended(rid: str) -> None:
+def test_partial_or_foreign_rid_is_never_aborted(rid: str) -> None:
     work = replace(WORK, rid=rid)
-    assert not exact(work) and said(left=work, recorded=work) is OrphanAction.LEAVE
+    assert not exact(work) and decide(abandoned=work, recorded=work) is OrphanAction.LEAVE
     assert exact(WORK)

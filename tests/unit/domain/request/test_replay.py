@@ -20,7 +20,7 @@ def plan(sampling: Sampling, *committed: int, prompt: int = 10, context: int = 1
     return plan_replay(sampling, prompt_tokens=prompt, committed=committed, eos_ids=EOS, context_length=context)
 
 
-def test_limits_are_counted_from_the_start_of_the_stream_not_of_the_attempt() -> None:
+def test_limits_subtract_committed_tokens() -> None:
     assert plan(replace(GREEDY, min_new=10), 5, 6, 7) == Continue(97, 7, ())
 
 
@@ -31,8 +31,8 @@ def test_before_the_first_token_nothing_is_adjusted() -> None:
 
 @pytest.mark.parametrize(("k", "left"), [(1, 0), (4, 0), (2, 0)])
 def test_min_new_never_falls_below_zero(k: int, left: int) -> None:
-    found = plan(replace(GREEDY, min_new=1), *range(5, 5 + k))
-    assert isinstance(found, Continue) and found.min_new == left
+    replay = plan(replace(GREEDY, min_new=1), *range(5, 5 + k))
+    assert isinstance(replay, Continue) and replay.min_new == left
 
 
 @pytest.mark.parametrize(
@@ -62,9 +62,7 @@ def test_a_stream_that_is_complete_needs_no_worker(
     ],
     ids=["eos ignored", "the engine ignores stop ids too", "below min_new", "stop id not last"],
 )
-def test_a_stop_id_that_did_not_stop_the_engine_does_not_stop_the_replay(
-    sampling: Sampling, committed: tuple[int, ...]
-) -> None:
+def test_inactive_stop_id_does_not_finish(sampling: Sampling, committed: tuple[int, ...]) -> None:
     assert isinstance(plan(sampling, *committed), Continue)
 
 
@@ -72,23 +70,23 @@ def test_a_stop_id_that_did_not_stop_the_engine_does_not_stop_the_replay(
     ("room", "finishes"), [(CONTEXT_RESERVE + 1, False), (CONTEXT_RESERVE, True), (0, True), (-3, True)]
 )
 def test_a_prefix_that_the_engine_would_not_admit_ends_as_length(room: int, finishes: bool) -> None:
-    found = plan(GREEDY, 5, 6, prompt=10, context=12 + room)
-    assert (found == FinishHere("length")) is finishes
+    replay = plan(GREEDY, 5, 6, prompt=10, context=12 + room)
+    assert (replay == FinishHere("length")) is finishes
 
 
 def test_an_unknown_context_length_cuts_nothing_short() -> None:
     assert plan(GREEDY, 5, 6, context=0) == Continue(98, 0, ())
 
 
-def test_a_frequency_penalty_is_carried_over_as_a_bias_for_each_time_a_token_came() -> None:
-    found = plan(replace(GREEDY, frequency_penalty=0.5, logit_bias=((5, 1.0), (9, 3.0))), 5, 6, 5)
-    assert isinstance(found, Continue)
-    assert dict(found.logit_bias) == {5: 0.0, 6: -0.5, 9: 3.0}
+def test_frequency_penalty_becomes_bias() -> None:
+    replay = plan(replace(GREEDY, frequency_penalty=0.5, logit_bias=((5, 1.0), (9, 3.0))), 5, 6, 5)
+    assert isinstance(replay, Continue)
+    assert dict(replay.logit_bias) == {5: 0.0, 6: -0.5, 9: 3.0}
 
 
 def test_without_a_penalty_the_bias_travels_unchanged() -> None:
-    found = plan(replace(GREEDY, logit_bias=((5, 1.0),)), 5, 5)
-    assert isinstance(found, Continue) and found.logit_bias == ((5, 1.0),)
+    replay = plan(replace(GREEDY, logit_bias=((5, 1.0),)), 5, 5)
+    assert isinstance(replay, Continue) and replay.logit_bias == ((5, 1.0),)
 
 
 @settings(max_examples=150)
@@ -114,9 +112,9 @@ def test_two_moves_ask_for_the_same_as_one(
         assert once == twice
         return
     assert (once.max_new, once.min_new) == (twice.max_new, twice.min_new)
-    one = dict(once.logit_bias)
-    two = dict(twice.logit_bias)
-    assert one.keys() == two.keys() and all(math.isclose(one[t], two[t]) for t in one)
+    bias_once = dict(once.logit_bias)
+    bias_twice = dict(twice.logit_bias)
+    assert bias_once.keys() == bias_twice.keys() and all(math.isclose(bias_once[t], bias_twice[t]) for t in bias_once)
 
 
 @pytest.mark.parametrize(
@@ -136,24 +134,22 @@ def test_two_moves_ask_for_the_same_as_one(
         (replace(GREEDY, extras=frozenset({"top_p"})), True, Contract.EXACT, ""),
     ],
 )
-def test_the_promise_is_made_at_admission_with_its_reason(
-    sampling: Sampling, deterministic: bool, contract: Contract, reason: str
-) -> None:
+def test_contract_and_reason(sampling: Sampling, deterministic: bool, contract: Contract, reason: str) -> None:
     assert replayability(sampling, deterministic=deterministic) == (contract, reason)
 
 
-def test_an_adapter_that_groups_were_started_with_is_no_hindrance_but_what_stands_beside_it_is() -> None:
-    asked = replace(GREEDY, extras=frozenset({"lora_path"}))
-    assert replayability(asked, deterministic=True, adapter=True) == (Contract.EXACT, "")
-    asked = replace(GREEDY, extras=frozenset({"lora_path", "regex"}))
-    assert replayability(asked, deterministic=True, adapter=True) == (Contract.NONE, "grammar")
+def test_known_adapter_is_replayable() -> None:
+    sampling = replace(GREEDY, extras=frozenset({"lora_path"}))
+    assert replayability(sampling, deterministic=True, adapter=True) == (Contract.EXACT, "")
+    sampling = replace(GREEDY, extras=frozenset({"lora_path", "regex"}))
+    assert replayability(sampling, deterministic=True, adapter=True) == (Contract.NONE, "grammar")
 
 
-def test_a_request_that_is_only_about_its_prompt_is_asked_for_no_token() -> None:
+def test_zero_token_request_is_dispatched() -> None:
     assert plan(replace(GREEDY, max_new=0)) == Continue(0, 0, ())
 
 
-EVERY = frozenset({"grammar", "penalties", "stop_regex", "thinking_budget", "seed"})
+ALL_CAPABILITIES = frozenset({"grammar", "penalties", "stop_regex", "thinking_budget", "seed"})
 
 
 @pytest.mark.parametrize(
@@ -167,10 +163,10 @@ EVERY = frozenset({"grammar", "penalties", "stop_regex", "thinking_budget", "see
         ({"extras": frozenset({"regex"}), "frequency_penalty": 0.1}, "penalties", "frequency-penalty"),
     ],
 )
-def test_state_is_promised_only_with_its_capability_and_is_never_imitated_by_a_bias(changes, capability, reason):
+def test_stateful_feature_needs_capability(changes, capability, reason):
     sampling = replace(GREEDY, **changes)
-    others = EVERY - {capability}
-    assert replayability(sampling, deterministic=True, capabilities=EVERY) == (Contract.EXACT, "")
+    others = ALL_CAPABILITIES - {capability}
+    assert replayability(sampling, deterministic=True, capabilities=ALL_CAPABILITIES) == (Contract.EXACT, "")
     assert replayability(sampling, deterministic=True, capabilities=others) == (Contract.NONE, reason)
     unseen = replayability(sampling, deterministic=True, capabilities=others, unseen=True)
     assert unseen == (Contract.RESTART_ONLY, reason)

@@ -54,7 +54,7 @@ def test_an_unfit_worker_is_left_at_once():
     assert first_action(LONG, unfit=True) == (Action.MOVE, 2)
 
 
-def test_a_stream_waits_for_a_prefill_only_if_its_own_replay_would_take_longer():
+def test_long_context_waits_for_shorter_prefill():
     assert first_action(RUNNING, step=8.0) == (Action.MOVE, 2)
     assert first_action(replace(RUNNING, prefill=30.0), step=8.0) == (Action.MOVE, 8)
     assert first_action(replace(RUNNING, prefill=30.0)) == (Action.MOVE, 2)

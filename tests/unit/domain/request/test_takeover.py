@@ -8,7 +8,7 @@ from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, join_segm
 
 
 @pytest.mark.parametrize(
-    ("heard", "leased", "verdict"),
+    ("probe", "leased", "verdict"),
     [
         (OwnerProbe.OWNER, True, TakeoverAction.RELAY),
         (OwnerProbe.OWNER, False, TakeoverAction.RELAY),  # cut from the store only
@@ -19,12 +19,12 @@ from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, join_segm
         (OwnerProbe.WITHOUT, True, TakeoverAction.TAKE),
     ],
 )
-def test_only_who_is_gone_loses_a_stream(heard: OwnerProbe, leased: bool, verdict: TakeoverAction) -> None:
-    assert judge(heard, leased=leased) is verdict
+def test_takeover_needs_owner_gone(probe: OwnerProbe, leased: bool, verdict: TakeoverAction) -> None:
+    assert judge(probe, leased=leased) is verdict
 
 
 @given(st.lists(st.integers(0, 9), max_size=30), st.lists(st.integers(1, 7), max_size=8), st.integers(1, 4))
-def test_segments_make_the_tokens_again_whatever_older_terms_left(ids: list[int], sizes: list[int], term: int) -> None:
+def test_segments_of_other_terms_are_ignored(ids: list[int], sizes: list[int], term: int) -> None:
     segments = []
     at = 0
     for size in [*sizes, 99]:
@@ -35,6 +35,6 @@ def test_segments_make_the_tokens_again_whatever_older_terms_left(ids: list[int]
     assert join_segments([*late, *reversed(segments), *stale], term) == ids
 
 
-def test_a_gap_ends_what_is_believed() -> None:
+def test_segments_after_gap_are_dropped() -> None:
     assert join_segments([(1, 0, [1, 2]), (1, 3, [4])], 1) == [1, 2]
     assert join_segments([], 1) == []

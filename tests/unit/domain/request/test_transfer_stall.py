@@ -17,7 +17,7 @@ def test_on_an_idle_prefill_worker_the_time_counts_at_once():
     assert overdue_at([(0, 0)] * 20) == 7
 
 
-def test_a_busy_one_must_first_compute_what_was_ahead():
+def test_busy_prefill_worker_delays_timeout():
     busy = [(1000 * second, 1) for second in range(1, 100)]
     assert overdue_at(busy, queued=30_000) == 37
     assert overdue_at([(0, 1)] * 100) is None, "one long step"

@@ -29,7 +29,7 @@ def prompt(popularity=1, **states):
     return SimpleNamespace(
         tokens=2100,
         stream_seconds=10.0,
-        states=lambda found: [states.get(e.group, CacheState()) for e in found],
+        states=lambda endpoints: [states.get(e.group, CacheState()) for e in endpoints],
         popularity=lambda tokens: popularity,
     )
 
@@ -49,14 +49,14 @@ def prompt(popularity=1, **states):
         pytest.param(prompt(a=CacheState(retention=60)), {}, B, id="a new prompt goes where it evicts nothing"),
     ],
 )
-def test_the_choice(known, load, chosen):
+def test_cache_aware_choice(known, load, chosen):
     assert cache_aware(known, [A, B], load) is chosen
 
 
 def test_of_a_pair_the_prefill_worker_is_chosen_by_its_cache():
     workers = [replace(A, role=Role.PREFILL), replace(B, role=Role.PREFILL), replace(C, role=Role.DECODE)]
-    found = route(workers, Requirements("m"), {"b": 2}, policy=partial(cache_aware, prompt(b=CacheState(2000))))
-    assert (found.prefill.group, found.speaker.group) == ("b", "c")
+    pair = route(workers, Requirements("m"), {"b": 2}, policy=partial(cache_aware, prompt(b=CacheState(2000))))
+    assert (pair.prefill.group, pair.speaker.group) == ("b", "c")
 
 
 def test_a_full_group_is_passed_over_whatever_it_has_cached():
@@ -73,8 +73,8 @@ def test_sessions_spread_by_slots_and_only_those_of_a_lost_group_move():
 
 def test_another_process_computes_the_same_hashes():
     code = f"from infctl.domain.routing.prefix import *; print(block_hashes(range({10 * BLOCK})), namespace('x'))"
-    done = subprocess.run([sys.executable, "-c", code], env={"PYTHONHASHSEED": "7"}, capture_output=True, text=True)
-    assert done.stdout == f"{BLOCKS} {namespace('x')}\n"
+    process = subprocess.run([sys.executable, "-c", code], env={"PYTHONHASHSEED": "7"}, capture_output=True, text=True)
+    assert process.stdout == f"{BLOCKS} {namespace('x')}\n"
 
 
 def test_a_prefix_matches_only_from_its_start_and_in_its_namespace():

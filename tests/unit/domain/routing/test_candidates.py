@@ -36,7 +36,7 @@ workers = st.lists(
     max_size=6,
     unique_by=lambda e: e.group,
 )  # fmt: skip
-wishes = st.builds(
+requirements = st.builds(
     Requirements,
     model=st.sampled_from(["m", "m", "m", "other"]),
     revision=st.sampled_from(["", "rev", "newer"]),
@@ -52,39 +52,45 @@ counts = st.dictionaries(st.sampled_from(LAUNCHES), st.integers(0, 9))
 
 
 @settings(max_examples=150)
-@given(workers, st.lists(st.tuples(wishes, counts, counts, st.sampled_from(["", "g1"]), st.booleans(), st.booleans()),
-                         min_size=1, max_size=4))  # fmt: skip
-def test_one_after_the_other_is_routed_as_if_it_were_the_only_one(
+@given(
+    workers,
+    st.lists(
+        st.tuples(requirements, counts, counts, st.sampled_from(["", "g1"]), st.booleans(), st.booleans()),
+        min_size=1,
+        max_size=4,
+    ),
+)
+def test_cached_routing_equals_uncached(
     endpoints: list[Endpoint],
-    asked: list[tuple[Requirements, dict[str, int], dict[str, int], str, bool, bool]],
+    requests: list[tuple[Requirements, dict[str, int], dict[str, int], str, bool, bool]],
 ) -> None:
-    known = Candidates(endpoints)
-    for wanted, load, soon, pin, new, urgent in asked:
-        how = {
+    candidates = Candidates(endpoints)
+    for wanted, load, soon, pin, new, urgent in requests:
+        options = {
             "pin": pin,
             "ignore_caps": urgent,
             "last_resort": new,
             "is_busy": lambda e, load=load: load.get(e.launch, 0) >= e.queue,
             "soon": soon,
         }
-        assert known.route(wanted, load, **how) == route(endpoints, wanted, load, **how)  # type: ignore[arg-type]
+        assert candidates.route(wanted, load, **options) == route(endpoints, wanted, load, **options)  # type: ignore[arg-type]
         plain = Requirements(wanted.model, adapter=wanted.adapter)
-        assert known.serving(wanted.model, wanted.adapter, pin) == serving(endpoints, plain, pin)
-        assert known.undivided(wanted.model).endpoints == undivided(endpoints, wanted.model)
+        assert candidates.serving(wanted.model, wanted.adapter, pin) == serving(endpoints, plain, pin)
+        assert candidates.undivided(wanted.model).endpoints == undivided(endpoints, wanted.model)
 
 
-def test_a_model_is_deterministic_where_somebody_serves_it_and_all_of_them_are() -> None:
+def test_deterministic_needs_all_endpoints() -> None:
     exact = replace(A, group="b", launch="b-1", deterministic=True)
     assert Candidates([exact]).deterministic("m")
     assert not Candidates([A, exact]).deterministic("m")
     assert not Candidates([exact]).deterministic("other")
 
 
-def test_what_clients_name_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caches_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(roster, "MAX_CACHE_ENTRIES", 8)
-    known = Candidates([A])
+    candidates = Candidates([A])
     for number in range(50):
-        known.serving("m", f"adapter-{number}", f"group-{number}")
-        known.route(Requirements("m", adapter=f"adapter-{number}"), {})
-        known.deterministic(f"model-{number}")
-    assert max(map(len, (known._serving, known._eligible, known._deterministic))) <= 8
+        candidates.serving("m", f"adapter-{number}", f"group-{number}")
+        candidates.route(Requirements("m", adapter=f"adapter-{number}"), {})
+        candidates.deterministic(f"model-{number}")
+    assert max(map(len, (candidates._serving, candidates._eligible, candidates._deterministic))) <= 8

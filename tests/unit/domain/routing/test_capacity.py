@@ -19,38 +19,40 @@ from tests.unit.view.dashboard.test_board import put, stream, world
 K = Keys()
 
 
-def cargo(stream: str, tokens: int, *able: str) -> LostStream:
+def lost_stream(stream: str, tokens: int, *able: str) -> LostStream:
     return LostStream(stream, tokens, frozenset(able))
 
 
-def test_the_slowest_group_says_how_long_it_takes() -> None:
-    found = absorb(
-        [cargo("1", 1000, "a"), cargo("2", 3000, "b")], [Survivor("a", 9, rate=100.0), Survivor("b", 9, rate=1000.0)]
+def test_slowest_group_determines_time() -> None:
+    estimate = absorb(
+        [lost_stream("1", 1000, "a"), lost_stream("2", 3000, "b")],
+        [Survivor("a", 9, rate=100.0), Survivor("b", 9, rate=1000.0)],
     )
-    assert (found.seconds, found.streams, found.tokens) == (10.0, 2, 4000)
+    assert (estimate.seconds, estimate.streams, estimate.tokens) == (10.0, 2, 4000)
 
 
-def test_who_has_no_choice_goes_first() -> None:
-    found = absorb(
-        [cargo("1", 10, "a", "b"), cargo("2", 10, "a")], [Survivor("a", 1, rate=9.0), Survivor("b", 1, rate=1.0)]
+def test_constrained_streams_go_first() -> None:
+    estimate = absorb(
+        [lost_stream("1", 10, "a", "b"), lost_stream("2", 10, "a")],
+        [Survivor("a", 1, rate=9.0), Survivor("b", 1, rate=1.0)],
     )
-    assert (found.left, found.streams) == ({}, 2)
+    assert (estimate.left, estimate.streams) == ({}, 2)
 
 
-def test_each_stream_that_stays_behind_has_its_reason() -> None:
-    found = absorb(
+def test_unplaced_streams_have_reasons() -> None:
+    estimate = absorb(
         [
-            cargo("1", 50, "a"),
-            cargo("2", 60, "a"),
-            cargo("3", 10, "a"),
-            cargo("4", 1),
+            lost_stream("1", 50, "a"),
+            lost_stream("2", 60, "a"),
+            lost_stream("3", 10, "a"),
+            lost_stream("4", 1),
             LostStream("5", 1, bound="grammar"),
         ],
         [Survivor("a", places=1, room=55)],
     )
-    assert found.bound == {"grammar": 1}
-    assert sum(found.left.values()) == 3
-    assert (found.streams, found.seconds) == (1, None)
+    assert estimate.bound == {"grammar": 1}
+    assert sum(estimate.left.values()) == 3
+    assert (estimate.streams, estimate.seconds) == (1, None)
 
 
 @given(
@@ -59,68 +61,68 @@ def test_each_stream_that_stays_behind_has_its_reason() -> None:
         st.tuples(st.integers(0, 5), st.integers(0, 900), st.sampled_from([None, 10.0, 99.0])), min_size=3, max_size=3
     ),
 )
-def test_nobody_gets_more_than_he_has_room_for_and_nobody_is_forgotten(
+def test_shares_respect_capacity_and_add_up(
     streams: list[tuple[int, frozenset[str]]], groups: list[tuple[int, int, float | None]]
 ) -> None:
     survivors = [Survivor(name, places, room, rate) for name, (places, room, rate) in zip("abc", groups, strict=True)]
-    found = absorb([LostStream(str(n), tokens, able) for n, (tokens, able) in enumerate(streams)], survivors)
-    assert found.streams + sum(found.left.values()) == len(streams)
-    known = {one.group: one for one in survivors}
-    for share in found.shares:
-        assert share.streams <= known[share.group].places
-        assert share.tokens <= (known[share.group].room or 0)
+    estimate = absorb([LostStream(str(n), tokens, able) for n, (tokens, able) in enumerate(streams)], survivors)
+    assert estimate.streams + sum(estimate.left.values()) == len(streams)
+    by_group = {survivor.group: survivor for survivor in survivors}
+    for share in estimate.shares:
+        assert share.streams <= by_group[share.group].places
+        assert share.tokens <= (by_group[share.group].room or 0)
 
 
-def serving(s: Snapshot, rate: float = 1000.0) -> None:
+def serving(snapshot: Snapshot, rate: float = 1000.0) -> None:
     """Three streams on `a`, whose engine prefills so many tokens a second."""
     load = LaunchLoad(streams=3, tokens=3000, prefill_tokens_per_s=rate, kv_tokens=100_000)
-    put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", launches={"a-1": load}))
+    put(snapshot, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", launches={"a-1": load}))
     for n, contract in enumerate(("continuable", "restart-only", "none")):
         record = stream(f"r{n}", 10, contract=contract, contract_reason="grammar", model="m", revision="r",
                         tokenizer_digest="d", prompt_tokens=500)  # fmt: skip
-        put(s, K.stream(f"r{n}"), record)
+        put(snapshot, K.stream(f"r{n}"), record)
 
 
-def test_the_loss_of_a_group_is_told_with_its_numbers() -> None:
-    s = world()
-    serving(s)
-    (found,) = plan(s, [Loss("group/a", frozenset({"a"}))], within=10.0)
-    status = found["status"]
+def test_group_loss_report() -> None:
+    snapshot = world()
+    serving(snapshot)
+    (report,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))], within=10.0)
+    status = report["status"]
     assert (status["survives"], status["streams"], status["moving"]) == (True, 3, 2)
     assert (status["tokens"], status["seconds"]) == (3000, 3.0)  # two prompts, and a thousand tokens each
     assert sum(status["bound"].values()) == 1
-    (late,) = plan(s, [Loss("group/a", frozenset({"a"}))], within=1.0)
+    (late,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))], within=1.0)
     assert (late["status"]["survives"], late["status"]["why"]) == (
         False, "recomputation would take 3.0 s; the limit is 1 s",
     )  # fmt: skip
 
 
-def test_the_loss_of_everything_is_the_worst_and_stands_first() -> None:
-    s = world()
-    serving(s)
-    found = worst_first(plan(s, each_loss(s)))
-    assert [one["metadata"]["name"] for one in found] == ["node/n", "group/a", "group/b"]
-    assert found[0]["status"]["why"] == "no other group serves m"
+def test_worst_loss_is_listed_first() -> None:
+    snapshot = world()
+    serving(snapshot)
+    reports = worst_first(plan(snapshot, each_loss(snapshot)))
+    assert [report["metadata"]["name"] for report in reports] == ["node/n", "group/a", "group/b"]
+    assert reports[0]["status"]["why"] == "no other group serves m"
 
 
-def test_a_rate_that_nobody_measured_is_no_answer() -> None:
-    s = world()
-    serving(s, rate=0.0)
-    (found,) = plan(s, [Loss("group/a", frozenset({"a"}))])
-    assert (found["status"]["survives"], found["status"]["seconds"]) == (None, None)
+def test_unknown_rate_gives_no_estimate() -> None:
+    snapshot = world()
+    serving(snapshot, rate=0.0)
+    (report,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))])
+    assert (report["status"]["survives"], report["status"]["seconds"]) == (None, None)
 
 
 def test_nodes_that_share_a_label_are_lost_together() -> None:
-    s = world()
-    put(s, K.node_status("n"), NodeStatus(node="n", labels={"rack": "r7"}))
-    assert [loss.what for loss in each_loss(s, "rack")][-1] == "rack=r7"
-    assert list(each_loss(s, "rack"))[-1].groups == s.endpoints.keys()
+    snapshot = world()
+    put(snapshot, K.node_status("n"), NodeStatus(node="n", labels={"rack": "r7"}))
+    assert [loss.what for loss in each_loss(snapshot, "rack")][-1] == "rack=r7"
+    assert list(each_loss(snapshot, "rack"))[-1].groups == snapshot.endpoints.keys()
     with pytest.raises(NotFound):
-        list(each_loss(s, "row"))
+        list(each_loss(snapshot, "row"))
 
 
 @pytest.mark.parametrize(
-    ("what", "carriers", "expected"),
+    ("what", "usages", "expected"),
     [
         ("nothing serves", [], Headroom()),
         ("there is no other group", [GroupUsage("m", 0, 0, 8)], Headroom(survives=False)),
@@ -131,8 +133,6 @@ def test_nodes_that_share_a_label_are_lost_together() -> None:
         ("another model is no help", [GroupUsage("m", 1, 9, 8), GroupUsage("n", 0, 0, 8)], Headroom(survives=False)),
     ],
 )
-def test_a_gateway_can_tell_whether_there_is_a_group_to_spare(
-    what: str, carriers: list[GroupUsage], expected: Headroom
-) -> None:
-    found = headroom(carriers)
-    assert (found.survives, round(found.seconds, 3)) == (expected.survives, expected.seconds), what
+def test_headroom(what: str, usages: list[GroupUsage], expected: Headroom) -> None:
+    estimate = headroom(usages)
+    assert (estimate.survives, round(estimate.seconds, 3)) == (expected.survives, expected.seconds), what

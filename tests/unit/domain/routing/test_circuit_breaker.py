@@ -27,13 +27,13 @@ def broken(times: int) -> CircuitBreaker:
     return breaker
 
 
-def test_it_rests_after_several_failures_in_a_row_and_not_before() -> None:
+def test_consecutive_failures_open_circuit() -> None:
     assert broken(FAILURES_TO_OPEN - 1).allows(102.0)
-    rests = broken(FAILURES_TO_OPEN)
-    assert not rests.allows(102.0 + FIRST_OPEN_SECONDS / 2) and rests.allows(102.0 + FIRST_OPEN_SECONDS)
+    opened = broken(FAILURES_TO_OPEN)
+    assert not opened.allows(102.0 + FIRST_OPEN_SECONDS / 2) and opened.allows(102.0 + FIRST_OPEN_SECONDS)
 
 
-def test_connections_that_break_together_are_one_failure_and_those_far_apart_are_none_in_a_row() -> None:
+def test_simultaneous_or_distant_failures_count_once() -> None:
     together = CircuitBreaker()
     for n in range(100):
         together = together.failed(5.0 + n * SAME_FAILURE_SECONDS / 200)
@@ -44,24 +44,24 @@ def test_connections_that_break_together_are_one_failure_and_those_far_apart_are
     assert apart.failures == 1 and apart.allows(20 * 60.0)
 
 
-def test_after_the_rest_one_tries_it_and_the_others_wait_for_what_becomes_of_it() -> None:
-    rests = broken(FAILURES_TO_OPEN)
-    trial = rests.sent(110.0)
+def test_one_trial_request_after_open_period() -> None:
+    opened = broken(FAILURES_TO_OPEN)
+    trial = opened.sent(110.0)
     assert not trial.allows(110.1) and trial.allows(110.0 + TRIAL_SECONDS)
     assert trial.spoke().allows(110.2)
     again = trial.failed(110.05)
     assert not again.allows(110.05 + 1.5 * FIRST_OPEN_SECONDS) and again.allows(110.05 + 2 * FIRST_OPEN_SECONDS)
 
 
-def test_rests_grow_up_to_the_longest() -> None:
+def test_open_period_doubles_up_to_maximum() -> None:
     breaker = broken(FAILURES_TO_OPEN)
     now = 200.0
-    rests = []
+    periods = []
     for _ in range(8):
         breaker = breaker.sent(now).failed(now + 1.0)
-        rests.append(breaker.closed_until - now - 1.0)
+        periods.append(breaker.closed_until - now - 1.0)
         now = breaker.closed_until
-    assert rests == sorted(rests) and rests[-1] == MAX_OPEN_SECONDS
+    assert periods == sorted(periods) and periods[-1] == MAX_OPEN_SECONDS
 
 
 @pytest.mark.parametrize(("bad", "groups", "held"), [(1, 1, False), (3, 3, False), (1, 4, False), (2, 4, True)])

@@ -14,12 +14,12 @@ from infctl.domain.routing.pairs import Route, complete, route, serving, undivid
 from infctl.domain.routing.selection import NoRoute, Requirements
 
 
-def worker(group: str, role: Role = Role.UNIFIED, **more: object) -> Endpoint:
-    found = Endpoint(
+def worker(group: str, role: Role = Role.UNIFIED, **changes: object) -> Endpoint:
+    endpoint = Endpoint(
         group=group, pool="p", generation=1, launch=f"{group}-1", url="http://h:1", model="m", revision="r",
         tokenizer_digest="t", context_length=100, vocab_size=9, max_running=4, max_queued=4, role=role,
     )  # fmt: skip
-    return replace(found, **more)  # type: ignore[arg-type]
+    return replace(endpoint, **changes)  # type: ignore[arg-type]
 
 
 P1 = worker("p1", Role.PREFILL)
@@ -34,9 +34,9 @@ def test_each_half_is_the_least_loaded_of_its_kind() -> None:
 
 
 def test_a_unified_worker_needs_no_partner() -> None:
-    alone = worker("a")
-    assert route([alone], WANTED, {}) == Route(alone)
-    assert route([alone, P1], WANTED, {}) == Route(alone), "tokens never come from a prefill worker"
+    unified = worker("a")
+    assert route([unified], WANTED, {}) == Route(unified)
+    assert route([unified, P1], WANTED, {}) == Route(unified), "tokens never come from a prefill worker"
 
 
 @pytest.mark.parametrize(
@@ -55,69 +55,71 @@ def test_a_half_without_a_counterpart_is_no_worker(halves: list[Endpoint]) -> No
     assert complete(halves) == []
 
 
-def test_a_lost_prefill_worker_takes_its_decode_worker_out_where_it_was_the_only_one() -> None:
+def test_decode_worker_needs_remaining_prefill_worker() -> None:
     without = replace(WANTED, exclude_launches=frozenset({"p1-1"}))
     assert isinstance(route([P1, D1], without, {}), NoRoute)
     assert route([P1, P2, D1], without, {}) == Route(D1, P2)
 
 
-def test_a_new_request_needs_room_on_both_halves_and_a_replay_on_none() -> None:
+def test_new_request_needs_room_on_both_halves() -> None:
     full = {"p1-1": 8}
     assert route([P1, D1], WANTED, full) is NoRoute.ALL_FULL
     assert route([P1, D1], WANTED, full, ignore_caps=True) == Route(D1, P1)
-    found = serving([P1, D1], WANTED)
-    assert not isinstance(found, NoRoute)
-    assert free(found, {"p1-1": 6}, Priority.STANDARD, AdmissionLimits()) == 2
-    assert free(found, {"d1-1": 7}, Priority.STANDARD, AdmissionLimits()) == 1
+    endpoints = serving([P1, D1], WANTED)
+    assert not isinstance(endpoints, NoRoute)
+    assert free(endpoints, {"p1-1": 6}, Priority.STANDARD, AdmissionLimits()) == 2
+    assert free(endpoints, {"d1-1": 7}, Priority.STANDARD, AdmissionLimits()) == 1
 
 
-def test_prompts_that_are_still_being_computed_take_no_place_in_a_queue_that_nobody_keeps() -> None:
-    found = serving([P1, D1], WANTED)
-    assert not isinstance(found, NoRoute)
-    assert free(found, {"p1-1": 4, "d1-1": 4}, Priority.STANDARD, AdmissionLimits(), {"d1-1": 4}) == 4
+def test_pair_admits_up_to_capacity() -> None:
+    endpoints = serving([P1, D1], WANTED)
+    assert not isinstance(endpoints, NoRoute)
+    assert free(endpoints, {"p1-1": 4, "d1-1": 4}, Priority.STANDARD, AdmissionLimits(), {"d1-1": 4}) == 4
 
 
-def test_a_unified_worker_takes_what_no_prefill_worker_has_room_for() -> None:
-    alone = worker("u")
+def test_full_prefill_falls_back_to_unified() -> None:
+    unified = worker("u")
     load = {"p1-1": 8, "u-1": 7}
-    assert route([alone, P1, D1], WANTED, load) == Route(alone), "admission counted on its last place"
-    assert route([alone, P1, D1], WANTED, {**load, "u-1": 8}) is NoRoute.ALL_FULL
+    assert route([unified, P1, D1], WANTED, load) == Route(unified), "admission counted on its last place"
+    assert route([unified, P1, D1], WANTED, {**load, "u-1": 8}) is NoRoute.ALL_FULL
     doubted = replace(P1, state=EndpointState.SUSPECT)
-    assert route([alone, doubted, D1], WANTED, {"u-1": 1}, ignore_caps=True) == Route(alone), "a replay need not wait"
+    assert route([unified, doubted, D1], WANTED, {"u-1": 1}, ignore_caps=True) == Route(unified), (
+        "a replay need not wait"
+    )
 
 
-def test_a_pair_of_another_revision_takes_what_one_has_no_room_for() -> None:
+def test_full_pair_falls_back_to_other_revision() -> None:
     newer = replace(P2, revision="new"), replace(D2, revision="new")
     assert route([P1, D1, *newer], WANTED, {"p1-1": 8, "d2-1": 1}) == Route(newer[1], newer[0])
 
 
-def test_what_pairs_cannot_do_goes_to_unified_workers_where_there_are_some() -> None:
-    alone = worker("u")
+def test_undivided_prefers_unified_workers() -> None:
+    unified = worker("u")
     other = worker("o", model="other")
-    assert undivided([P1, D1, alone, other], "m") == [alone, other]
+    assert undivided([P1, D1, unified, other], "m") == [unified, other]
     assert undivided([P1, D1, other], "m") == [P1, D1, other], "who is told why not"
 
 
-def test_a_request_may_be_tied_to_the_group_that_speaks() -> None:
+def test_pin_selects_decode_group() -> None:
     assert route([P1, D1, D2], WANTED, {}, pin="d2") == Route(D2, P1)
     assert isinstance(route([P1, D1], WANTED, {}, pin="p1"), NoRoute)
 
 
-def test_a_busy_prefill_worker_that_is_only_suspect_still_takes_new_requests() -> None:
+def test_suspect_prefill_worker_is_last_resort() -> None:
     doubted = replace(P1, state=EndpointState.SUSPECT)
     assert route([doubted, D1], WANTED, {}, last_resort=True) == Route(D1, doubted)
     assert isinstance(route([doubted, D1], WANTED, {}), NoRoute), "a replay waits for a ready one"
-    found = serving([doubted, D1], WANTED)
-    assert not isinstance(found, NoRoute) and free(found, {}, Priority.STANDARD, AdmissionLimits()) == 8
+    endpoints = serving([doubted, D1], WANTED)
+    assert not isinstance(endpoints, NoRoute) and free(endpoints, {}, Priority.STANDARD, AdmissionLimits()) == 8
 
 
-def test_no_two_attempts_meet_in_the_same_room() -> None:
+def test_bootstrap_rooms_are_unique() -> None:
     rids = {engine_rid("r" + "a" * 26, Epoch(t, a), g) for t in range(1, 9) for a in range(20) for g in range(20)}
     rooms = {room_of(rid) for rid in rids}
     assert len(rooms) == len(rids) and all(0 < room < 1 << 63 for room in rooms)
 
 
-def test_a_half_counts_only_with_its_other_half() -> None:
+def test_pair_counts_as_one_worker() -> None:
     assert strength(["prefill", "prefill", "decode"]) == 1
     assert strength(["prefill", "prefill"]) == 0
     assert strength(["unified", "decode", "prefill", "unified"]) == 3

@@ -9,23 +9,23 @@ from infctl.domain.routing.replay_budget import FLOOR, BestRate, budget, fits, i
 from infctl.domain.routing.selection import Requirements, pick
 
 
-def test_the_largest_group_fits_whole_and_the_operators_word_wins() -> None:
+def test_budget_default_and_override() -> None:
     assert budget(1_000_000, 0) > 1_000_000
     assert budget(10, 0) == FLOOR
     assert budget(1_000_000, 5000) == 5000
 
 
-def test_one_replay_always_fits_and_the_next_only_beside_it() -> None:
+def test_single_replay_always_fits() -> None:
     assert fits(10**9, 0, FLOOR)
     assert fits(100, 900, 1000) and not fits(101, 900, 1000)
 
 
-def test_people_go_first_and_then_who_is_nearest_to_the_end() -> None:
-    comers = [(Priority.BATCH, 1), (Priority.STANDARD, 900), (Priority.INTERACTIVE, 500), (Priority.STANDARD, 2)]
-    assert [c[1] for c in sorted(comers, key=lambda c: urgency(*c))] == [500, 2, 900, 1]
+def test_urgency_orders_by_priority_then_tokens_left() -> None:
+    replays = [(Priority.BATCH, 1), (Priority.STANDARD, 900), (Priority.INTERACTIVE, 500), (Priority.STANDARD, 2)]
+    assert [c[1] for c in sorted(replays, key=lambda c: urgency(*c))] == [500, 2, 900, 1]
 
 
-def test_a_request_is_given_up_only_when_the_fastest_prefill_ever_seen_twice_over_came_too_late() -> None:
+def test_deadline_check_assumes_twice_the_best_rate() -> None:
     assert in_time(10**9, 0.0, 1.0), "nobody knows how fast"
     rate = update_rate(0.0, 8000, 1.0)
     assert update_rate(rate, 100, 10.0) == rate, "a short prompt says nothing"
@@ -33,7 +33,7 @@ def test_a_request_is_given_up_only_when_the_fastest_prefill_ever_seen_twice_ove
     assert in_time(16_000, rate, 1.0) and not in_time(16_001, rate, 1.0)
 
 
-def test_the_host_of_a_lost_worker_comes_last_but_comes() -> None:
+def test_avoided_node_is_last_resort() -> None:
     def on(group: str, node: str) -> Endpoint:
         return Endpoint(group, "p", 1, f"{group}-1", "", "m", "r", "d", 99, 99, 8, 0, node=node)
 
@@ -47,13 +47,13 @@ def test_the_host_of_a_lost_worker_comes_last_but_comes() -> None:
     assert pick([near, far], Requirements("m"), load) == near
 
 
-def test_only_a_run_that_began_with_three_marks_convicts() -> None:
+def test_poison_verdict_needs_three_marks() -> None:
     """With two it may have been the last of its cohort, and somebody who came later ended the engine."""
     assert blame({"s": 2}, ["s", "new"], ["s"]).guilty == ""
     assert blame({"s": 3}, ["s", "new"], ["s"]).guilty == "s"
 
 
-def test_a_trial_is_short_however_long_the_run_was_that_ended_the_engine() -> None:
+def test_poison_trial_length_is_capped() -> None:
     assert proven(28, 20) and not proven(27, 20)
     assert proven(72, 5000) and not proven(71, 5000)
 

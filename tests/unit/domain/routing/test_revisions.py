@@ -10,7 +10,7 @@ TUNED = ("tuned", "sizes", "/tuned")
 
 
 @pytest.mark.parametrize(
-    ("seen", "running", "stored"),
+    ("endpoints", "running", "stored"),
     [
         ([OLD, BASE, TUNED], "base", "base"),
         ([OLD, TUNED], "sizes", "sizes"),
@@ -19,9 +19,9 @@ TUNED = ("tuned", "sizes", "/tuned")
         ([OLD, BASE, ("overwritten", "sizes", "/base")], "sizes", "sizes"),
     ],
 )
-def test_what_a_stream_of_the_old_base_model_may_continue_on(seen, running, stored):
+def test_legacy_revision_resolution(endpoints, running, stored):
     revisions = Revisions()
-    for endpoint in seen:
+    for endpoint in endpoints:
         revisions.learn(*endpoint)
     assert (revisions.resolve("sizes", "/base"), revisions.resolve_stored("sizes")) == (running, stored)
     assert revisions.resolve_stored("base") == "base"

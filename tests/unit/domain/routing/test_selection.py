@@ -17,7 +17,7 @@ C = replace(A, group="c", launch="c-1", url="http://c", max_running=40, max_queu
 WANTED = Requirements("m")
 
 
-def test_the_least_loaded_endpoint_is_picked_and_the_first_by_name_among_equals() -> None:
+def test_least_loaded_wins_then_name() -> None:
     assert pick([B, A], WANTED, {}) is A
     assert pick([A, B], WANTED, {"a-1": 1}) is B
 
@@ -27,7 +27,7 @@ def test_load_is_measured_against_the_capacity() -> None:
     assert pick([A, C], WANTED, {"a-1": 1, "c-1": 20}) is A
 
 
-def test_an_engine_whose_queue_is_full_comes_after_one_with_more_to_do() -> None:
+def test_busy_endpoint_comes_last() -> None:
     assert pick([A, B], WANTED, {"a-1": 4, "b-1": 6}, is_busy=A.__eq__) is B
     assert pick([A], WANTED, {"a-1": 4}, is_busy=A.__eq__) is A, "who was let in finds a place"
 
@@ -49,13 +49,11 @@ def test_an_engine_whose_queue_is_full_comes_after_one_with_more_to_do() -> None
         ([replace(A, max_running=0, max_queued=0)], WANTED, {}, NoRoute.ALL_FULL),
     ],
 )
-def test_nothing_is_picked_for_a_reason_that_can_be_told(
-    endpoints: list[Endpoint], wanted: Requirements, load: dict[str, int], why: NoRoute
-) -> None:
+def test_no_route_reasons(endpoints: list[Endpoint], wanted: Requirements, load: dict[str, int], why: NoRoute) -> None:
     assert pick(endpoints, wanted, load) is why
 
 
-def test_a_suspect_endpoint_is_the_last_resort_of_new_requests_and_an_unfit_one_is_none() -> None:
+def test_suspect_is_last_resort_and_unfit_never() -> None:
     suspect = replace(A, state=EndpointState.SUSPECT)
     assert pick([suspect, B], WANTED, {"b-1": 5}, last_resort=True) is B
     assert pick([suspect, B], WANTED, {"b-1": 8}, last_resort=True) is NoRoute.ALL_FULL
@@ -104,16 +102,16 @@ def test_an_endpoint_that_differs_in_one_thing_cannot_continue(change: dict[str,
     st.dictionaries(st.sampled_from([f"g{n}-1" for n in range(6)]), st.integers(0, 9)),
     st.frozensets(st.sampled_from([f"g{n}-1" for n in range(6)])),
 )
-def test_what_is_picked_is_ready_has_room_is_not_excluded_and_does_not_depend_on_the_order(
+def test_pick_is_eligible_and_order_independent(
     endpoints: list[Endpoint], load: dict[str, int], exclude: frozenset[str]
 ) -> None:
     wanted = Requirements("m", exclude_launches=exclude)
-    found = pick(endpoints, wanted, load)
-    assert pick(list(reversed(endpoints)), wanted, load) == found
-    if isinstance(found, Endpoint):
-        assert found.state is EndpointState.READY
-        assert found.launch not in exclude
-        assert load.get(found.launch, 0) < found.capacity
+    chosen = pick(endpoints, wanted, load)
+    assert pick(list(reversed(endpoints)), wanted, load) == chosen
+    if isinstance(chosen, Endpoint):
+        assert chosen.state is EndpointState.READY
+        assert chosen.launch not in exclude
+        assert load.get(chosen.launch, 0) < chosen.capacity
     else:
         room = [
             e
@@ -123,19 +121,19 @@ def test_what_is_picked_is_ready_has_room_is_not_excluded_and_does_not_depend_on
         assert not room
 
 
-def test_what_was_promised_to_be_exact_goes_on_only_where_it_is() -> None:
+def test_exact_request_needs_deterministic_endpoint() -> None:
     exact = replace(B, deterministic=True)
     assert pick([A, exact], Requirements("m", deterministic=True), {"b-1": 3}) is exact
     assert pick([A], Requirements("m", deterministic=True), {}) is NoRoute.NONE_READY
 
 
-def test_a_request_for_an_adapter_goes_only_where_it_is() -> None:
-    with_it = replace(B, adapters=frozenset({"one"}))
-    assert pick([A, with_it], Requirements("m", adapter="one"), {"b-1": 3}) is with_it
-    assert pick([A, with_it], Requirements("m", adapter="two"), {}) is NoRoute.NONE_READY
+def test_adapter_request_needs_adapter() -> None:
+    with_adapter = replace(B, adapters=frozenset({"one"}))
+    assert pick([A, with_adapter], Requirements("m", adapter="one"), {"b-1": 3}) is with_adapter
+    assert pick([A, with_adapter], Requirements("m", adapter="two"), {}) is NoRoute.NONE_READY
 
 
-def test_what_must_be_exact_finds_the_same_version_of_the_engine_again() -> None:
+def test_exact_replay_needs_same_engine_version() -> None:
     old, new = (replace(A, deterministic=True, engine_version=version) for version in ("1", "2"))
     assert compatible(old, Requirements("m", deterministic=True, engine_version="1"))
     assert not compatible(new, Requirements("m", deterministic=True, engine_version="1"))

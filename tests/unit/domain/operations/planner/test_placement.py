@@ -22,7 +22,7 @@ def placed(cluster: ModelCluster) -> list[list[tuple[str, list[str]]]]:
         cluster.store(result)
         cluster.execute(result.actions)
     groups = [group for group in cluster.groups.values() if group.template_hash]
-    return [[(host.node, [gpu.rpartition("-")[2] for gpu in host.gpus]) for host in one.hosts] for one in groups]
+    return [[(host.node, [gpu.rpartition("-")[2] for gpu in host.gpus]) for host in group.hosts] for group in groups]
 
 
 def test_groups_spread_over_the_label_and_then_over_nodes():
@@ -63,7 +63,7 @@ def test_an_aligned_block_of_gpus_is_preferred():
 @pytest.mark.parametrize(
     ("gpus", "default_gpus"), [(["0"], 0), (["gpu-A-0"], 0), (["GPU-a-"], 0), (["0000:3b:00.0"], 0), ([], 1)]
 )
-def test_the_gpu_of_a_hand_written_group_is_taken_before_it_starts(gpus, default_gpus):
+def test_hand_written_group_reserves_its_gpu(gpus, default_gpus):
     cluster = ModelCluster(Node("a", gpus=[Gpu(0, "GPU-a-0", "0000:3b:00.0"), Gpu(1, "GPU-other-1")]))
     cluster.groups["chat-0"] = Group("chat-0", "chat", [Host("a", gpus)], default_gpus=default_gpus)
     cluster.apply("v1", role(2))
@@ -95,7 +95,7 @@ def test_pools_in_one_plan_never_share_a_gpu():
     assert sorted(hosts[0][1] for hosts in placed(cluster)) == [["0"], ["1"], ["2"]]
 
 
-def test_only_the_listed_gpus_are_used_and_only_on_nodes_that_have_them():
+def test_only_listed_gpus_are_used():
     cluster = ModelCluster(node("a", 4), node("cpu", 0))
     cluster.apply("v1", role(3, gpus=["3", "GPU-a-1", "1"]))
     assert placed(cluster) == [[("a", ["3"])], [("a", ["1"])]]

@@ -26,7 +26,7 @@ def steps(cluster: ModelCluster) -> list[tuple[type, str]]:
     return [(type(action), action.group) for action in cluster.log]
 
 
-def test_scaling_down_drains_one_group_after_the_other_and_keeps_the_rest_spread():
+def test_scale_down_is_sequential_and_keeps_spread():
     cluster = running(role(6), "ab", 3)
     cluster.apply("v1", role(2))
     assert len(cluster.run(10).did(Drain)) == 1
@@ -50,7 +50,7 @@ def test_only_a_count_below_min_ready_lifts_it():
     assert (cluster.groups, cluster.status.state) == ({}, "complete")
 
 
-def test_a_deleted_pool_loses_its_replicas_but_not_its_hand_written_groups():
+def test_pool_deletion_spares_hand_written_groups():
     cluster = running(role(2))
     cluster.groups["mine"] = Group("mine", "chat", [Host("c")])
     unreadable = Cluster(list(cluster.nodes.values()), list(cluster.groups.values()), unreadable_pools={"chat"})
@@ -95,7 +95,7 @@ def test_a_new_leader_keeps_the_replacement_that_is_still_loading():
     assert steps(cluster.run(200)) == [(Fence, "chat-0"), (Create, "chat-2"), (Remove, "chat-0")]
 
 
-def test_a_lost_group_with_nowhere_to_go_is_kept_for_its_nodes_return():
+def test_lost_group_without_room_is_kept():
     cluster = running(role(3))
     cluster.set_node("a", alive=False)
     assert cluster.run(120).status.roles["unified"].unplaced == 1
@@ -105,7 +105,7 @@ def test_a_lost_group_with_nowhere_to_go_is_kept_for_its_nodes_return():
 
 
 @pytest.mark.parametrize("lost", ["a", "b"])
-def test_a_group_across_hosts_gives_up_its_other_host_to_its_replacement(lost):
+def test_replacement_reuses_surviving_host(lost):
     cluster = running(role(1, ranks=2, hosts=2))
     cluster.set_node(lost, alive=False)
     (group,) = cluster.run(150).groups.values()
@@ -133,7 +133,7 @@ def test_nodes_lost_one_after_the_other_do_not_block():
     assert (cluster.blocked, cluster.did(Fence)) == ("", ["chat-0", "chat-1"])
 
 
-def test_a_drained_nodes_group_is_replaced_at_once_or_returns_with_the_node():
+def test_node_drain_replaces_group_if_there_is_room():
     cluster = running(role(2))
     cluster.drain_node("a")
     assert steps(cluster.run(5)) == [(Create, "chat-2")]
@@ -143,7 +143,7 @@ def test_a_drained_nodes_group_is_replaced_at_once_or_returns_with_the_node():
     assert {group.name for group in cluster.run(30).ready()} == {"chat-1", "chat-2"}
 
 
-def test_a_group_leaves_a_held_gpu_but_not_for_a_moments_doubt():
+def test_group_leaves_held_gpu_after_delay():
     cluster = running(role(1, ranks=2), "a", 3)
     cluster.set_gpu("a", 0, held=True)
     assert cluster.run(20).log == []
@@ -160,7 +160,7 @@ def test_groups_follow_a_new_selector_only_where_there_is_room():
     assert (len(cluster.on("c")), len(cluster.groups), cluster.fewest_ready) == (1, 2, 2)
 
 
-def test_a_group_drained_by_hand_keeps_its_place_also_through_a_rollout():
+def test_operator_drained_group_keeps_its_place():
     cluster = running(role(2))
     cluster.set_group("chat-0", drained_by=DrainedBy.OPERATOR, ready=False)
     assert cluster.run(600).log == []
@@ -177,7 +177,7 @@ def test_a_failed_group_is_replaced_on_another_host():
     assert steps(cluster.run(100)) == [(Create, "chat-2"), (Drain, "chat-0"), (Remove, "chat-0")]
 
 
-def test_failed_groups_stay_while_none_works_until_the_operator_retries():
+def test_all_failed_groups_wait_for_retry():
     cluster = running(role(2), "ab")
     for name in list(cluster.groups):
         cluster.set_group(name, ready=False, phase="failed")
@@ -186,7 +186,7 @@ def test_failed_groups_stay_while_none_works_until_the_operator_retries():
     assert (len(cluster.run(60).ready()), cluster.status.state) == (2, "complete")
 
 
-def test_a_bad_host_is_tried_less_and_less_often_until_it_is_repaired():
+def test_bad_host_backs_off():
     cluster = running(role(1), "ab")
     cluster.bad_hosts = {"b"}
     cluster.apply("v1", role(2))
@@ -261,7 +261,7 @@ def test_lasting_pressure_adds_groups_up_to_the_maximum(load):
     assert len(cluster.run(300).groups) == 6
 
 
-def test_autoscaling_waits_for_the_groups_it_added_and_asks_only_for_what_fits():
+def test_autoscaling_waits_for_loads_and_respects_capacity():
     cluster = autoscaled(2, gpus=5)
     cluster.pools["chat"] = replace(cluster.pools["chat"], queued=1000)
     cluster.load_ticks = 40
@@ -307,7 +307,7 @@ def test_scaling_counts_the_slots_of_the_running_engine():
 
 
 @pytest.mark.parametrize(("nodes", "bad_host"), [("abc", "a"), ("abc", "b"), ("abcde", "d")])
-def test_a_group_across_hosts_finds_the_bad_one_with_one_free_host(nodes, bad_host):
+def test_multi_host_group_isolates_bad_host(nodes, bad_host):
     cluster = ModelCluster(*(node(name, 1) for name in nodes))
     cluster.bad_hosts = {bad_host}
     cluster.load_ticks = 24

@@ -39,7 +39,7 @@ def rolling(version: str = "v2", free: int = 1, **settings) -> ModelCluster:
         (0, {"max_unavailable": 3, "disruptions": 3, "min_ready": 2}, 2, 4),
     ],
 )
-def test_a_rollout_surges_where_it_can_and_stops_old_groups_first_where_it_cannot(free, settings, fewest, most):
+def test_surge_and_unavailable_limits(free, settings, fewest, most):
     cluster = rolling(free=free, **settings).run(300)
     assert (cluster.versions(), cluster.status.state, cluster.status.stable) == ({"v2": 4}, "complete", "v2")
     assert (cluster.fewest_ready, cluster.most_groups) == (fewest, most)
@@ -50,7 +50,7 @@ def test_nothing_is_done_before_the_new_target_is_stored():
     assert (result.actions, result.statuses["chat"].target) == ((), "v2")
 
 
-def test_an_old_group_stays_until_the_new_one_has_been_healthy_long_enough():
+def test_old_group_waits_for_min_healthy():
     cluster = rolling(min_healthy=100).run(90)
     cluster.set_group("chat-4", restarts=1)
     assert cluster.run(90).did(Drain) == []
@@ -59,7 +59,7 @@ def test_an_old_group_stays_until_the_new_one_has_been_healthy_long_enough():
 
 
 @pytest.mark.parametrize(("settings", "rule"), [({"min_ready": 4}, "minReady"), ({"max_unavailable": 0}, "maxUnav")])
-def test_a_rollout_that_may_stop_nothing_says_so_and_goes_on_when_a_gpu_appears(settings, rule):
+def test_blocked_rollout_resumes_when_gpu_appears(settings, rule):
     cluster = rolling(free=0, **settings).run(100)
     assert cluster.log == []
     assert f"no old one may stop first: {rule}" in cluster.status.message
@@ -68,7 +68,7 @@ def test_a_rollout_that_may_stop_nothing_says_so_and_goes_on_when_a_gpu_appears(
 
 
 @pytest.mark.parametrize("ranks", [2, 8])
-def test_a_template_that_does_not_fit_stops_nothing_and_reverts_at_the_deadline(ranks):
+def test_oversized_template_reverts_without_drains(ranks):
     cluster = running(role(4), 4)
     cluster.apply("v2", role(4, ranks), max_unavailable=3, progress_deadline=200)
     assert cluster.run(100).status.message.startswith("no room for ")
@@ -103,7 +103,7 @@ def test_new_groups_are_not_made_spares_while_old_ones_can_be():
     assert cluster.groups[spare].template_hash == "v1"
 
 
-def test_a_paused_rollout_has_no_deadline_and_fills_gaps_with_the_stable_template():
+def test_paused_rollout_fills_gaps_from_stable_template():
     cluster = running(role(2), 4)
     cluster.control(paused=True)
     cluster.apply("v2", role(3), progress_deadline=100)
@@ -184,7 +184,7 @@ def test_a_doubtful_first_minute_only_delays_the_rollout(doubt):
     assert cluster.run(300).versions() == {"v2": 4}
 
 
-def test_a_template_changed_in_mid_rollout_replaces_the_unproven_one_first():
+def test_third_template_replaces_unproven_one_first():
     cluster = rolling().run(50)
     assert set(cluster.versions()) == {"v1", "v2"}
     cluster.apply("v3", role(4))
@@ -192,7 +192,7 @@ def test_a_template_changed_in_mid_rollout_replaces_the_unproven_one_first():
         before = cluster.run(5).versions().get("v1")
     assert before
     assert (cluster.run(300).versions(), cluster.fewest_ready, cluster.most_groups) == ({"v3": 4}, 4, 5)
-    assert [(one.number, one.state) for one in cluster.status.history] == [
+    assert [(revision.number, revision.state) for revision in cluster.status.history] == [
         (3, "complete"),
         (2, "superseded"),
         (1, "complete"),
@@ -217,7 +217,7 @@ def test_a_broken_first_template_is_replaced_by_its_fix():
 
 
 @pytest.mark.parametrize(("prefill", "decode", "free"), [(1, 1, 2), (1, 4, 1), (4, 1, 1), (2, 6, 0)])
-def test_prefill_and_decode_roll_together_so_that_a_pair_always_serves(prefill, decode, free):
+def test_prefill_and_decode_roll_in_step(prefill, decode, free):
     roles = {"prefill": role(prefill), "decode": role(decode)}
     cluster = running(roles, prefill + decode + free)
     cluster.apply("v2", roles)
@@ -227,7 +227,7 @@ def test_prefill_and_decode_roll_together_so_that_a_pair_always_serves(prefill, 
     assert cluster.versions() == {"v2": prefill + decode}
 
 
-def test_decode_groups_are_not_stopped_for_a_rollout_that_prefill_cannot_start():
+def test_stuck_prefill_stops_no_decode_group():
     roles = {"prefill": role(1), "decode": role(4)}
     cluster = running(roles, 5)
     cluster.apply("v2", roles)
