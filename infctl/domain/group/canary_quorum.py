@@ -102,7 +102,8 @@ def _count_agreeing(quorum: Quorum, vote: Vote) -> VoteResult:
 
 def _count_differing(quorum: Quorum, vote: Vote) -> VoteResult:
     if any(v.group == vote.group and v.ids == vote.ids for v in quorum.refused):
-        refused, effect = quorum.refused, VoteEffect.NOTHING  # a repeated vote
+        refused = quorum.refused
+        effect = VoteEffect.NOTHING  # a repeated vote
     else:
         refused = (*_without_group(quorum.refused, vote.group), vote)[-MAX_REFUSED_VOTES:]
         effect = VoteEffect.DIFFERS

@@ -148,12 +148,10 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
         case ev.Polled():
             health, effects = _on_poll(health, event, now)
         case ev.ModelSeen(problem, why):
-            policy = health.policy.model
-            streak = (
-                health.model.failed(policy, problem, why)
-                if problem
-                else _record_pass(health, Layer.MODEL, Reason.SERVES)
-            )
+            if problem:
+                streak = health.model.failed(health.policy.model, problem, why)
+            else:
+                streak = _record_pass(health, Layer.MODEL, Reason.SERVES)
             health, effects = _finish_check(replace(health, model=streak), Layer.MODEL)
         case ev.CanaryAnswered():
             health, effects = _on_canary_answer(replace(health, answered_at=now, silent_since=None), event, now)
@@ -219,7 +217,9 @@ def kill_deadline(health: Health, now: float) -> float | None:
     deadlines = [health.stopped.since + STOPPED_SECONDS] if health.stopped.ranks else []
     if health.progress.suspect(now):
         # if polls of many groups get no answer, the fault may be this daemon's
-        if (since := health.progress.moved_at) is not None and not (health.hold and health.process.failures):
+        may_be_local_fault = health.hold and health.process.failures
+        since = health.progress.moved_at
+        if since is not None and not may_be_local_fault:
             if len(health.progress.stamps) <= 1:  # of several replicas, another one may have answered
                 since = max(since, health.answered_at)
             deadlines.append(since + health.policy.hang)

@@ -40,7 +40,9 @@ def step(group: Group, event: GroupEvent, now: float) -> Step:
         case ev.SpecDeleted(reason):
             return _on_unwanted(group, reason)
         case ev.GroupHeld(reason):
-            return (replace(group, wanted=""), ()) if group.phase in ALIVE else _on_unwanted(group, reason)
+            if group.phase in ALIVE:
+                return replace(group, wanted=""), ()
+            return _on_unwanted(group, reason)
         case ev.LaunchFound(launch) if group.phase is Phase.IDLE and launch:
             return _on_launch_found(group, event, now)
         case ev.LaunchAdopted(launch) if group.phase is Phase.IDLE and launch:
@@ -101,11 +103,12 @@ def _on_launch_event(group: Group, event: GroupEvent, now: float) -> Step:
             passed = replace(group, phase=Phase.PUBLISHING)
             return passed, _register(passed)
         case ev.EndpointPublished(_, generation, state) if _is_publishable(group) and generation == group.generation:
-            return _on_published(group, state, now) if not group.reclaim else (group, ())
-        case ev.HealthDoubted(_, reason, why) if _is_publishable(group) and (reason, why) != (
-            group.doubt,
-            group.doubt_why,
-        ):
+            if group.reclaim:  # this generation is no longer valid
+                return group, ()
+            return _on_published(group, state, now)
+        case ev.HealthDoubted(_, reason, why) if _is_publishable(group):
+            if reason == group.doubt and why == group.doubt_why:
+                return group, ()
             doubted = replace(group, doubt=reason, doubt_why=why)
             # the endpoint also says whether a rank is stopped, which can change while it stays suspect
             stopped_changed = (reason == Reason.RANK_STOPPED) != (group.doubt == Reason.RANK_STOPPED)
@@ -180,7 +183,8 @@ def _on_launch_event(group: Group, event: GroupEvent, now: float) -> Step:
 
 def _on_spec_applied(group: Group, digest: str) -> Step:
     wanted = replace(group, wanted=digest)
-    if digest and group.phase in (Phase.IDLE, Phase.FAILED) and (digest != group.wanted or group.phase is Phase.IDLE):
+    may_be_fixed = group.phase is Phase.FAILED and digest != group.wanted
+    if digest and (group.phase is Phase.IDLE or may_be_fixed):
         return _claim(replace(wanted, failures=(), vain=(), own=(), gave_up=""))
     return wanted, ()
 
@@ -320,7 +324,9 @@ def _on_stale_claim(group: Group, launch: str, generation: int, now: float) -> S
 
 def _claim(group: Group) -> Step:
     claiming = replace(group, phase=Phase.CLAIMING)
-    return claiming, (ev.ClaimLaunch(group.generation),) if group.leased else ()
+    if not group.leased:
+        return claiming, ()  # `_on_lease_held` makes the claim
+    return claiming, (ev.ClaimLaunch(group.generation),)
 
 
 def _failures_of(group: Group) -> Failures:

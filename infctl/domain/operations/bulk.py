@@ -39,4 +39,6 @@ def exit_code(outcomes: Iterable[Outcome], *, named: bool) -> int:
     successes = {Fate.DONE} if named else {Fate.DONE, Fate.ENDED}
     if fates <= successes:
         return 0
-    return 7 if Fate.DONE in fates else next(code for fate, code in _EXIT_CODES if fate in fates - successes)
+    if Fate.DONE in fates:
+        return 7
+    return next(code for fate, code in _EXIT_CODES if fate in fates - successes)

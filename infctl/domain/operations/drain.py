@@ -109,8 +109,9 @@ Step = tuple[Drain, tuple[DrainEffect, ...]]
 def step(drain: Drain, event: DrainEvent, now: float) -> Step:
     """Return the next state and its effects. An event that does not apply changes nothing."""
     if drain.stage is Stage.OVER:
-        # release a permission that arrived too late
-        return drain, (ev.GiveBackPermission(),) if isinstance(event, ev.Permitted) else ()
+        if isinstance(event, ev.Permitted):  # it arrived too late
+            return drain, (ev.GiveBackPermission(),)
+        return drain, ()
     match event:
         case ev.Began(launch, serving, ending) if drain.stage is Stage.ASKING and not drain.launch:
             return _begin(replace(drain, launch=launch), serving, ending, now)
@@ -119,11 +120,9 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.Permitted() if not drain.permitted:
             return drain, (ev.GiveBackPermission(),)
         case ev.Blocked(rule, why) if drain.stage is Stage.ASKING:
-            delay = (
-                min(ASK_AGAIN_SECONDS, max(0.0, drain.replace_by - now))
-                if rule == Rule.REPLACEMENT
-                else ASK_AGAIN_SECONDS
-            )
+            delay = ASK_AGAIN_SECONDS
+            if rule == Rule.REPLACEMENT:
+                delay = min(delay, max(0.0, drain.replace_by - now))
             return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", delay),)
         case ev.RulesChanged() if drain.stage is Stage.ASKING and drain.blocked:
             return drain, (ev.AskPermission(),)
@@ -155,20 +154,20 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
 
 
 def _begin(drain: Drain, serving: bool, ending: bool, now: float) -> Step:
-    timers = (
-        ev.HoldGroup(),
-        ev.SetTimer("hand-over", max(0.0, drain.began + drain.instants.hand_over - now)),
-        ev.SetTimer("stop", max(0.0, drain.began + drain.instants.stop - now)),
-    )
     if not drain.launch:
         ended, effects = _on_launch_ended(drain, "nothing ran")
         return ended, (ev.HoldGroup(), *effects)
     if ending:
-        return replace(drain, stage=Stage.STOPPING), timers[:1]
+        return replace(drain, stage=Stage.STOPPING), (ev.HoldGroup(),)
     if drain.at_once or not serving:
         stopping, effects = _stop(drain, now)
         return stopping, (ev.HoldGroup(), *effects)
-    return drain, (*timers, ev.AskPermission())
+    return drain, (
+        ev.HoldGroup(),
+        ev.SetTimer("hand-over", max(0.0, drain.began + drain.instants.hand_over - now)),
+        ev.SetTimer("stop", max(0.0, drain.began + drain.instants.stop - now)),
+        ev.AskPermission(),
+    )
 
 
 def _withdraw(drain: Drain) -> Step:
@@ -201,17 +200,22 @@ def _on_engine_counted(drain: Drain, event: ev.EngineCounted, now: float) -> Ste
 
 def _stop(drain: Drain, now: float) -> Step:
     """Stop the launch; this cannot be undone."""
-    grace = drain.instants.kill - drain.instants.stop
+    full_grace = drain.instants.kill - drain.instants.stop
     until_kill = drain.began + drain.instants.kill - now
+    grace = 0.0 if drain.at_once else max(0.0, min(full_grace, until_kill))
     stopping = replace(drain, stage=Stage.STOPPING, cut=drain.streams)
-    return stopping, (ev.StopLaunch(drain.launch, 0.0 if drain.at_once else max(0.0, min(grace, until_kill))),)
+    return stopping, (ev.StopLaunch(drain.launch, grace),)
 
 
 def _on_launch_ended(drain: Drain, why: str) -> Step:
     if drain.stage is Stage.RELAUNCHING:
         return drain, ()
     ended_early = drain.stage in (*BEFORE_STOP, Stage.RETURNING) and drain.launch
-    note = f"its launch exited during the drain: {why}" if ended_early else ("" if drain.launch else why)
+    note = ""
+    if ended_early:
+        note = f"its launch exited during the drain: {why}"
+    elif not drain.launch:
+        note = why
     if drain.stage is Stage.RETURNING:
         return _finish(drain, Result.FAILED if drain.gave_up else Result.UNDRAINED, f"{drain.why}; {note}")
     cut = drain.streams if ended_early else drain.cut
@@ -224,7 +228,9 @@ def _on_launch_ended(drain: Drain, why: str) -> Step:
 
 def _finish(drain: Drain, result: Result, why: str) -> Step:
     over = replace(drain, stage=Stage.OVER, result=result, why=why, permitted=False)
-    return over, (*((ev.GiveBackPermission(),) if drain.permitted else ()), ev.Finish())
+    if drain.permitted:
+        return over, (ev.GiveBackPermission(), ev.Finish())
+    return over, (ev.Finish(),)
 
 
 def _on_timer(drain: Drain, name: str, now: float) -> Step:

@@ -59,4 +59,7 @@ class AbortLatency:
 
 
 def _percentile_ms(ordered: list[float], share: float) -> float:
-    return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))] * 1000.0, 1) if ordered else 0.0
+    if not ordered:
+        return 0.0
+    index = min(len(ordered) - 1, int(share * len(ordered)))
+    return round(ordered[index] * 1000.0, 1)

@@ -103,7 +103,9 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             if request.phase in TERMINAL:
                 return request, ()
             joined = replace(request, readers=request.readers + 1, detached=False)
-            return joined, (ev.Record(),) if request.detached else ()
+            if request.detached:
+                return joined, (ev.Record(),)
+            return joined, ()
     if request.phase in TERMINAL:
         return request, ()
     match event:
@@ -225,7 +227,9 @@ def _tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
         return _migrate(request, event.launch, Break.GAP, f"token {event.start} came after {committed}", now)
     new_tokens = event.count - skip
     if new_tokens <= 0:
-        return request, (ev.Drop("known", event.count),) if event.count else ()
+        if not event.count:
+            return request, ()
+        return request, (ev.Drop("known", event.count),)
     if phase is Phase.DECODING and not request.excluded and not request.retries:
         return grown(request, committed + new_tokens), (ev.Deliver(skip, new_tokens),)
     decoding = replace(request, phase=Phase.DECODING, committed=committed + new_tokens, excluded=(), retries=0)
@@ -267,7 +271,7 @@ def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: flo
     """Leave a worker that failed the request. A rejection does not count as a migration."""
     was_decoding = request.phase is Phase.DECODING
     refused = kind in (Break.OVERLOADED, Break.ERROR_FRAME) and not was_decoding
-    still_searching = request.epoch.attempt > 1 and not was_decoding  # still searching for a worker
+    still_searching = request.epoch.attempt > 1 and not was_decoding  # a replacement failed before its first token
     since = request.searching_since if still_searching and not request.awaited_at else now
     restarts = _may_restart(request) and (not request.replayable or kind is Break.NOT_RESTORED)
     if request.committed and not request.replayable and not restarts:
@@ -291,7 +295,7 @@ def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: flo
         epoch=epoch,
         launch="",
         prefill="",
-        migrations=request.migrations + spends,
+        migrations=request.migrations + 1 if spends else request.migrations,
         lost=f"{kind}: {why}",
         excluded=excluded,
         searching_since=since,
@@ -301,16 +305,16 @@ def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: flo
         waiting=still_searching and kind in _IMMEDIATE_FAILURES,
         shed=refused and not request.committed,
     )
-    announcement = ev.Announce("stream.migrating", lost_launch, f"{kind} at token {request.committed}: {why}", kind)
-    return moving, (
-        *((ev.Rewind(),) if restarts else ()),
-        ev.SetTimer("retry", epoch, _retry_delay(request))
-        if moving.waiting
-        else ev.Dispatch(epoch, moving.committed, excluded, recovering=True, retry=moving.shed),
-        _abort(request),
-        ev.Record(),
-        *(() if kind in _REQUEST_ERRORS else (announcement,)),  # or bad requests would count as failed migrations
-    )
+    effects: list[RequestEffect] = [ev.Rewind()] if restarts else []
+    if moving.waiting:
+        effects.append(ev.SetTimer("retry", epoch, _retry_delay(request)))
+    else:
+        effects.append(ev.Dispatch(epoch, moving.committed, excluded, recovering=True, retry=moving.shed))
+    effects += [_abort(request), ev.Record()]
+    if kind not in _REQUEST_ERRORS:  # or bad requests would count as failed migrations
+        message = f"{kind} at token {request.committed}: {why}"
+        effects.append(ev.Announce("stream.migrating", lost_launch, message, kind))
+    return moving, tuple(effects)
 
 
 def _may_restart(request: Request) -> bool:
@@ -393,7 +397,9 @@ def _await_launch(request: Request, refusal: str, now: float) -> Step:
         awaited_at=now,
     )
     timer = ev.SetTimer("retry", request.epoch, _retry_delay(request))
-    return waiting, (timer, ev.Record()) if request.phase is Phase.ADMITTED else (timer,)
+    if request.phase is Phase.ADMITTED:
+        return waiting, (timer, ev.Record())
+    return waiting, (timer,)
 
 
 def _retry_delay(request: Request) -> float:
@@ -452,7 +458,9 @@ def _on_timer(request: Request, name: str, epoch: Epoch, now: float) -> Step:
         if request.no_progress and request.committed > request.checked:
             return replace(request, checked=request.committed), (ev.SetTimer(name, epoch, request.no_progress),)
         why = f"no new token for {request.no_progress:g} s" if request.no_progress else "the request's deadline passed"
-        return _fail(request, ErrorType.DEADLINE, f"{why} ({request.deadline_setting})".removesuffix(" ()"))
+        if request.deadline_setting:
+            why += f" ({request.deadline_setting})"
+        return _fail(request, ErrorType.DEADLINE, why)
     if name == "grace" and request.detached and request.readers == 0:
         if (grace_left := request.grace_until - now) > 0:
             # the timer is from an earlier disconnect

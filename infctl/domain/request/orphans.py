@@ -57,14 +57,10 @@ def judge(
     """
     if not exact(abandoned) or abandoned.state not in RUNNING or back:
         return OrphanAction.LEAVE
-    if recorded is not None and (recorded.owner, recorded.term, recorded.rid) != (
-        abandoned.owner,
-        abandoned.term,
-        abandoned.rid,
-    ):
-        return OrphanAction.LEAVE
-    if recorded is not None and recorded.state not in RUNNING:
-        return OrphanAction.LEAVE
+    if recorded is not None:
+        is_same = (recorded.owner, recorded.term, recorded.rid) == (abandoned.owner, abandoned.term, abandoned.rid)
+        if not is_same or recorded.state not in RUNNING:
+            return OrphanAction.LEAVE
     if now < since + window or answers:
         return OrphanAction.WAIT
     return OrphanAction.ABORT

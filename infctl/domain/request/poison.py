@@ -44,7 +44,9 @@ def blame(marks: Mapping[str, int], on_engine: Iterable[str], on_trial: Iterable
 
     `elsewhere` counts other gateways' streams on trial on that engine.
     """
-    suspects = tuple(on_trial) or (() if elsewhere else tuple(on_engine))
+    suspects = tuple(on_trial)
+    if not suspects and not elsewhere:
+        suspects = tuple(on_engine)
     new_marks = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
     alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= ALONE
     return Blame(new_marks, suspects[0] if alone else "")

@@ -32,9 +32,9 @@ class PrefillRate:
         new_tokens = tokens - self.tokens
         if 0 <= new_tokens < MIN_SAMPLE_TOKENS:
             return self
-        return PrefillRate(
-            tokens, seconds, max(0.0, seconds - self.seconds) / new_tokens if new_tokens > 0 else self.each
-        )
+        if new_tokens > 0:
+            return PrefillRate(tokens, seconds, max(0.0, seconds - self.seconds) / new_tokens)
+        return PrefillRate(tokens, seconds, self.each)  # the counters were reset
 
     def step(self, waiting: int) -> float:
         """Return the longest time that one step may take while `waiting` prompt tokens are pending."""

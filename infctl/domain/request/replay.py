@@ -166,8 +166,8 @@ def plan_replay(
     needed = required(sampling) if generated else NO_CAPABILITIES
     if "grammar" in needed and committed[-1] in eos_ids:
         return FinishHere("stop", committed[-1])  # a grammar's end counts even with `ignore_eos`
-    if generated and (last := committed[-1]) in _stop_ids(sampling, eos_ids) and generated >= sampling.min_new:
-        return FinishHere("stop", last)
+    if generated and committed[-1] in _stop_ids(sampling, eos_ids) and generated >= sampling.min_new:
+        return FinishHere("stop", committed[-1])
     max_new = sampling.max_new - generated
     if not generated and sampling.max_new == 0:
         return Continue(0, 0, sampling.logit_bias)  # only the prompt is of interest

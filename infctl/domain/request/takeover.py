@@ -46,11 +46,10 @@ def join_segments(segments: Iterable[tuple[int, int, Sequence[T]]], term: int) -
     Each term rewrites the stream from 0, so only the newest is used. Everything after a gap is dropped.
     """
     up_to_term = [segment for segment in segments if segment[0] <= term]
-    newest = max((segment[0] for segment in up_to_term), default=0)
+    newest = max((segment_term for segment_term, _, _ in up_to_term), default=0)
+    parts = [(start, values) for segment_term, start, values in up_to_term if segment_term == newest]
     ids: list[T] = []
-    for _, start, segment_ids in sorted(
-        (segment for segment in up_to_term if segment[0] == newest), key=lambda segment: segment[1]
-    ):
+    for start, segment_ids in sorted(parts, key=lambda part: part[0]):
         if start > len(ids):
             break
         ids[start:] = segment_ids

@@ -33,7 +33,9 @@ class TransferStall:
 
     def looked(self, prefilled: float, running: int, now: float) -> TransferStall:
         """Update with a new snapshot of the prefill worker. One that computes nothing has nothing ahead either."""
-        if not (self.looks or prefilled >= self.due or (prefilled == self.prefilled and not running)):
+        is_idle = prefilled == self.prefilled and not running
+        is_past_prefill = self.looks or prefilled >= self.due or is_idle
+        if not is_past_prefill:
             return TransferStall(prefilled, self.due)
         return TransferStall(prefilled, self.due, self.since if self.looks else now, self.looks + 1)
 

@@ -52,7 +52,8 @@ def bounded(spec: RoleSpec, current: int | None) -> int:
     """Return the count to start from: `replicas`, or with autoscaling the `current` count within its bounds."""
     if spec.autoscale is None:
         return spec.replicas
-    return max(spec.autoscale.min, min(spec.autoscale.max, spec.replicas if current is None else current))
+    count = spec.replicas if current is None else current
+    return max(spec.autoscale.min, min(spec.autoscale.max, count))
 
 
 def measure_load_time(replicas: Replicas, load_seconds: float, timers: Timers) -> float:
@@ -72,8 +73,9 @@ def autoscale(
     """Return the next count. `room` counts the groups that would still fit."""
     spec = replicas.spec
     count = replicas.desired
-    if spec is None or (rules := spec.autoscale) is None or pool.queued is None:
+    if spec is None or spec.autoscale is None or pool.queued is None:
         return count
+    rules = spec.autoscale
     ready = [group for group in replicas.new + replicas.old + replicas.evicted if group.ready]
     serving = min(count, len(ready))
     key = (pool.spec.name, replicas.role)
@@ -89,8 +91,10 @@ def autoscale(
         if timers.age("pressure", key, serving) < rules.up_after or needed <= count:
             return count
         placed = len(replicas.new) + len(replicas.old) + len(replicas.parked) - spec.spares
-        if timers.now - scale_down.at < TAKEN_BACK_WITHIN * hold_seconds * scale_down.backoff:
-            timers.remember(("scaled", key), _ScaleDowns(-inf, count, min(MAX_BACKOFF, scale_down.backoff * BACKOFF)))
+        undoes_scale_down = timers.now - scale_down.at < TAKEN_BACK_WITHIN * hold_seconds * scale_down.backoff
+        if undoes_scale_down:
+            backoff = min(MAX_BACKOFF, scale_down.backoff * BACKOFF)
+            timers.remember(("scaled", key), _ScaleDowns(too_few=count, backoff=backoff))
         return max(count, min(needed, placed + room()))
 
     # The waits for several steps run at once, or a large pool of slow loaders would take days to shrink.

@@ -32,9 +32,9 @@ class Availability:
         self._healthy = {group.name for group in serving if group.template_hash} - unproven
         self._counts: Counts = Counter((g.role, g.template_hash) for g in serving if g.name in self._healthy)
         self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
-        draining = sum(bool(g.drained_by) and not g.stopped and g.hosts[0].node not in nodes.missing for g in groups)
+        draining = [group for group in groups if group.drained_by and not group.stopped]
         self._refusals: dict[tuple[object, ...], str] = {}  # large pools ask about thousands of equal groups
-        self.budget = spec.disruptions - draining
+        self.budget = spec.disruptions - sum(group.hosts[0].node not in nodes.missing for group in draining)
 
     def __contains__(self, group: Group) -> bool:
         return group.name in self._healthy and _is_paired(self._counts, group.role, group.template_hash)
@@ -59,7 +59,8 @@ class Availability:
             usable_after = self._count_usable(counts_after, role)
             shrinks = usable_after < self._count_usable(self._counts, role)
             ready = usable_after + self._hand_written[role] if shrinks else self._ready[role] - lost[role]
-            if (shrinks or lost[role]) and ready < min(min_ready, replicas.desired + self._hand_written[role]):
+            ready_needed = min(min_ready, replicas.desired + self._hand_written[role])
+            if (shrinks or lost[role]) and ready < ready_needed:
                 return f"minReady is {min_ready}"
             if shrinks and usable_after < replicas.wanted - unavailable:
                 return f"maxUnavailable is {unavailable}"
@@ -79,9 +80,8 @@ class Availability:
 
     def _count_usable(self, counts: Counts, role: str) -> int:
         """Count the available groups of a role, and those of removed roles that do its work for now."""
-        roles = {role} | {
-            name for name, replicas in self._roles.items() if replicas.spec is None and name != Role.PREFILL
-        }
+        removed = {name for name, replicas in self._roles.items() if replicas.spec is None}
+        roles = {role} | (removed - {Role.PREFILL})
         return sum(n for (name, revision), n in counts.items() if name in roles and _is_paired(counts, name, revision))
 
 

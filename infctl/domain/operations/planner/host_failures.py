@@ -57,10 +57,13 @@ def record(status: PoolStatus, regression: Regression) -> PoolStatus:
         count = 1 + max((old.count for old in earlier if not old.backing_off), default=0)
         failures = [old for old in failures if old.group or old not in earlier]
         why = regression.why[:MAX_REASON_LENGTH]
-        failures.append(HostFailure(group.nodes, group.template_hash, group.name, why, count, group.ready))
+        failures.append(
+            HostFailure(group.nodes, group.template_hash, group.name, why, count, while_serving=group.ready)
+        )
     # an entry whose group still exists is what moves that group
-    while len(failures) > MAX_REMEMBERED and (oldest := next((old for old in failures if not old.group), None)):
-        failures.remove(oldest)
+    for failure in [old for old in failures if not old.group]:
+        if len(failures) > MAX_REMEMBERED:
+            failures.remove(failure)
     return replace(status, host_failures=tuple(failures))
 
 

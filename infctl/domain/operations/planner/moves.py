@@ -27,7 +27,9 @@ class Moves:
         self.by_group: dict[str, Move] = {}  # the groups that have to leave now
         self.reasons: dict[str, str] = {}  # by group
         for pool in cluster.pools:
-            for role_status in pool.status.roles.values() if pool.status and pool.spec.roles else ():
+            if not pool.status or not pool.spec.roles:
+                continue
+            for role_status in pool.status.roles.values():
                 if all(group.stopped for group in self.find_drains(role_status.moves)):
                     self._add(role_status.moves, pool.spec.name)
 

@@ -38,7 +38,9 @@ def find_packings(layout: Layout, newcomer: Replica) -> Iterator[Packing]:
         """The cost is the number of GPUs still to find, plus one for each step that has displaced something."""
         cost -= packing.unplaced[0].rules.placer.gpus_per_host
         for option in _find_options(packing):
-            added = sum(replica.size for replica in option.displaced) + bool(option.displaced)
+            added = sum(replica.size for replica in option.displaced)
+            if option.displaced:
+                added += 1
             moves = len(packing.sources) + len(option.displaced)
             heappush(queue, (cost + added, moves, next(order), packing, option))
 
@@ -48,7 +50,9 @@ def find_packings(layout: Layout, newcomer: Replica) -> Iterator[Packing]:
         packing = _take(before, option)
         changed = {host.node for hosts in (*packing.sources.values(), *packing.targets.values()) for host in hosts}
         signatures = ((node, packing.layout.nodes[node].signature) for node in changed)
-        key = frozenset(pair for pair in signatures if pair[1] != layout.nodes[pair[0]].signature)
+        key = frozenset(
+            (node, signature) for node, signature in signatures if signature != layout.nodes[node].signature
+        )
         if key in seen:
             continue
         seen.add(key)

@@ -57,7 +57,8 @@ def _find_backing_off(failures: Sequence[HostFailure], template_hash: str) -> di
             continue
         # One bad host fails a whole group. Leaving out the likeliest finds it, but clients must not pay for the tries.
         likeliest = min(failure.nodes, key=lambda node: (-counts[node], node))
-        for node in failure.nodes if failure.while_serving else [likeliest]:
+        blamed = failure.nodes if failure.while_serving else [likeliest]
+        for node in blamed:
             reasons[node] = failure.why
     return reasons
 
@@ -93,7 +94,8 @@ class Placer:
     def place(self, count: int, peers: Iterable[Group]) -> Iterator[Group]:
         """Add up to `count` groups to the inventory, away from `peers`."""
         peers = list(peers)
-        for avoided in (self._suspects, _NOBODY) if self._suspects else (_NOBODY,):
+        passes = (self._suspects, _NOBODY) if self._suspects else (_NOBODY,)
+        for avoided in passes:
             for model in self._models:
                 for group in self._place(count, peers, model, avoided):
                     peers.append(group)
@@ -193,13 +195,15 @@ class Placer:
             gone.add(group.name)
             for host in group.hosts:
                 tried[host.node].append(group)
-                if (now := self._count_slots(nodes[host.node], gone, model)) > slots[host.node]:
-                    histogram.update({slots[host.node]: -1, now: 1})
-                    slots[host.node] = now
+                new_slots = self._count_slots(nodes[host.node], gone, model)
+                if new_slots > slots[host.node]:
+                    histogram.update({slots[host.node]: -1, new_slots: 1})
+                    slots[host.node] = new_slots
                     useful.update((peer.name, peer) for peer in tried.pop(host.node))
-            if (now := self._count_whole_groups(histogram)) > capacity:
+            new_capacity = self._count_whole_groups(histogram)
+            if new_capacity > capacity:
                 yield list(useful.values())
-                capacity = now
+                capacity = new_capacity
                 useful = {}
 
     def reasons(self) -> dict[str, str]:
@@ -226,7 +230,8 @@ class Placer:
         return tuple(gpu_name(gpu) for gpu in block)
 
     def _allowed_gpus(self, node: Node) -> Sequence[Gpu]:
-        if (names := self._spec.placement.gpus) and (node.gpus or not self._inventory.reports_gpus):
+        names = self._spec.placement.gpus
+        if names and (node.gpus or not self._inventory.reports_gpus):
             return list({gpu_name(gpu): gpu for gpu in self._inventory.resolve_gpus(node, names)}.values())
         return visible_gpus(node)
 
@@ -273,7 +278,9 @@ class Placer:
                 slots += len(gpus) // self.gpus_per_host
         if slots and self.port:
             slots = 0 if self._port_user(node, gone) else 1
-        return slots and max(0, min(slots, self._room_under_limit(node, gone)))
+        if not slots:
+            return 0
+        return max(0, min(slots, self._room_under_limit(node, gone)))
 
     def _room_under_limit(self, node: Node, gone: Set[str] = _NOBODY) -> int:
         groups = self._inventory.groups_on[node.name]
@@ -288,9 +295,12 @@ class Placer:
     def _count_whole_groups(self, nodes_by_slots: Counter[int]) -> int:
         """Count the groups that these slots make, given that a group's hosts all differ."""
         groups = sum(slots * nodes for slots, nodes in nodes_by_slots.items()) // self.hosts
-        while (fit := sum(min(slots, groups) * n for slots, n in nodes_by_slots.items()) // self.hosts) < groups:
-            groups = fit
-        return groups
+        while True:
+            # a node can give each group only one of its slots
+            usable_slots = sum(min(slots, groups) * nodes for slots, nodes in nodes_by_slots.items())
+            if usable_slots // self.hosts >= groups:
+                return groups
+            groups = usable_slots // self.hosts
 
     def _why_no_room(self, node: Node) -> str:
         if not matches(node, self._spec):

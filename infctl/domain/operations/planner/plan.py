@@ -110,6 +110,7 @@ def _find_spec_problem(spec: PoolSpec) -> str:
             return f"{ranks} ranks and maxRunning {role_spec.template.max_running} cannot run on {hosts} hosts"
         if autoscale and not (0 <= autoscale.min <= autoscale.max and autoscale.kv_usage > 0):
             return "autoscale needs 0 <= minReplicas <= maxReplicas, and kvUsage above 0"
-        if not NAME.fullmatch(f"{spec.name}{'' if role == 'unified' else '-' + role}-9999"):
+        prefix = spec.name if role == "unified" else f"{spec.name}-{role}"
+        if not NAME.fullmatch(f"{prefix}-9999"):
             return "the pool's name is too long to name its groups after it"
     return ""

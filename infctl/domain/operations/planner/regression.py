@@ -127,9 +127,11 @@ def _regression_of(group: Group, symptom: str) -> Regression:
 
 
 def _count_restarts(group: Group, timers: Timers, period: Hashable) -> int:
-    # a restart that is due counts already: only until then does the group's message say why it exited
-    is_due = group.phase == Phase.BACKOFF
-    return group.restarts + is_due - timers.first(("restarts", period, group.name), group.restarts)
+    restarts = group.restarts - timers.first(("restarts", period, group.name), group.restarts)
+    if group.phase == Phase.BACKOFF:
+        # a restart that is due counts already: only until then does the group's message say why it exited
+        restarts += 1
+    return restarts
 
 
 def _fails_more(new: Sample, old: Sample) -> bool:

@@ -81,8 +81,12 @@ def sort_replicas(
             due = True
         if why:
             replicas.trouble[group.name] = why
-        staying = replicas.new if group.template_hash == status.target else replicas.old
-        (replicas.evicted if due else staying).append(group)
+        if due:
+            replicas.evicted.append(group)
+        elif group.template_hash == status.target:
+            replicas.new.append(group)
+        else:
+            replicas.old.append(group)
     return roles
 
 

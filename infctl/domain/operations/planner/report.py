@@ -39,9 +39,8 @@ def describe_progress(roles: Mapping[str, Replicas]) -> str:
     for replicas in roles.values():
         if replicas.spec:
             ready = sum(group.ready for group in replicas.new)
-            parts.append(
-                f"{ready} of {_format_groups(replicas, replicas.size)} {'updated and ' * bool(replicas.old)}ready"
-            )
+            state = "updated and ready" if replicas.old else "ready"
+            parts.append(f"{ready} of {_format_groups(replicas, replicas.size)} {state}")
             parts += [f"group/{group.name} was drained by an operator" for group in replicas.parked[:3]]
     return "; ".join(parts)
 
@@ -68,7 +67,8 @@ def describe(
         for group in replicas.new + (replicas.evicted if outcome.unplaced else []):
             if group.phase == Phase.FAILED:
                 hint = f"see `infctl logs group/{group.name}`, then run `infctl restart group/{group.name}`"
-                return f"group/{group.name} failed{group.message and ': '}{group.message}", hint
+                details = f": {group.message}" if group.message else ""
+                return f"group/{group.name} failed{details}", hint
         if outcome.unplaced:
             why = next((f"node/{node}: {why}" for node, why in outcome.reasons.items()), "the cluster has no nodes")
             hint = f"`infctl describe pool/{pool}` gives the reason for each node"
@@ -77,7 +77,8 @@ def describe(
         if waiting := _describe_wait(replicas, available):
             return f"{describe_progress(roles)}; {waiting}", ""
     parked = [group.name for replicas in roles.values() for group in replicas.parked]
-    return "", f"`infctl undrain group/{parked[0]}` starts it again" if parked else ""
+    hint = f"`infctl undrain group/{parked[0]}` starts it again" if parked else ""
+    return "", hint
 
 
 def describe_moves(status: PoolStatus, moves: Sequence[Move]) -> PoolStatus:
@@ -100,7 +101,8 @@ def _describe_wait(replicas: Replicas, available: Availability) -> str:
     for group in replicas.new:
         if not group.ready:
             why = replicas.trouble.get(group.name) or group.message
-            return f"waiting for group/{group.name}{why and ': '}{why}"
+            details = f": {why}" if why else ""
+            return f"waiting for group/{group.name}{details}"
     for group in replicas.new:
         if group not in available and len(replicas.new) <= replicas.wanted:
             return f"waiting for group/{group.name} to prove healthy"

@@ -32,7 +32,9 @@ def plan_pool(pool: Pool, groups: Sequence[Group], context: Context, stamp: str)
         rollout = Assessment(pool, decided, groups, context)
     is_stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
     actions, status = _take_steps(rollout)
-    return actions if is_stored else [], status
+    if not is_stored:
+        return [], status
+    return actions, status
 
 
 def _decisions(status: PoolStatus) -> object:
@@ -48,15 +50,17 @@ def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
         for group in rollout.find_broken():
             steps.retire(group, "the rollout is retried")
     halted = rollout.is_waiting or rollout.has_failed or bool(rollout.regressions)
-    steps.run(Stage.HALTED if halted else Stage.CANARY if rollout.in_canary else Stage.ALL)
+    if halted:
+        steps.run(Stage.HALTED)
+    elif rollout.in_canary:
+        steps.run(Stage.CANARY)
+    else:
+        steps.run(Stage.ALL)
     status = rollout.status
-    if (
-        not rollout.has_old
-        and not (rollout.on_trial and halted)
-        and not rollout.in_canary
-        and _is_target_serving(rollout, steps)
-    ):
-        status = replace(status, stable=status.target, previous=status.stable if rollout.on_trial else status.previous)
+    is_unfinished = rollout.has_old or (rollout.on_trial and halted) or rollout.in_canary
+    if not is_unfinished and _is_target_serving(rollout, steps):
+        previous = status.stable if rollout.on_trial else status.previous
+        status = replace(status, stable=status.target, previous=previous)
         reverted = status.target != rollout.pool.template_hash
         status = history.mark(status, State.REVERTED if reverted else State.COMPLETE, status.history[0].message)
     state, message, hint = _describe_state(rollout, status, steps)
@@ -105,7 +109,8 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
         return State.PROGRESSING, "removing the failed groups, to try again", ""
     if rollout.has_failed:
         return State.FAILED, f"revision {newest.number} failed: {newest.message}", RETRY_HINT.format(name)
-    if newest.state in (State.REVERTING, State.REVERTED) and (stable := history.revision(status, status.stable)):
+    stable = history.revision(status, status.stable)
+    if stable and newest.state in (State.REVERTING, State.REVERTED):
         verb = "reverting" if newest.state == State.REVERTING else "reverted"
         message = f"{verb} to revision {stable.number}, because revision {newest.number} failed: {newest.message}"
         return State(newest.state), "; ".join(filter(None, (message, waiting))), RETRY_HINT.format(name)
@@ -130,4 +135,5 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
     groups += [g for role, replicas in rollout.roles.items() if steps.outcomes[role].unplaced for g in replicas.evicted]
     broken = any(group.phase == Phase.FAILED for group in groups)
     failed = not rollout.on_trial and (rollout.is_overdue() or broken)
-    return State.FAILED if failed else State.PROGRESSING, waiting or describe_progress(rollout.roles), hint
+    state = State.FAILED if failed else State.PROGRESSING
+    return state, waiting or describe_progress(rollout.roles), hint

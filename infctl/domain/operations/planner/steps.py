@@ -7,9 +7,11 @@ Invariants: a group is removed only once it has stopped or its owner is lost; a 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import islice
+from math import ceil
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
@@ -45,7 +47,9 @@ class Outcome:
 
 def count_canaries(replicas: Replicas, canary: int) -> int:
     """Return a role's number of canaries. A prefill or decode role keeps an old group to pair with the other's."""
-    return min(canary, replicas.wanted - (replicas.role in PARTNER and replicas.wanted > 1))
+    if replicas.role in PARTNER and replicas.wanted > 1:
+        return min(canary, replicas.wanted - 1)
+    return min(canary, replicas.wanted)
 
 
 class Steps:
@@ -67,13 +71,8 @@ class Steps:
         self._available = available
         self._context = context
         self._retired: set[str] = set()
-        self._down = {
-            group.name
-            for replicas in roles.values()
-            for group in replicas.old + replicas.evicted
-            if not group.ready
-            and (group.phase == Phase.FAILED or group.stopped or context.timers.age("down", group.name) >= DOWN_AFTER)
-        }
+        outgoing = (group for replicas in roles.values() for group in replicas.old + replicas.evicted)
+        self._down = {group.name for group in outgoing if self._is_down(group)}
         self.actions: list[Action] = []
         self.lacks_budget = False  # a drain waits for the disruption budget
         self.outcomes = {role: Outcome() for role in roles}
@@ -120,6 +119,13 @@ class Steps:
             self.actions.append(Drain(group.name, reason, self._available.withdraw(group)))
         self._retired.add(group.name)
 
+    def _is_down(self, group: Group) -> bool:
+        if group.ready:
+            return False
+        if group.phase == Phase.FAILED or group.stopped:
+            return True
+        return self._context.timers.age("down", group.name) >= DOWN_AFTER
+
     def _may_drain(self, group: Group) -> bool:
         return not group.drained_by and group.hosts[0].node not in self._context.nodes.missing
 
@@ -140,10 +146,9 @@ class Steps:
         if partner is None or not partner.old or not partner.wanted:
             return wanted
         # prefill and decode advance in step, so that each revision keeps about their ratio
-        in_step = -(-wanted * (len(partner.new) + 1) // partner.wanted)
-        return min(
-            wanted, max(in_step, len(replicas.new), wanted - len(replicas.old) - self._spec.rollout.max_unavailable)
-        )
+        in_step = ceil(wanted * (len(partner.new) + 1) / partner.wanted)
+        needed_to_serve = wanted - len(replicas.old) - self._spec.rollout.max_unavailable
+        return min(wanted, max(in_step, len(replicas.new), needed_to_serve))
 
     def _fallback_spec(self, replicas: Replicas) -> RoleSpec | None:
         """Return the stable spec of a role that is being rolled out."""
@@ -153,8 +158,9 @@ class Steps:
     def _max_groups(self, replicas: Replicas, stage: Stage) -> int:
         """Return how many groups the role may have, with those of other templates that are still draining."""
         surge = self._spec.rollout.max_surge
-        canary = self._spec.rollout.canary
-        return replicas.wanted + (max(surge, canary) if surge and stage is Stage.CANARY else surge)
+        if surge and stage is Stage.CANARY:
+            surge = max(surge, self._spec.rollout.canary)
+        return replicas.wanted + surge
 
     def _count_groups(self, replicas: Replicas) -> int:
         leaving = sum(group.template_hash != self._status.target for group in replicas.leaving)
@@ -186,7 +192,8 @@ class Steps:
         target = self._status.target
         # the surge waits for a plan without a gap, because other roles and pools may have freed GPUs for theirs
         total = self._count_groups(replicas)
-        allowed = (replicas.wanted if total < replicas.wanted else self._max_groups(replicas, stage)) - total
+        limit = replicas.wanted if total < replicas.wanted else self._max_groups(replicas, stage)
+        allowed = limit - total
         count = min(goal - len(replicas.new), allowed)
         unplaced = self._create(replicas, target, spec, count, replicas.new)
         if not (fallback := self._fallback_spec(replicas)):
@@ -220,37 +227,48 @@ class Steps:
         return max(0, count)
 
     def _shrink(self, replicas: Replicas, goal: int, stage: Stage) -> None:
-        """Retire the groups that the role can do without."""
+        """Retire the groups that the role can do without.
+
+        For example, 4 groups are wanted, and a rollout has started 1 new group beside the 4 old ones. Until the new one
+        has proven healthy, all old ones stay. Then `replaced` is 1, and one old group is drained.
+        """
+        if replicas.spec is None:
+            self._retire_removed_role(replicas, stage)
+            return
         new = replicas.new
         old = replicas.old
         wanted = replicas.wanted
-        if replicas.spec is None:
-            # a removed role serves until the roles that replace it are complete
-            others = [other for other in self._roles.values() if other.spec]
-            if not others or (
-                stage is Stage.ALL and all(self._count_proven(other) >= other.wanted for other in others)
-            ):
-                for group in new + old + replicas.evicted + replicas.parked:
-                    self.retire(group, "the pool no longer has this role")
-            return
+
+        # a scale-down first takes the groups that an operator has drained
         surplus = len(replicas.parked) + max(len(new), len(old)) - replicas.size
-        for group in replicas.parked[: max(0, surplus)]:
-            self.retire(group, "scaled down")
         if surplus > 0 and replicas.parked:
+            for group in replicas.parked[:surplus]:
+                self.retire(group, "scaled down")
             return
-        needless = len(replicas.evicted) + sum(group in self._available for group in new + old) - wanted
-        self._retire_some(replicas, replicas.evicted, needless, "")
+
+        # evicted groups stay until others serve in their place
+        evicted_to_keep = wanted - sum(group in self._available for group in new + old)
+        self._retire_some(replicas, replicas.evicted, len(replicas.evicted) - evicted_to_keep, "")
         self._retire_moved(replicas)
         self._retire_some(replicas, new, len(new) - wanted, "scaled down")
+
         # canaries run beside the old groups, unless they need their room
-        replacing = stage is Stage.ALL or (stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal)
-        self._retire_some(
-            replicas, old, len(old) - wanted + (self._count_proven(replicas) if replacing else 0), "rollout"
-        )
+        canaries_lack_room = stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal
+        replaced = self._count_proven(replicas) if stage is Stage.ALL or canaries_lack_room else 0
+        old_to_keep = wanted - replaced
+        self._retire_some(replicas, old, len(old) - old_to_keep, "rollout")
         if stage is not Stage.HALTED:
             for group in old:
                 if group.name in self._down and group.template_hash != self._status.stable:
                     self.retire(group, "its template was abandoned and it does not serve")
+
+    def _retire_removed_role(self, replicas: Replicas, stage: Stage) -> None:
+        """A removed role serves until the roles that replace it are complete."""
+        successors = [role for role in self._roles.values() if role.spec]
+        is_replaced = stage is Stage.ALL and all(self._count_proven(role) >= role.wanted for role in successors)
+        if is_replaced or not successors:
+            for group in replicas.new + replicas.old + replicas.evicted + replicas.parked:
+                self.retire(group, "the pool no longer has this role")
 
     def _retire_moved(self, replicas: Replicas) -> None:
         """Retire the groups that make room, once the role is no more groups short than their moves allow."""
@@ -264,7 +282,9 @@ class Steps:
 
     def _retire_some(self, replicas: Replicas, groups: Sequence[Group], count: int, reason: str) -> None:
         """Retire the `count` least valuable groups that need not serve. None stands in for one that has to wait."""
-        for group in self._sort_by_value(replicas, groups) if count > 0 else ():
+        if count <= 0:
+            return
+        for group in self._sort_by_value(replicas, groups):
             if count <= 0:
                 break
             if not self._available.refusal([group]):
@@ -311,46 +331,68 @@ class Steps:
         return self._placer(replicas, self._status.target, spec).capacity(gone) >= needed
 
     def _make_room(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
-        """Retire groups ahead of their replacements, where these cannot start beside them."""
+        """Retire groups ahead of their replacements, where these cannot start beside them.
+
+        For example, 4 old groups fill 4 GPUs, and `maxUnavailable` is 1. All 4 new groups are `missing`, and no place
+        is about to be free. One old group is drained; a second would exceed `maxUnavailable`. In the next plan that
+        group is `departing`, so `upcoming_places` is 1, and the role waits without reporting a lack of room.
+        """
         outcome = self.outcomes[replicas.role]
         missing = goal - len(replicas.new) - outcome.created
-        if missing <= 0 or (outcome.created and not outcome.unplaced):
+        is_growing = outcome.created and not outcome.unplaced
+        if missing <= 0 or is_growing:
             return
-        if self._count_groups(replicas) > replicas.wanted:
-            outcome.unplaced, outcome.reasons = 0, {}  # the surge in progress will free a place
+        if self._count_groups(replicas) > replicas.wanted:  # the surge in progress will free a place
+            outcome.unplaced = 0
+            outcome.reasons = {}
             return
+
         placer = self._placer(replicas, self._status.target, spec)
         departing = self._find_departing()
         room = placer.capacity(departing)
         staying = len(replicas.new) + outcome.created + sum(group.name not in departing for group in replicas.old)
-        coming = min(room, self._max_groups(replicas, stage) - staying)
-        missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
+        upcoming_places = min(room, self._max_groups(replicas, stage) - staying)
+        can_surge_soon = staying + upcoming_places > replicas.wanted
+        places_to_free = 0 if can_surge_soon else missing - upcoming_places
+
         max_unavailable = self._spec.rollout.max_unavailable
-        if self._status.history[0].state == State.REVERTING and not departing and not outcome.created:
+        is_revert_stuck = self._status.history[0].state == State.REVERTING and not departing and not outcome.created
+        if is_revert_stuck and max_unavailable:
             # groups that were lost with their node must not keep a failed template in service
-            max_unavailable += replicas.shortfall if max_unavailable else 0
+            max_unavailable += replicas.shortfall
+
         candidates = self._find_candidates(replicas, departing, stage)
-        if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
+        if places_to_free > 0 and candidates and self._fits_in_the_end(replicas, spec):
             candidates.sort(key=lambda group: bool(self._find_missing_image([group])))
             candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
-            sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, departing)
-            for _, groups in zip(range(missing), sets, strict=False):
-                if refusal := self._available.refusal(groups, max_unavailable):
-                    outcome.refusal = refusal
-                    break
-                coming += 1
-                if why := self._find_missing_image(groups):
-                    outcome.missing_image = why
-                    break
-                for group in groups:
-                    self.retire(group, replicas.trouble.get(group.name, "makes room for a new group"))
-                if any(group.name not in self._retired for group in groups):
-                    break
-        if coming > 0 or (outcome.refusal and any(group not in self._available for group in replicas.new)):
+            has_room = room > upcoming_places
+            batches = ([group] for group in candidates) if has_room else placer.make_room(candidates, departing)
+            upcoming_places += self._free_places(replicas, islice(batches, places_to_free), max_unavailable)
+
+        awaits_new_group = outcome.refusal and any(group not in self._available for group in replicas.new)
+        if upcoming_places > 0 or awaits_new_group:  # the role advances by itself, so there is nothing to report
             outcome.unplaced = 0
             outcome.reasons = {}
             outcome.refusal = ""
+
+    def _free_places(self, replicas: Replicas, batches: Iterable[list[Group]], max_unavailable: int) -> int:
+        """Retire one batch of groups for each place, until one has to wait. Return how many places will be free."""
+        outcome = self.outcomes[replicas.role]
+        places = 0
+        for groups in batches:
+            if refusal := self._available.refusal(groups, max_unavailable):
+                outcome.refusal = refusal
+                break
+            places += 1
+            if why := self._find_missing_image(groups):
+                outcome.missing_image = why
+                break
+            for group in groups:
+                self.retire(group, replicas.trouble.get(group.name, "makes room for a new group"))
+            if any(group.name not in self._retired for group in groups):
+                break
+        return places
 
     def _find_missing_image(self, groups: Sequence[Group]) -> str:
         """Return why a host of these groups could not start their successor yet, or "". Only serving groups wait."""
@@ -359,18 +401,17 @@ class Steps:
 
     def _find_candidates(self, replicas: Replicas, departing: set[str], stage: Stage) -> list[Group]:
         """List the groups that may make room, in the order in which they should."""
-        evicted = [group for group in replicas.evicted if not group.ready]
-        old = self._find_replaceable(replicas) if stage is not Stage.HALTED else []
-        groups = [g for g in evicted if g.name not in departing and g.name in self._down and self._may_retire(g)]
-        groups += [
-            g for g in old if g.name not in departing and (g.ready or g.name in self._down) and self._may_retire(g)
-        ]
+        groups = [group for group in replicas.evicted if group.name in self._down]
+        if stage is not Stage.HALTED:
+            groups += [group for group in self._find_replaceable(replicas) if group.ready or group.name in self._down]
+        groups = [group for group in groups if group.name not in departing and self._may_retire(group)]
         inventory = self._context.inventory
 
-        def order(group: Group) -> tuple[int, bool, int, str]:
+        def order(group: Group) -> tuple[bool, bool, bool, int, str]:
             node = inventory.nodes[group.hosts[0].node]
-            used = len(inventory.users[node.name]) - len(node.gpus)
-            return group.ready + (group in self._available), group.template_hash == self._status.stable, used, node.name
+            free_gpus = len(node.gpus) - len(inventory.users[node.name])
+            is_stable = group.template_hash == self._status.stable
+            return group.ready, group in self._available, is_stable, -free_gpus, node.name
 
         return sorted(groups, key=order)
 
