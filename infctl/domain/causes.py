@@ -264,9 +264,8 @@ def precedence(exit_code: int | None, output: str) -> Precedence:
     """Rate an exit by its status and the engine's last lines."""
     if exit_code is not None and exit_code < 0 and exit_code != _SIGABRT and not child_failed(output):
         return Precedence.KILLED
-    lost_peer = any(
-        phrase in output.rpartition("Traceback (most recent call last):")[2].lower() for phrase in _PEER_LOST
-    )
+    last_traceback = output.rpartition("Traceback (most recent call last):")[2].lower()
+    lost_peer = any(phrase in last_traceback for phrase in _PEER_LOST)
     return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
 
 

@@ -70,9 +70,9 @@ class Redactor:
 
     def engine_log(self, text: str, *, prompts: bool = False) -> str:
         """Redact an engine log, omitting lines with request content unless `prompts` is set."""
-        return "\n".join(
-            self._redact_line(line) for line in (_split_lines(text) if prompts else _omit_prompts(_split_lines(text)))
-        )
+        if prompts:
+            return self.text(text)
+        return "\n".join(self._redact_line(line) for line in _omit_prompts(_split_lines(text)))
 
     def _redact_line(self, line: str) -> str:
         line = line if len(line) <= MAX_LINE_LENGTH else f"{line[:MAX_LINE_LENGTH]}…"
@@ -83,8 +83,11 @@ class Redactor:
                 line = pattern.sub(replacement, line)
         if "@" in line:
             line = _MAIL.sub(lambda match: self._placeholder_for(match[0].lower(), "mail"), line)
-        line = _IPV4.sub(self._redact_address, line) if "." in line else line
-        return _IPV6.sub(self._redact_address, line) if "::" in line or line.count(":") >= 7 else line
+        if "." in line:
+            line = _IPV4.sub(self._redact_address, line)
+        if "::" in line or line.count(":") >= 7:
+            line = _IPV6.sub(self._redact_address, line)
+        return line
 
     def _redact_address(self, match: re.Match[str]) -> str:
         try:
@@ -97,9 +100,8 @@ class Redactor:
         if address not in self._placeholders:
             if len(self._placeholders) >= MAX_PLACEHOLDERS:
                 return f"<{kind}>"
-            self._placeholders[address] = (
-                f"<{kind}-{sum(name[1:].startswith(kind) for name in self._placeholders.values()) + 1}>"
-            )
+            number = 1 + sum(name.startswith(f"<{kind}") for name in self._placeholders.values())
+            self._placeholders[address] = f"<{kind}-{number}>"
         return self._placeholders[address]
 
 

@@ -163,7 +163,9 @@ class GpuModel(WeightedModel):
         self.move(max(0.0, end - self.passed))
 
     def move(self, seconds: float) -> None:
-        self.passed, self.now, self.epoch = self.passed + seconds, self.now + seconds, self.epoch + seconds
+        self.passed += seconds
+        self.now += seconds
+        self.epoch += seconds
 
     @action(2, leap=st.sampled_from([-1e9, -5.0, 5.0, 86_400.0]))
     def the_wall_clock_leaps(self, leap: float) -> None:

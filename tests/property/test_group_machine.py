@@ -206,7 +206,8 @@ class GroupModel(WeightedModel):
                 if not work.lease or store.lease != work.lease:
                     return ev.StoreFailed("PublishEndpoint", launch)
                 store.endpoint = (launch, generation, work.lease)
-                store.state, store.late = state, store.late or late
+                store.state = state
+                store.late = store.late or late
                 return ev.EndpointPublished(launch, generation, state)
             case ev.WriteFault(launch):
                 if store.launch != launch:

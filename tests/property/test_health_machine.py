@@ -156,7 +156,8 @@ class HealthModel(WeightedModel):
             self.unmoved += 1
         else:
             self.stamp += 1.0
-            self.unmoved, self.moved_at = 0, self.now
+            self.unmoved = 0
+            self.moved_at = self.now
         running = self.policy.room if engine.full else 0
         if engine.blocked:
             self.feed(ev.Polled(None, why="no answer", hold=self.hold))

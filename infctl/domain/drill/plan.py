@@ -94,7 +94,8 @@ class ClusterLayout:
     request_store: Process | None = None
 
 
-UP, DOWN = "up", "down"  # directions on a link: client to server, and back
+UP = "up"  # a direction on a link: client to server
+DOWN = "down"
 
 
 class Undo(StrEnum):
@@ -241,6 +242,7 @@ def _aim_at_group(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit |
     by_load = sorted(ready, key=lambda group: (group.streams, group.name))
     group = by_load[-1] if fault.which is Which.BUSY else by_load[0]
     moves = fault.which is not Which.IDLE
+    hit = Hit(fault, "", groups=(group.name,), launches=(group.launch,), moves=moves, streams=group.streams)
     if fault.part is Part.GPU:
         if not group.gpus:
             return PlanRefusal(f"no GPU of group/{group.name} is monitored", "infctl dev up --gpus")
@@ -248,26 +250,25 @@ def _aim_at_group(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit |
             return NOT_ALLOWED
         gpu = group.gpus[-1]
         order = DaemonFault(DaemonFaultKind.XID_79, f"gpu/{gpu.name}", gpu.node, gpu.pci, seconds=fault.lasts)
-        hit = Hit(fault, f"gpu/{gpu.name} of group/{group.name}", (), (group.name,), (group.launch,))
-        return replace(hit, moves=moves, streams=group.streams, undo=Undo.BY_ITSELF, order=order)
+        target = f"gpu/{gpu.name} of group/{group.name}"
+        return replace(hit, what=target, undo=Undo.BY_ITSELF, order=order)
     if layout.live and not layout.allows:
         return NOT_ALLOWED
     if layout.live:
         kind = DaemonFaultKind.KILL_RANK if fault.part is Part.RANK else DaemonFaultKind.KILL_WORKER
         target = f"{'one rank' if fault.part is Part.RANK else 'every rank'} of group/{group.name}"
-        hit = Hit(fault, target, (), (group.name,), (group.launch,), moves=moves, streams=group.streams)
-        return replace(hit, order=DaemonFault(kind, f"group/{group.name}", group.node, launch=group.launch))
+        order = DaemonFault(kind, f"group/{group.name}", group.node, launch=group.launch)
+        return replace(hit, what=target, order=order)
     if not group.ranks:
         return PlanRefusal(f"the processes of group/{group.name} were not found")
-    is_whole_group = fault.part is Part.WORKER
-    processes = group.processes if is_whole_group else group.ranks[-1:]
-    target = (
-        f"all {len(processes)} processes of group/{group.name}"
-        if is_whole_group
-        else f"{processes[0].title} of group/{group.name}"
-    )
+    if fault.part is Part.WORKER:
+        processes = group.processes
+        target = f"all {len(processes)} processes of group/{group.name}"
+    else:
+        processes = group.ranks[-1:]
+        target = f"{processes[0].title} of group/{group.name}"
     undo = Undo.THAW if fault.act is Act.FREEZE else Undo.NOTHING
-    return Hit(fault, target, processes, (group.name,), (group.launch,), (), moves, group.streams, undo)
+    return replace(hit, what=target, processes=processes, undo=undo)
 
 
 def _aim_at_controller(fault: Fault, layout: ClusterLayout, max_groups: int) -> Hit | PlanRefusal:
@@ -281,7 +282,8 @@ def _aim_at_controller(fault: Fault, layout: ClusterLayout, max_groups: int) -> 
         return Hit(fault, "the controller", undo=Undo.BY_ITSELF, pool=pool.name)
     if not pool.settled:
         return PlanRefusal(f"pool/{pool.name} has not rolled out", f"infctl rollout status pool/{pool.name}")
-    if isinstance(group_hit := _aim_at_group(replace(fault, part=Part.WORKER), layout, max_groups), PlanRefusal):
+    group_hit = _aim_at_group(replace(fault, part=Part.WORKER), layout, max_groups)
+    if isinstance(group_hit, PlanRefusal):
         return group_hit
     if fault.part is Part.REPLICAS:
         launches = tuple(group.launch for group in layout.groups if group.replica)
@@ -387,9 +389,15 @@ def _aim_at_gateway(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:
     if len(layout.gateways) < 2:
         return PlanRefusal("there is no other gateway to take over the streams", "infctl dev up --gateways 2")
     gateway = max(layout.gateways, key=lambda gateway: (gateway.streams, gateway.name))
-    processes = (gateway.process,)
-    name = gateway.name
-    return Hit(fault, f"gateway/{name}", processes, (), (), (name,), True, gateway.streams, _undo_for(fault))
+    return Hit(
+        fault,
+        f"gateway/{gateway.name}",
+        processes=(gateway.process,),
+        gateways=(gateway.name,),
+        moves=True,
+        streams=gateway.streams,
+        undo=_undo_for(fault),
+    )
 
 
 def _aim_at_etcd(fault: Fault, layout: ClusterLayout) -> Hit | PlanRefusal:

@@ -133,10 +133,9 @@ def _check_fabric(sample: GpuSample) -> Check:
         )
     if sample.fabric_status:
         return check(CheckResult.BAD, f"the NVLink fabric was set up with status {sample.fabric_status}")
-    troubles = fabric_troubles(sample.fabric_health or 0, sample.fabric_summary)
-    return check(
-        CheckResult.BAD if troubles else CheckResult.OK, f"NVLink fabric: {', '.join(troubles)}" if troubles else ""
-    )
+    if troubles := fabric_troubles(sample.fabric_health or 0, sample.fabric_summary):
+        return check(CheckResult.BAD, f"NVLink fabric: {', '.join(troubles)}")
+    return check(CheckResult.OK)
 
 
 def fabric_troubles(mask: int, summary: int | None = None) -> tuple[str, ...]:
@@ -147,7 +146,9 @@ def fabric_troubles(mask: int, summary: int | None = None) -> tuple[str, ...]:
         troubles.append(f"incorrect configuration ({configuration})")
     if (mask >> 12) & 3 == 2:
         troubles.append("no partition assigned")
-    return tuple(troubles or (["unhealthy"] if summary == 2 else []))
+    if not troubles and summary == 2:
+        troubles.append("unhealthy")
+    return tuple(troubles)
 
 
 def _check_pcie_width(sample: GpuSample) -> Check:

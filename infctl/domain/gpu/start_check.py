@@ -63,7 +63,9 @@ def unmonitored(sample: NodeSample | None, rules: StartRules, *, fresh: bool = T
     if sample is None or not fresh:
         return not rules.require_nvml
     absent = sample.error in _ABSENT or not (sample.error or sample.gpus)
-    return (absent and rules.other_accelerators) or (not rules.require_nvml and (absent or bool(sample.error)))
+    if absent:
+        return rules.other_accelerators or not rules.require_nvml
+    return bool(sample.error) and not rules.require_nvml
 
 
 def chosen(sample: NodeSample, wanted: Sequence[str], ranks: int, rules: StartRules) -> list[Device]:
@@ -110,7 +112,10 @@ def refuse(
             return f"{device} is requested twice (correct {'spec.hosts[].gpus' if wanted else 'CUDA_VISIBLE_DEVICES'})"
         fabric = rules.require_fabric and (several or len(used) > 1)
         why = _why_unhealthy(device.gpu, by_pci.get(normal_pci(device.gpu.pci)), fabric, rules)
-        if why := why or occupied(device, rules, ours) or (_why_fabric_unusable(device.gpu) if fabric else ""):
+        why = why or occupied(device, rules, ours)
+        if fabric and not why:
+            why = _why_fabric_unusable(device.gpu)
+        if why:
             return f"{device}: {why}"
     return ""
 
@@ -129,9 +134,9 @@ def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] 
     owners = part.owners or ()
     unified = device.gpu.unified_memory
     # unified memory also holds the page cache, and pages that no process needs stay in use until one asks for them
-    unowned = (
-        None if part.memory_used is None or unified else part.memory_used - sum(owner.memory or 0 for owner in owners)
-    )
+    unowned = None
+    if part.memory_used is not None and not unified:
+        unowned = part.memory_used - sum(owner.memory or 0 for owner in owners)
     foreign_owners = [owner for owner in owners if owner.pid not in ours]
     foreign = sum(owner.memory or 0 for owner in foreign_owners)
     if any(owner.memory is None for owner in foreign_owners):
@@ -167,11 +172,11 @@ def _why_unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: St
     if why := broken(gpu):
         return lifted_by(why, WATCH)
     for finding in view.findings if view else ():
-        if (
-            fabric
-            if finding.key == "fabric"
-            else finding.fault_class.holds or not finding.settled or finding.blocks_start
-        ):
+        if finding.key == "fabric":
+            is_blocking = fabric
+        else:
+            is_blocking = finding.fault_class.holds or not finding.settled or finding.blocks_start
+        if is_blocking:
             return _describe_finding(finding)
     if rules.require_nvml:
         if view is None:

@@ -68,7 +68,9 @@ class OutputParser:
 
     @property
     def complete_calls(self) -> int:
-        return self._tracker.count - self.in_call if self._tracker is not None else 0
+        if self._tracker is None:
+            return 0
+        return self._tracker.count - 1 if self.in_call else self._tracker.count
 
     @property
     def unread(self) -> str:

@@ -208,9 +208,12 @@ class ToolCallParser:
         if not text:
             return False
         if text[0] == self._form.separator:
-            self._text, self._state = text[1:], self._at_call
+            self._text = text[1:]
+            self._state = self._at_call
         elif text[0] == "]" and self._in_array:
-            self._text, self._state, self._in_array = text[1:], self._in_text, False
+            self._text = text[1:]
+            self._state = self._in_text
+            self._in_array = False
         else:
             self._state = self._in_text
         return True

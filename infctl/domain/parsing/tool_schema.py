@@ -55,11 +55,8 @@ def parameters_of(function: dict[str, Any]) -> dict[str, Any]:
     references = {str(schema["$ref"]) for schema in schemas if "$ref" in schema}
     for key in _DEFINITIONS:
         nested = (schema[key] for schema in schemas if isinstance(schema.get(key), dict))
-        if used := {
-            name: definition
-            for definitions in nested
-            for name, definition in definitions.items()
-            if f"#/{key}/{name}" in references
-        }:
+        definitions = {name: definition for table in nested for name, definition in table.items()}
+        used = {name: definition for name, definition in definitions.items() if f"#/{key}/{name}" in references}
+        if used:
             root.setdefault(key, used)
     return root

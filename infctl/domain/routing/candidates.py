@@ -46,7 +46,9 @@ class Candidates:
         if (cached := self._capabilities.get((model, variant))) is None:
             workers = answering(e for e in self.endpoints if e.model == model and e.variant == variant)
             workers.sort(key=lambda e: len(e.capabilities), reverse=True)
-            best = [offered for role in Role for offered in [e.capabilities for e in workers if e.role is role][:2]]
+            best: list[frozenset[str]] = []
+            for role in Role:
+                best += [worker.capabilities for worker in workers if worker.role is role][:2]
             shared = best[0].intersection(*best) if best else frozenset()
             cached = _remember(self._capabilities, (model, variant), shared)
         return cached

@@ -34,7 +34,8 @@ class Revisions:
         Without it, take the paths that older daemons published with this revision, or else any, if they all agree.
         """
         keys = [key for key in self._known if key[0] == revision]
-        paths = [path] if path else [key[1] for key in [key for key in keys if key in self._older] or keys]
+        older_keys = [key for key in keys if key in self._older]
+        paths = [path] if path else [known_path for _, known_path in older_keys or keys]
         revisions = {self.resolve(revision, candidate) for candidate in paths}
         return revisions.pop() if len(revisions) == 1 else revision
 

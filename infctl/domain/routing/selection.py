@@ -89,7 +89,9 @@ def find_eligible(
         and endpoint.group not in wanted.exclude_groups
     ]
     ready = [e for e in fit if e.state is EndpointState.READY]
-    return [e for e in ready if not e.standby] or ready or (fit if last_resort else []) or NoRoute.NONE_READY
+    if ready:
+        return [e for e in ready if not e.standby] or ready
+    return fit if fit and last_resort else NoRoute.NONE_READY
 
 
 def pick(

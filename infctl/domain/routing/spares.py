@@ -28,7 +28,8 @@ def with_standby(endpoints: list[Endpoint], pools: Mapping[str, Mapping[str, Spa
     serving: Counter[tuple[str, str]] = Counter()
     spares: list[tuple[Endpoint, int]] = []
     for endpoint in complete(e for e in endpoints if e.state is EndpointState.READY):
-        if (role := pools.get(endpoint.pool, {}).get(endpoint.role)) is not None and endpoint.group in role.groups:
+        role = pools.get(endpoint.pool, {}).get(endpoint.role)
+        if role is not None and endpoint.group in role.groups:
             spares.append((endpoint, role.desired))
         elif endpoint.template_hash:
             serving[endpoint.pool, endpoint.role] += 1

@@ -18,6 +18,7 @@ from infctl.domain.gpu.findings.state import (
     bounded,
     make_observation,
     observe,
+    without,
 )
 from infctl.domain.gpu.findings.verdict import require_canary, settle_now
 from infctl.domain.gpu.kernel.line import KernelLine
@@ -113,7 +114,7 @@ def on_workers_changed(transition: Transition, workers: tuple[tuple[str, int, st
     for pid in sorted(pids & set(state.strangers)):
         finding_id, at = state.strangers[pid]
         finding = transition.state.open.get(finding_id)
-        transition.change(strangers={k: v for k, v in transition.state.strangers.items() if k != pid})
+        transition.change(strangers=without(transition.state.strangers, pid))
         if finding is None or transition.state.time - at > UNKNOWN_PID_SECONDS:
             continue
         if finding.fault_class is FaultClass.INFO:
@@ -145,7 +146,7 @@ def check_suspects(transition: Transition) -> None:
     for pci, (due, replayed) in tuple(transition.state.suspects.items()):
         if due > transition.state.time:
             continue
-        transition.change(suspects={k: v for k, v in transition.state.suspects.items() if k != pci})
+        transition.change(suspects=without(transition.state.suspects, pci))
         elsewhere = [at for other, starts in transition.state.bursts.items() if other != pci for at in starts]
         unshared = [
             at

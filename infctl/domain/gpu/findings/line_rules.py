@@ -20,6 +20,7 @@ from infctl.domain.gpu.findings.state import (
     make_observation,
     observe,
     timestamp_or,
+    without,
 )
 from infctl.domain.gpu.findings.verdict import await_verdict, close, needs_verdict, record_action, settle_now
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
@@ -43,7 +44,9 @@ def on_line(transition: Transition, event: ev.LineSeen) -> None:
             _on_xid_line(transition, event)
         case LineKind.GPU_LOST:
             part_pci, part_at = transition.state.lost_part
-            pci = line.pci or (part_pci if part_pci and transition.state.time - part_at <= JOIN_SECONDS else "")
+            pci = line.pci
+            if not pci and transition.state.time - part_at <= JOIN_SECONDS:
+                pci = part_pci
             on_gpu_lost(
                 transition, pci, line.text, event.at, Source.KERNEL_LOG, replayed=event.replayed, times=event.count
             )
@@ -118,7 +121,15 @@ def _apply_meaning(transition: Transition, event: ev.LineSeen, key: str, meaning
     is_first = transition.state.of(line.pci, key) is None
     if fault_class.kills and line.xid == XID_GPU_LOST and not switch:
         on_gpu_lost(
-            transition, line.pci, line.text, event.at, Source.KERNEL_LOG, key, event.replayed, event.count, line.pid
+            transition,
+            line.pci,
+            line.text,
+            event.at,
+            Source.KERNEL_LOG,
+            key=key,
+            replayed=event.replayed,
+            times=event.count,
+            pid=line.pid,
         )
     elif fault_class.weight > FaultClass.APP.weight or meaning.follow_driver:
         if line.pci or switch:
@@ -231,7 +242,7 @@ def _on_action_line(transition: Transition, event: ev.LineSeen) -> None:
         transition.change(
             bad={**transition.state.bad, (line.pci, "recovery-action"): (transition.state.time, str(action))}
         )
-        transition.change(good={k: v for k, v in transition.state.good.items() if k != (line.pci, "recovery-action")})
+        transition.change(good=without(transition.state.good, (line.pci, "recovery-action")))
         record_action(transition, line.pci, action, event.at, line.text, Source.KERNEL_LOG, event.replayed)
     else:
         on_action_withdrawn(transition, line.pci, "the driver reports that no action is needed any more (Xid 154)")
@@ -239,7 +250,7 @@ def _on_action_line(transition: Transition, event: ev.LineSeen) -> None:
 
 def on_action_withdrawn(transition: Transition, pci: str, why: str) -> None:
     """Close the driver-owned findings after the driver withdrew its recovery action."""
-    transition.change(bad={k: v for k, v in transition.state.bad.items() if k != (pci, "recovery-action")})
+    transition.change(bad=without(transition.state.bad, (pci, "recovery-action")))
     for finding in tuple(transition.state.open.values()):
         needs_action = finding.fault_class.holds or finding.key == "recovery-action"
         if finding.pci == pci and finding.driver_owned and needs_action and (finding.settled or finding.replayed):

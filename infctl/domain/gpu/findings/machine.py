@@ -32,6 +32,7 @@ from infctl.domain.gpu.findings.state import (
     make_observation,
     observe,
     timestamp_or,
+    without,
 )
 from infctl.domain.gpu.findings.verdict import (
     advance_pending,
@@ -174,10 +175,10 @@ def _on_canary_ended(transition: Transition, event: ev.CanaryEnded) -> None:
                 settle_now(transition, finding, f"the level {event.level} canary failed: {event.why}")
             continue
         if event.level >= transition.state.needs_canary.get(pci, 0):
-            transition.change(needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci})
+            transition.change(needs_canary=without(transition.state.needs_canary, pci))
         suspect = transition.state.of(pci, "suspect")
         if suspect is not None and event.level >= 2 and event.tried:
-            transition.change(bursts={k: v for k, v in transition.state.bursts.items() if k != pci})
+            transition.change(bursts=without(transition.state.bursts, pci))
             close(transition, suspect, f"the level {event.level} canary passed")
             transition.change(
                 needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci or v > event.level}
@@ -193,7 +194,7 @@ def _on_cleared(transition: Transition, event: ev.FindingCleared) -> None:
         close(transition, finding, f"cleared by {event.actor}: {event.reason}")
     if not cleared and not event.finding:
         # only the pending canary holds it
-        transition.change(needs_canary={k: v for k, v in transition.state.needs_canary.items() if k != pci})
+        transition.change(needs_canary=without(transition.state.needs_canary, pci))
 
 
 def _sweep(transition: Transition) -> None:

@@ -7,6 +7,7 @@ becomes unknown.
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from infctl.domain.gpu.checks import Check, fill_missing, judge
@@ -20,12 +21,17 @@ from infctl.domain.gpu.findings.state import (
     make_observation,
     observe,
     timestamp_or,
+    without,
 )
 from infctl.domain.gpu.findings.verdict import close, on_gpu_reset, record_action, record_no_action, settle, settle_now
 from infctl.domain.gpu.sample import CheckResult, GpuSample, NodeSample
 from infctl.domain.gpu.types import FaultClass, normal_pci
 
-LOST, RESET_REQUIRED, MISMATCH = 15, 16, 18  # return codes of NVML
+# return codes of NVML
+LOST = 15
+RESET_REQUIRED = 16
+MISMATCH = 18
+
 CONFIRMING_SAMPLES = 2
 _ACTION = "recovery-action"
 _INIT_FAILED = "init-failed"
@@ -41,7 +47,7 @@ def on_sample(transition: Transition, sample: NodeSample) -> None:
     on_driver_responding(transition, "NVML is responding again")
     transition.unwarn("nvml-error")
     _close_version_mismatch(transition)
-    took = max(0.0, min(sample.took_ms, 600_000.0)) / 1000.0 if sample.took_ms == sample.took_ms else 0.0
+    took = 0.0 if math.isnan(sample.took_ms) else max(0.0, min(sample.took_ms, 600_000.0)) / 1000.0
     troubled = []
     for gpu in sample.gpus[:MAX_GPUS]:
         pci = normal_pci(gpu.pci) or transition.state.uuids.get(gpu.uuid.lower(), "")
@@ -65,7 +71,7 @@ def on_driver_responding(transition: Transition, why: str) -> None:
 
 
 def _on_nvml_error(transition: Transition, sample: NodeSample, at: float) -> None:
-    transition.change(good={k: v for k, v in transition.state.good.items() if k != ("", "driver-mismatch")})
+    transition.change(good=without(transition.state.good, ("", "driver-mismatch")))
     text = sample.error_text[:240] or f"NVML return code {sample.error}"
     if sample.error == MISMATCH:
         before = transition.state.of("", "driver-mismatch")
@@ -196,10 +202,9 @@ def _apply_check(transition: Transition, pci: str, check: Check, at: float) -> N
         return
     _clear_good(transition, pci, check.key)
     since, reported = state.bad.get(name, (state.time, ""))
-    transition.change(
-        bad={**state.bad, name: (since, reported or ("said" if state.time - since >= check.hold else ""))}
-    )
-    if reported or state.time - since < check.hold:
+    is_due = not reported and state.time - since >= check.hold
+    transition.change(bad={**state.bad, name: (since, "reported" if is_due else reported)})
+    if not is_due:
         return
     observation = make_observation(pci, check.key, check.fault_class, check.why, at, source=Source.NVML)
     finding, is_new = observe(transition, replace(observation, blocks_start=check.blocks_start))
@@ -218,12 +223,12 @@ def _record_bad(transition: Transition, pci: str, key: str, value: str) -> bool:
 
 def _clear_bad(transition: Transition, pci: str, key: str) -> None:
     if (pci, key) in transition.state.bad:
-        transition.change(bad={k: v for k, v in transition.state.bad.items() if k != (pci, key)})
+        transition.change(bad=without(transition.state.bad, (pci, key)))
 
 
 def _clear_good(transition: Transition, pci: str, key: str) -> None:
     if (pci, key) in transition.state.good:
-        transition.change(good={k: v for k, v in transition.state.good.items() if k != (pci, key)})
+        transition.change(good=without(transition.state.good, (pci, key)))
 
 
 def _replay_resolved_events(transition: Transition) -> None:
@@ -242,9 +247,8 @@ def _replay_resolved_events(transition: Transition) -> None:
 def _attribute_node_faults(transition: Transition, troubled: dict[str, float]) -> None:
     """Attribute node-wide faults to GPUs that have been failing since then, one GPU per fault."""
     for finding in tuple(transition.state.open.values()):
-        is_attributable = finding.key == "reset-required" or (
-            finding.blocks_start and (finding.key == "lost" or finding.key.startswith("xid-"))
-        )
+        is_gpu_fault = finding.key == "lost" or finding.key.startswith("xid-")
+        is_attributable = finding.key == "reset-required" or (finding.blocks_start and is_gpu_fault)
         if finding.pci or not is_attributable:
             continue
         pcis = [pci for pci, since in troubled.items() if since >= finding.first_at - FOLLOW_UP_SECONDS]
@@ -261,7 +265,7 @@ def _failing_since(transition: Transition, pci: str) -> float:
         if (pci, key) in state.bad:
             sampled_at = state.bad[pci, key][0] + state.offset
             opened_at = [finding.first_at for finding in holding if _matches(finding, key)]
-            since.append(min(sampled_at, *opened_at) if opened_at else sampled_at)
+            since.append(min([sampled_at, *opened_at]))
     return max(since, default=0.0)
 
 

@@ -139,7 +139,7 @@ class Transition:
     def unwarn(self, kind: str, pci: str = "") -> None:
         name = f"{kind} {pci}"
         if name in self.state.warned:
-            self.change(warned={k: v for k, v in self.state.warned.items() if k != name})
+            self.change(warned=without(self.state.warned, name))
 
 
 def bounded(table: dict[K, V], limit: int) -> dict[K, V]:
@@ -147,6 +147,11 @@ def bounded(table: dict[K, V], limit: int) -> dict[K, V]:
     while len(table) > limit:
         del table[next(iter(table))]
     return table
+
+
+def without(table: dict[K, V], key: K) -> dict[K, V]:
+    """Return a copy of `table` that lacks `key`."""
+    return {other: value for other, value in table.items() if other != key}
 
 
 def timestamp_or(at: float, otherwise: float) -> float:
@@ -220,9 +225,9 @@ def move_to_closed(transition: Transition, finding: Finding, why: str) -> Findin
     state = transition.state
     closed = replace(finding, closed_at=state.epoch, closed_why=why[:MAX_TEXT_LENGTH], settled=True)
     transition.change(
-        open={k: v for k, v in state.open.items() if k != finding.id},
-        pending={k: v for k, v in state.pending.items() if k != finding.id},
-        settled_at={k: v for k, v in state.settled_at.items() if k != finding.id},
+        open=without(state.open, finding.id),
+        pending=without(state.pending, finding.id),
+        settled_at=without(state.settled_at, finding.id),
         unresolved=tuple(e for e in state.unresolved if finding.pci or f"xid-{e.xid}" != finding.key),
         closed=(*state.closed, closed)[-MAX_CLOSED:],
     )

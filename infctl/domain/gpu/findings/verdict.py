@@ -22,10 +22,12 @@ from infctl.domain.gpu.findings.state import (
     more_severe,
     move_to_closed,
     observe,
+    without,
 )
 from infctl.domain.gpu.types import FaultClass, class_of_action
 
-VERDICT_WAIT_SECONDS, QUERY_DELAYS = 1.8, (0.5, 1.4)  # seconds after the fault, so that the verdict is in within two
+VERDICT_WAIT_SECONDS = 1.8  # so that the verdict is in within two
+QUERY_DELAYS = (0.5, 1.4)  # seconds after the fault
 QUIET_SECONDS = 30.0  # seconds before a finding that proved minor may stop routing again
 MIN_VERDICT_DELAY = 0.4  # a "none" read sooner than this after the fault is ignored
 CONTAINMENT_SECONDS = 10.0  # seconds between Xid 48 and the 94 or 95 that classifies it
@@ -80,7 +82,8 @@ def await_verdict(
         transition.put(replace(finding, settled=False))
         transition.emit(ev.Ask(() if finding.replayed or not finding.pci else (finding.pci,)))
     transition.change(pending={**transition.state.pending, finding.id: pending})
-    if pending.stopped and not (waiting is not None and waiting.stopped):
+    was_stopped = waiting is not None and waiting.stopped
+    if pending.stopped and not was_stopped:
         for pci in affected_gpus(transition, finding):
             transition.emit(ev.StopRouting(pci, finding.id, finding.latest or finding.evidence))
 
@@ -101,7 +104,7 @@ def settle_now(transition: Transition, finding: Finding, why: str) -> None:
     settled = replace(stored, settled=True)
     transition.put(settled)
     transition.change(
-        pending={k: v for k, v in state.pending.items() if k != finding.id},
+        pending=without(state.pending, finding.id),
         settled_at={**state.settled_at, finding.id: (state.time, finding.fault_class)},
     )
     if settled.fault_class.holds:
@@ -113,7 +116,7 @@ def settle(transition: Transition, waiting: Pending, verdict: FaultClass | None,
     state = transition.state
     finding = state.open.get(waiting.finding)
     transition.change(
-        pending={k: v for k, v in state.pending.items() if k != waiting.finding},
+        pending=without(state.pending, waiting.finding),
         settled_at={**state.settled_at, waiting.finding: (state.time, waiting.table)},
     )
     if finding is None:
@@ -158,8 +161,8 @@ def _release_gpus(transition: Transition, finding: Finding, why: str) -> None:
             key=lambda f: f.fault_class.weight,
             default=None,
         )
-        fault_class, lost = (worst.fault_class, worst.lost) if worst else (FaultClass.INFO, False)
-        transition.emit(ev.Judge(pci, finding.id, fault_class, why, (), lost))
+        fault_class = worst.fault_class if worst else FaultClass.INFO
+        transition.emit(ev.Judge(pci, finding.id, fault_class, why, lost=worst is not None and worst.lost))
 
 
 def _classify_double_bit_error(transition: Transition, finding: Finding) -> FaultClass | None:
@@ -168,10 +171,10 @@ def _classify_double_bit_error(transition: Transition, finding: Finding) -> Faul
         return None
     for key, fault_class in (("xid-95", FaultClass.RESET), ("xid-94", FaultClass.APP)):
         other = transition.state.of(finding.pci, key)
-        if (
-            other is not None
-            and min(abs(other.last_at - finding.last_at), abs(other.first_at - finding.last_at)) <= CONTAINMENT_SECONDS
-        ):
+        if other is None:
+            continue
+        seconds_apart = min(abs(other.last_at - finding.last_at), abs(other.first_at - finding.last_at))
+        if seconds_apart <= CONTAINMENT_SECONDS:
             return fault_class
     return None
 
@@ -188,7 +191,8 @@ def advance_pending(transition: Transition) -> None:
             transition.emit(ev.Ask((finding.pci,) if finding is not None and finding.pci else ()))
         elif waiting.due <= state.time:
             reason = "the driver requests no action" if waiting.none else "the driver did not respond in time"
-            reason += "" if waiting.none and waiting.follow else ": the catalogue's class applies"
+            if not (waiting.none and waiting.follow):
+                reason += ": the catalogue's class applies"
             settle(transition, waiting, None, reason)
         elif waiting.asks and waiting.asks[0] <= state.time:
             later = tuple(at for at in waiting.asks if at > state.time)
@@ -198,12 +202,10 @@ def advance_pending(transition: Transition) -> None:
 
 def record_no_action(transition: Transition, pci: str, began: float) -> None:
     """Record that the driver requested no action in a read that started at `began`."""
-    pending = {
-        name: replace(waiting, none=True)
-        if _concerns(transition, waiting, pci) and began - waiting.since >= MIN_VERDICT_DELAY
-        else waiting
-        for name, waiting in transition.state.pending.items()
-    }
+    pending = dict(transition.state.pending)
+    for name, waiting in transition.state.pending.items():
+        if _concerns(transition, waiting, pci) and began - waiting.since >= MIN_VERDICT_DELAY:
+            pending[name] = replace(waiting, none=True)
     if pending != transition.state.pending:
         transition.change(pending=pending)
 
@@ -261,7 +263,7 @@ def close(transition: Transition, finding: Finding, why: str) -> None:
 def on_gpu_reset(transition: Transition, pci: str, why: str, cured: Callable[[Finding], bool] = lambda _: True) -> None:
     """Close the findings that a reset `cured`; conditions that persist will be detected again."""
     transition.change(bad={k: v for k, v in transition.state.bad.items() if k[0] != pci})
-    transition.change(bursts={k: v for k, v in transition.state.bursts.items() if k != pci})
+    transition.change(bursts=without(transition.state.bursts, pci))
     for finding in tuple(transition.state.open.values()):
         if pci and finding.pci == pci and cured(finding):
             close(transition, finding, f"the GPU was reset: {why}" if why else "the GPU was reset")

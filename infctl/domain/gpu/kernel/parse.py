@@ -61,7 +61,7 @@ def parse(text: str) -> KernelLine | None:
             at = text.find(SXID)
             if at < 0 and SUPPRESSED not in text:
                 return None
-    if at > 0 or at < 0:
+    if at != 0:
         if _RAW.match(text):
             return _parse_record(text)
         if at > 0 and _is_from_user_space(text[:at]):
