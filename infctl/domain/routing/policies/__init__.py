@@ -8,5 +8,4 @@ from infctl.domain.model import Endpoint
 # A policy that depends on the request takes that as a first argument, which the caller binds.
 Policy = Callable[[Sequence[Endpoint], Mapping[str, float]], Endpoint]
 
-CACHE_AWARE = "cache-aware"
 LEAST_LOADED = "least-loaded"
