@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -21,11 +20,12 @@ from infctl.domain.causes import Cause, traits
 from infctl.domain.group import member as machine
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member import ALIVE, MAX_FAILED_PROBES, Member, Phase
-from infctl.store.codec import decode, encode
-from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
+from infctl.store.codec import decode
+from infctl.store.records import GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.groups.members import MemberRegistry
-from tests.property.weighted import WeightedModel, action
+from tests.property.launch_store import Key, LaunchStoreModel
+from tests.property.weighted import action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 RANKS = 2
@@ -37,7 +37,6 @@ SPEC = GroupSpec(
 LOCAL_FAILURES = ev.ProcessExited | ev.PartRefused | ev.PartGone | ev.PartFound | ev.LeaderProbed | ev.TimerFired
 # somebody else, or the store, has ended it
 REMOTE_ENDINGS = ev.FaultSeen | ev.LaunchClosed | ev.PlanSeen
-Key = tuple[str, ...]
 
 
 @dataclass
@@ -56,13 +55,10 @@ class Recorded:
     loaded: bool = False
 
 
-class MemberModel(WeightedModel):
+class MemberModel(LaunchStoreModel):
     def __init__(self) -> None:
         super().__init__()
         self.now = 50.0
-        # the store and its watches
-        self.keys: dict[Key, bytes] = {}
-        self.launch_count = 0
         # the owner: `leader` is the launch of which node-rank 0 runs
         self.leader = ""
         self.listens = False
@@ -93,8 +89,7 @@ class MemberModel(WeightedModel):
         self.published: dict[str, str] = {}
         self.known_ended: set[str] = set()
         self.failed_probes = 0
-        self.listed = False
-        self.news: dict[str, list[tuple[Key, bytes | None]]] = {"groups": [], "faults": []}
+        self.restart_watches()
         self.seen: set[Key] = set()
         context: Any = SimpleNamespace(
             node="me", world=ClusterSnapshot(), state=SimpleNamespace(read=lambda _: self.recorded)
@@ -110,48 +105,6 @@ class MemberModel(WeightedModel):
         self.the_store_is_listed()
         self.the_owner_claims()
         self.the_owner_plans()
-
-    # the store
-    def put(self, key: Key, record: Any) -> None:
-        self.keys[key] = encode(record)
-        self.notify_watch(key, self.keys[key])
-
-    def delete(self, key: Key) -> None:
-        if self.keys.pop(key, None) is not None:
-            self.notify_watch(key, None)
-
-    def notify_watch(self, key: Key, value: bytes | None) -> None:
-        if self.listed:
-            self.news[key[0]].append((key, value))
-
-    @property
-    def launch(self) -> str:
-        return f"g-{self.launch_count}" if self.launch_count else ""
-
-    def record_key(self, launch: str) -> Key:
-        return ("groups", "g", "launches", launch)
-
-    def plan_key(self, launch: str) -> Key:
-        return (*self.record_key(launch), "plan")
-
-    def owner_key(self, launch: str) -> Key:
-        return ("groups", "g", "ranks", launch, "z")
-
-    def fault_key(self, launch: str) -> Key:
-        return ("faults", "g", launch)
-
-    def ended(self, launch: str) -> bool:
-        value = self.keys.get(self.record_key(launch))
-        return value is None or bool(decode(LaunchRecord, value).ended_at)
-
-    def write_fault(self, launch: str, reason: str) -> None:
-        """One transaction: the record as ended, and the notice; the first one stays."""
-        if launch != self.launch or self.ended(launch):
-            return
-        record = decode(LaunchRecord, self.keys[self.record_key(launch)])
-        self.put(self.record_key(launch), msgspec.structs.replace(record, ended_at="now", ended_why=reason))
-        notice = FaultNotice(fault_id="f1", group="g", launch=launch, generation=1, reason=reason, at_ms=1.0)
-        self.put(self.fault_key(launch), notice)
 
     # what our daemon hears
     def apply_change(self, key: Key, value: bytes | None) -> None:
