@@ -40,7 +40,10 @@ def describe_progress(roles: Mapping[str, Replicas]) -> str:
         if replicas.spec:
             ready = sum(group.ready for group in replicas.new)
             state = "updated and ready" if replicas.old else "ready"
-            parts.append(f"{ready} of {_format_groups(replicas, replicas.size)} {state}")
+            if ready > replicas.size:
+                parts.append(f"{_format_groups(replicas, ready)} {state}, {replicas.size} wanted")
+            else:
+                parts.append(f"{ready} of {_format_groups(replicas, replicas.size)} {state}")
             parts += [f"group/{group.name} was drained by an operator" for group in replicas.parked[:3]]
     return "; ".join(parts)
 

@@ -36,6 +36,17 @@ def test_scale_down_is_sequential_and_keeps_spread():
     assert cluster.status.state == "complete"
 
 
+def test_scale_down_messages():
+    cluster = running(role(3))
+    cluster.apply("v1", role(1))
+    assert {cluster.run(5).status.message for _ in range(8)} == {
+        "3 groups ready, 1 wanted; 2 groups left to remove",
+        "2 groups ready, 1 wanted; draining group/chat-2",
+        "1 of 1 group ready; draining group/chat-1",
+        "1 of 1 group ready",
+    }
+
+
 def test_scaling_down_takes_a_group_that_does_not_serve_first():
     cluster = running(role(3))
     cluster.set_group("chat-0", ready=False, phase="failed")
