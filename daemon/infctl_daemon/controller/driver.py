@@ -22,15 +22,15 @@ from infctl_daemon.controller import metrics
 from infctl_daemon.controller.election import Leadership, first_of
 from infctl_daemon.controller.inputs import cluster_of, needs_load
 from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
-from infctl_daemon.controller.status import changes, statuses
-from infctl_daemon.controller.writes import Writes, event
+from infctl_daemon.controller.status import build_statuses, describe_changes
+from infctl_daemon.controller.writes import Writes, build_event
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.metrics import Metric, MetricStore, Rows
 
 REST = (0.1, 5.0)  # least and most seconds between plans while the cluster changes
 TICK = 1.0  # further seconds until the next plan if nothing changes
-WRITE_FOR = 2.0  # seconds after which the remaining actions are left to the next plan
-DRAIN_AGAIN = 5.0  # a daemon may refuse a drain at once
+MAX_WRITE_SECONDS = 2.0  # seconds after which the remaining actions are left to the next plan
+DRAIN_RETRY_SECONDS = 5.0  # a daemon may refuse a drain at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +49,14 @@ class Driver:
         keys: Keys,
         leadership: Leadership,
         log: Logger,
-        counts: MetricStore,
+        counters: MetricStore,
         gauges: dict[Metric, Rows],
     ) -> None:
         self._store = store
         self._keys = keys
         self._leadership = leadership
         self._log = log
-        self._counts = counts
+        self._counters = counters
         self._gauges = gauges
         self._reader = ClusterReader(store, keys)
         self._memory = Memory()
@@ -72,17 +72,17 @@ class Driver:
     async def _loop(self) -> None:
         while True:
             began = time.monotonic()
-            s = await self._read()
-            if s.paused:
+            snapshot = await self._read()
+            if snapshot.paused:
                 self._memory = Memory()
-                took = time.monotonic() - began
+                plan_seconds = time.monotonic() - began
             else:
-                decision = await asyncio.to_thread(self._decide, s)
-                self._counts.add(metrics.PLANS, took := time.monotonic() - began)
-                await self._apply(s, decision)
-                if not self._pools and not any(pool.roles for pool in s.pools.values()):
+                decision = await asyncio.to_thread(self._decide, snapshot)
+                self._counters.add(metrics.PLANS, plan_seconds := time.monotonic() - began)
+                await self._apply(snapshot, decision)
+                if not self._pools and not any(pool.roles for pool in snapshot.pools.values()):
                     return
-            await asyncio.sleep(min(max(REST[0], 3 * took), REST[1]))
+            await asyncio.sleep(min(max(REST[0], 3 * plan_seconds), REST[1]))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TICK):
                     await self._reader.changed.wait()
@@ -91,63 +91,68 @@ class Driver:
         while True:
             had_load = self._with_load
             kvs = await self._reader.read(gateways=had_load)
-            s = await asyncio.to_thread(Snapshot.of, self._keys, kvs)
-            self._with_load = needs_load(s)
+            snapshot = await asyncio.to_thread(Snapshot.of, self._keys, kvs)
+            self._with_load = needs_load(snapshot)
             if had_load or not self._with_load:
-                return s
+                return snapshot
 
-    def _decide(self, s: Snapshot) -> _Decision:
-        cluster = cluster_of(s)
+    def _decide(self, snapshot: Snapshot) -> _Decision:
+        cluster = cluster_of(snapshot)
         planned = plan(cluster, self._memory, time.monotonic(), now_text())
-        return _Decision(planned, statuses(s, cluster, planned), frozenset(cluster.unreadable_pools))
+        return _Decision(planned, build_statuses(snapshot, cluster, planned), frozenset(cluster.unreadable_pools))
 
-    async def _apply(self, s: Snapshot, decision: _Decision) -> None:
-        writes = Writes(self._store, self._leadership, s, self._log)
+    async def _apply(self, snapshot: Snapshot, decision: _Decision) -> None:
+        writes = Writes(self._store, self._leadership, snapshot, self._log)
         planned = decision.plan
         self._memory = planned.memory
-        until = time.monotonic() + WRITE_FOR
+        deadline = time.monotonic() + MAX_WRITE_SECONDS
         for action in planned.actions:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 break
-            await self._act(s, writes, action)
+            await self._apply_action(snapshot, writes, action)
         for name, status in decision.statuses.items():
-            before = s.pool_status.get(name)
-            if name in s.pools and status != before and await writes.status(status, list(changes(before, status))):
-                self._counts.count(metrics.WRITES, "status")
+            stored_status = snapshot.pool_status.get(name)
+            if (
+                name in snapshot.pools
+                and status != stored_status
+                and await writes.status(status, list(describe_changes(stored_status, status)))
+            ):
+                self._counters.count(metrics.WRITES, "status")
         self._gauges[metrics.ROLLOUT] = {(name, status.state): 1 for name, status in decision.statuses.items()}
         self._gauges[metrics.GROUPS] = {
-            (name, role, state): getattr(one, state)
+            (name, role, state): getattr(role_status, state)
             for name, status in decision.statuses.items()
-            for role, one in status.roles.items()
+            for role, role_status in status.roles.items()
             for state in ("desired", "ready", "updated", "unplaced")
         }
-        await self._clean_up(s, writes, decision)
-        await self._announce(s, writes, planned.blocked)
+        await self._clean_up(snapshot, writes, decision)
+        await self._announce(snapshot, writes, planned.blocked)
 
-    async def _act(self, s: Snapshot, writes: Writes, action: Action) -> None:
+    async def _apply_action(self, snapshot: Snapshot, writes: Writes, action: Action) -> None:
         now = time.monotonic()
-        name = ""
+        drain_key = ""
         if isinstance(action, Drain):
-            self._drained_at = {group: at for group, at in self._drained_at.items() if now - at < DRAIN_AGAIN}
-            if (name := f"{action.group} {s.groups[action.group].created_at}") in self._drained_at:
+            self._drained_at = {group: at for group, at in self._drained_at.items() if now - at < DRAIN_RETRY_SECONDS}
+            if (drain_key := f"{action.group} {snapshot.groups[action.group].created_at}") in self._drained_at:
                 return
         if await writes.apply(action):
-            self._counts.count(metrics.WRITES, type(action).__name__.lower())
-            if name:
-                self._drained_at[name] = now
+            self._counters.count(metrics.WRITES, type(action).__name__.lower())
+            if drain_key:
+                self._drained_at[drain_key] = now
 
-    async def _clean_up(self, s: Snapshot, writes: Writes, decision: _Decision) -> None:
+    async def _clean_up(self, snapshot: Snapshot, writes: Writes, decision: _Decision) -> None:
         """Delete what is left of pools that have neither templates nor replicas any more."""
-        needed = {group.pool for group in s.groups.values() if group.template_hash} | decision.statuses.keys()
-        self._pools |= needed | s.pool_status.keys()
+        needed = {group.pool for group in snapshot.groups.values() if group.template_hash} | decision.statuses.keys()
+        self._pools |= needed | snapshot.pool_status.keys()
         for pool in self._pools - needed - decision.unreadable_pools:
             if await writes.forget(pool):
                 self._pools.discard(pool)
 
-    async def _announce(self, s: Snapshot, writes: Writes, blocked: str) -> None:
+    async def _announce(self, snapshot: Snapshot, writes: Writes, blocked: str) -> None:
         if await self._leadership.report(blocked) and blocked:
-            await writes.announce(event("controller.blocked", "controller", blocked))
-        if new := sorted(s.unreadable - self._unreadable):
-            message = f"cannot read {', '.join(new[:5])}; pools that depend on such a record are left as they are"
-            await writes.announce(event("controller.unreadable", "controller", message))
-        self._unreadable = s.unreadable
+            await writes.announce(build_event("controller.blocked", "controller", blocked))
+        if newly_unreadable := sorted(snapshot.unreadable - self._unreadable):
+            names = ", ".join(newly_unreadable[:5])
+            message = f"cannot read {names}; pools that depend on such a record are left as they are"
+            await writes.announce(build_event("controller.unreadable", "controller", message))
+        self._unreadable = snapshot.unreadable

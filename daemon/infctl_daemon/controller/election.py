@@ -41,21 +41,21 @@ class Leadership:
         self._keeper = keeper
         self._record = record
         self._revision = revision
-        self._unsure = False
+        self._has_unconfirmed_write = False
 
     async def write(self, compares: Sequence[Compare], ops: Sequence[Op]) -> bool:
         """Apply a transaction as the leader. Return False if one of `compares` failed. Raises Deposed or StoreError."""
         guard = Compare.unchanged(self._key, self._revision)
-        self._unsure = True
-        done = await self._store.txn([guard, *compares], ops, [Get(self._key)])
-        self._unsure = False
-        if not done.succeeded and [kv.mod_revision for kv in done.gets[0]] != [self._revision]:
+        self._has_unconfirmed_write = True
+        txn = await self._store.txn([guard, *compares], ops, [Get(self._key)])
+        self._has_unconfirmed_write = False
+        if not txn.succeeded and [kv.mod_revision for kv in txn.gets[0]] != [self._revision]:
             await self._rewrite(self._record)  # either deposed, or an unconfirmed rewrite has arrived late
-        return done.succeeded
+        return txn.succeeded
 
     async def settle(self) -> None:
         """Ensure that an unconfirmed write has been applied by now or never will be. Raises Deposed or StoreError."""
-        if self._unsure:
+        if self._has_unconfirmed_write:
             await self._rewrite(self._record)
 
     async def report(self, blocked: str) -> bool:
@@ -67,26 +67,26 @@ class Leadership:
 
     async def _rewrite(self, record: Leader) -> None:
         lease = self._keeper.lease_id
-        self._unsure = True
-        done = await self._store.txn([Compare.held_by(self._key, lease)], [Put(self._key, encode(record), lease)])
-        if not done.succeeded:
+        self._has_unconfirmed_write = True
+        txn = await self._store.txn([Compare.held_by(self._key, lease)], [Put(self._key, encode(record), lease)])
+        if not txn.succeeded:
             raise Deposed
         self._record = record
-        self._revision = done.revision
-        self._unsure = False
+        self._revision = txn.revision
+        self._has_unconfirmed_write = False
 
     async def until_deposed(self) -> None:
         """Raise Deposed once the key is gone or another daemon's."""
-        async with watching(self._store, self._key, self._revision) as items:
-            async for item in items:
-                if _leases(item) - {self._keeper.lease_id}:
+        async with watching(self._store, self._key, self._revision) as updates:
+            async for update in updates:
+                if _leases_in(update) - {self._keeper.lease_id}:
                     break
         raise Deposed
 
 
-async def first_of(*works: Coroutine[Any, Any, None]) -> None:
+async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
     """Run until one returns or raises, and cancel the rest. Unlike a task group, this never loses a cancellation."""
-    tasks = [asyncio.create_task(work) for work in works]
+    tasks = [asyncio.create_task(work) for work in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
@@ -113,42 +113,44 @@ async def elected(store: Store, keys: Keys, node: str, ttl: float) -> AsyncItera
     The caller must hold the node's name, so a key with that name is left from an earlier run and is taken over.
     """
     key = keys.controller_leader
-    previous = await _vacancy(store, key, node)
+    mod_revision = await _wait_for_vacancy(store, key, node)
     keeper = LeaseKeeper(store, ttl)
     try:
         lease = await keeper.start()
         record = Leader(node=node, since=now_text())
-        done = await store.txn([Compare.unchanged(key, previous)], [Put(key, encode(record), lease)])
-        if not done.succeeded:
+        txn = await store.txn([Compare.unchanged(key, mod_revision)], [Put(key, encode(record), lease)])
+        if not txn.succeeded:
             raise Deposed
-        yield Leadership(store, key, keeper, record, done.revision)
+        yield Leadership(store, key, keeper, record, txn.revision)
     finally:
         await keeper.stop(timeout=1.0)
 
 
-async def _vacancy(store: Store, key: str, node: str) -> int:
+async def _wait_for_vacancy(store: Store, key: str, node: str) -> int:
     """Wait until no other node leads; return the key's mod revision."""
     while True:
-        found = await store.range(key)
-        if not found.kvs:
+        listing = await store.range(key)
+        if not listing.kvs:
             return 0
-        if _holder(found.kvs[0]) == node or not found.kvs[0].lease:  # a key without a lease would stay forever
-            return found.kvs[0].mod_revision
-        async with watching(store, key, found.revision) as items:
-            async for item in items:
-                if 0 in _leases(item):
+        if (
+            _decode_holder(listing.kvs[0]) == node or not listing.kvs[0].lease
+        ):  # a key without a lease would stay forever
+            return listing.kvs[0].mod_revision
+        async with watching(store, key, listing.revision) as updates:
+            async for update in updates:
+                if 0 in _leases_in(update):
                     break
         await asyncio.sleep(random.uniform(0.0, JITTER))
 
 
-def _leases(item: WatchItem) -> set[int]:
+def _leases_in(update: WatchItem) -> set[int]:
     """Return the leases that the key had in this update; 0 stands for a deleted key."""
-    if isinstance(item, Relist):
-        return {kv.lease for kv in item.kvs} or {0}
-    return {0 if event.is_delete else event.lease for event in item.events} if isinstance(item, Events) else set()
+    if isinstance(update, Relist):
+        return {kv.lease for kv in update.kvs} or {0}
+    return {0 if event.is_delete else event.lease for event in update.events} if isinstance(update, Events) else set()
 
 
-def _holder(kv: KeyValue) -> str:
+def _decode_holder(kv: KeyValue) -> str:
     try:
         return decode(Leader, kv.value).node
     except BadRecord:

@@ -21,13 +21,13 @@ from infctl_daemon.runtime.log import Logger, error_fields
 from infctl_daemon.runtime.metrics import Family, Metric, MetricStore, Rows
 
 RETRY = 0.5
-AFTER_ERROR = 10.0  # so that another daemon, perhaps of another version, takes the lead
+ERROR_BACKOFF_SECONDS = 10.0  # so that another daemon, perhaps of another version, takes the lead
 
 
 class Controller:
     """Stands for election only while `registered` is set, which proves that no other daemon has this node's name.
 
-    `beside` is other work for one daemon of the cluster. It runs while this one leads, even during a pause.
+    `leader_task` is other work for one daemon of the cluster. It runs while this one leads, even during a pause.
     """
 
     def __init__(
@@ -37,16 +37,16 @@ class Controller:
         node: str,
         ttl: float,
         log: Logger,
-        beside: Callable[[], Coroutine[None, None, None]],
+        leader_task: Callable[[], Coroutine[None, None, None]],
     ) -> None:
         self._store = store
         self._keys = keys
         self._node = node
         self._ttl = ttl
         self._log = log
-        self._beside = beside
-        self._leads = False
-        self._counts = MetricStore()
+        self._leader_task = leader_task
+        self._is_leader = False
+        self._counters = MetricStore()
         self._gauges: dict[Metric, Rows] = {}
         self._last_problem = ""
         self.registered = asyncio.Event()
@@ -65,25 +65,25 @@ class Controller:
                 self._log.debug("the controller's election is delayed", **error_fields(error))
             except Exception:
                 self._log.exception("the controller failed; running groups are not affected")
-                self._counts.count(metrics.ERRORS)
-                pause = AFTER_ERROR
+                self._counters.count(metrics.ERRORS)
+                pause = ERROR_BACKOFF_SECONDS
             await asyncio.sleep(pause)
 
     def metrics(self) -> Iterator[Family]:
-        known: dict[Metric, Rows] = {metrics.LEADER: {(): int(self._leads)}, **self._gauges}
+        gauges: dict[Metric, Rows] = {metrics.LEADER: {(): int(self._is_leader)}, **self._gauges}
         for metric in metrics.CONTROLLER_METRICS:
-            yield metric, known[metric] if metric in known else self._counts.rows(metric)
+            yield metric, gauges[metric] if metric in gauges else self._counters.rows(metric)
 
     async def _lead(self, leadership: Leadership) -> None:
         self._log.info("this daemon runs the controller")
-        self._leads = True
+        self._is_leader = True
         try:
-            await first_of(leadership.until_deposed(), self._work(leadership), self._beside())
+            await first_of(leadership.until_deposed(), self._keep_driving(leadership), self._leader_task())
         finally:
-            self._leads = False
+            self._is_leader = False
             self._log.info("this daemon no longer runs the controller")
 
-    async def _work(self, leadership: Leadership) -> None:
+    async def _keep_driving(self, leadership: Leadership) -> None:
         while True:
             await self._drive(leadership)
             await asyncio.sleep(RETRY)
@@ -92,10 +92,10 @@ class Controller:
         """Wait for work, and do it until there is none or the view of the store breaks."""
         try:
             await leadership.settle()
-            revision = await self._until_needed()
+            revision = await self._wait_for_work()
             from infctl_daemon.controller.driver import Driver
 
-            driver = Driver(self._store, self._keys, leadership, self._log, self._counts, self._gauges)
+            driver = Driver(self._store, self._keys, leadership, self._log, self._counters, self._gauges)
             await driver.run(revision)
         except Gap:
             pass
@@ -106,7 +106,7 @@ class Controller:
         finally:
             self._gauges.clear()
 
-    async def _until_needed(self) -> int:
+    async def _wait_for_work(self) -> int:
         """Wait until a pool has a template or something is left of one that had; return a revision of that time."""
         store = self._store
         keys = self._keys
@@ -114,12 +114,12 @@ class Controller:
         self._last_problem = ""
         if any(map(self._is_work, pools.kvs)) or any(map(self._is_work, (await store.range(keys.groups)).kvs)):
             return pools.revision
-        async with watching(store, keys.pools, pools.revision) as items:
-            async for item in items:
-                if isinstance(item, Relist):
+        async with watching(store, keys.pools, pools.revision) as updates:
+            async for update in updates:
+                if isinstance(update, Relist):
                     break
-                if isinstance(item, Events) and any(self._is_work(event) for event in item.events):
-                    return item.revision
+                if isinstance(update, Events) and any(self._is_work(event) for event in update.events):
+                    return update.revision
         raise Gap
 
     def _is_work(self, kv: KeyValue | WatchEvent) -> bool:

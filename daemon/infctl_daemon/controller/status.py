@@ -16,71 +16,82 @@ from infctl.store.pool_revisions import record_settings
 from infctl.store.records import EventRecord
 from infctl_daemon.controller.inputs import convert, is_too_old
 from infctl_daemon.controller.snapshot import Snapshot
-from infctl_daemon.controller.writes import event
+from infctl_daemon.controller.writes import build_event
 
 TOO_OLD = "its daemon is too old for templates: upgrade it"
 
 
-def statuses(s: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]:
-    found = {}
-    served_models = {endpoint.model for endpoint in s.endpoints.values()}
+def build_statuses(snapshot: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]:
+    by_pool = {}
+    served_models = {endpoint.model for endpoint in snapshot.endpoints.values()}
     for name, planned in plan.statuses.items():
         status = convert(planned, PoolStatus)
-        before = s.pool_status.get(name)
+        before = snapshot.pool_status.get(name)
         # the planner acts on a new goal only once that is stored
-        acting = before is not None and _goal(before) == _goal(status)
-        found[name] = replace(
+        is_goal_stored = before is not None and _goal_of(before) == _goal_of(status)
+        by_pool[name] = replace(
             status,
-            spec_revision=s.revision_of(s.keys.pool_spec(name)),
-            control_revision=s.revision_of(s.keys.pool_rollout(name)),
-            roles={role: _explained(s, one) for role, one in status.roles.items()},
-            history=record_settings(status.history, s.pools[name], before, served_models),
-            may_stop=_may_stop(s, cluster, plan, status) if acting else {},
+            spec_revision=snapshot.revision_of(snapshot.keys.pool_spec(name)),
+            control_revision=snapshot.revision_of(snapshot.keys.pool_rollout(name)),
+            roles={role: _explain_unplaced(snapshot, role_status) for role, role_status in status.roles.items()},
+            history=record_settings(status.history, snapshot.pools[name], before, served_models),
+            may_stop=_find_stoppable(snapshot, cluster, plan, status) if is_goal_stored else {},
             updated_at=before.updated_at if before else "",
         )
-    return found
+    return by_pool
 
 
-def changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
+def describe_changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
     subject = f"pool/{status.pool}"
-    if before is None or _rollout(before) != _rollout(status):
-        yield event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
-    known = {failure.group for failure in before.host_failures} if before else set()
+    if before is None or _rollout_of(before) != _rollout_of(status):
+        yield build_event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
+    reported_groups = {failure.group for failure in before.host_failures} if before else set()
     for failure in status.host_failures:
-        if failure.group and failure.group not in known:
-            yield event("pool.host-avoided", subject, f"node/{', node/'.join(failure.nodes)}: {failure.why}")
-    for role, now in status.roles.items():
-        was = before.roles.get(role) if before else None
-        if was is not None and was.desired != now.desired:
-            yield event("pool.scaled", subject, f"{role} replicas from {was.desired} to {now.desired}")
-        if now.unplaced and not (was and was.unplaced):
-            why = "".join(f"; node/{node}: {why}" for node, why in list(now.why_unplaced.items())[:3])
-            yield event("pool.unplaced", subject, f"no room for {now.unplaced} of the {role} groups{why}")
+        if failure.group and failure.group not in reported_groups:
+            yield build_event("pool.host-avoided", subject, f"node/{', node/'.join(failure.nodes)}: {failure.why}")
+    for role, new_role in status.roles.items():
+        old_role = before.roles.get(role) if before else None
+        if old_role is not None and old_role.desired != new_role.desired:
+            yield build_event("pool.scaled", subject, f"{role} replicas from {old_role.desired} to {new_role.desired}")
+        if new_role.unplaced and not (old_role and old_role.unplaced):
+            why = "".join(f"; node/{node}: {why}" for node, why in list(new_role.why_unplaced.items())[:3])
+            yield build_event("pool.unplaced", subject, f"no room for {new_role.unplaced} of the {role} groups{why}")
 
 
-def _rollout(status: PoolStatus) -> tuple[str, str]:
+def _rollout_of(status: PoolStatus) -> tuple[str, str]:
     """Return the state and target. A pool that only waits for a restarted or added group has no rollout."""
-    done = status.state == State.PROGRESSING and status.history and status.history[0].state == State.COMPLETE
-    return State.COMPLETE if done else status.state, status.target
+    is_complete = status.state == State.PROGRESSING and status.history and status.history[0].state == State.COMPLETE
+    return State.COMPLETE if is_complete else status.state, status.target
 
 
-def _goal(status: PoolStatus) -> object:
-    return status.target, status.promoted, status.retries, {role: one.desired for role, one in status.roles.items()}
+def _goal_of(status: PoolStatus) -> object:
+    return (
+        status.target,
+        status.promoted,
+        status.retries,
+        {role: role_status.desired for role, role_status in status.roles.items()},
+    )
 
 
-def _explained(s: Snapshot, role: RoleStatus) -> RoleStatus:
-    reasons = {node: TOO_OLD if is_too_old(s, node) else why for node, why in role.why_unplaced.items()}
+def _explain_unplaced(snapshot: Snapshot, role: RoleStatus) -> RoleStatus:
+    reasons = {node: TOO_OLD if is_too_old(snapshot, node) else why for node, why in role.why_unplaced.items()}
     return replace(role, why_unplaced=reasons)
 
 
-def _may_stop(s: Snapshot, cluster: Cluster, plan: Plan, status: PoolStatus) -> dict[str, str]:
+def _find_stoppable(snapshot: Snapshot, cluster: Cluster, plan: Plan, status: PoolStatus) -> dict[str, str]:
     """Return the groups on drained nodes that need not wait: their role is complete, or nothing more is starting."""
     groups = [group for group in cluster.groups if group.pool == status.pool and group.template_hash]
-    staying = [group for group in groups if group.drained_by is DrainedBy.NOBODY and s.is_alive(group.hosts[0].node)]
-    starting = {one.role for one in plan.actions if isinstance(one, Create) and one.pool == status.pool}
+    staying = [
+        group for group in groups if group.drained_by is DrainedBy.NOBODY and snapshot.is_alive(group.hosts[0].node)
+    ]
+    starting = {action.role for action in plan.actions if isinstance(action, Create) and action.pool == status.pool}
     starting |= {group.role for group in staying if not group.ready and group.phase != Phase.FAILED}
-    for role, one in status.roles.items():
-        if sum(group.ready and group.role == role for group in staying) >= one.desired:
+    for role, role_status in status.roles.items():
+        if sum(group.ready and group.role == role for group in staying) >= role_status.desired:
             starting.discard(role)
-    held = (g for g in groups if g.drained_by is DrainedBy.NODE and g.name in s.holds and not g.stopped)
-    return {group.name: s.holds[group.name].intent for group in held if group.role not in starting}
+    held = (
+        group
+        for group in groups
+        if group.drained_by is DrainedBy.NODE and group.name in snapshot.holds and not group.stopped
+    )
+    return {group.name: snapshot.holds[group.name].intent for group in held if group.role not in starting}

@@ -28,76 +28,78 @@ from infctl_daemon.controller.election import Leadership
 from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.runtime.log import Logger
 
-KEPT = 6 * 3600.0  # events and closed intents
+RETENTION_SECONDS = 6 * 3600.0  # events and closed intents
 KEYS_PER_LEASE = 128  # with roles on, newer servers check every key of a lease on each put
 
 Change = tuple[list[Compare], list[Op]]
 
 
-def event(kind: str, subject: str, message: str, **fields: object) -> EventRecord:
+def build_event(kind: str, subject: str, message: str, **fields: object) -> EventRecord:
     return EventRecord(at=now_text(), kind=kind, subject=subject, actor=CONTROLLER, message=message, fields=fields)
 
 
 class Writes:
     """The writes of one plan. Each returns whether it was applied, and raises Deposed or StoreError."""
 
-    def __init__(self, store: Store, leadership: Leadership, s: Snapshot, log: Logger) -> None:
+    def __init__(self, store: Store, leadership: Leadership, snapshot: Snapshot, log: Logger) -> None:
         self._store = store
         self._leadership = leadership
-        self._s = s
-        self._keys = s.keys
+        self._snapshot = snapshot
+        self._keys = snapshot.keys
         self._log = log
-        self._lease = self._uses = 0
+        self._lease = self._lease_uses = 0
 
     async def apply(self, action: Action) -> bool:
-        s = self._s
+        snapshot = self._snapshot
         keys = self._keys
         name = action.group
-        spec = _spec_of(action) if isinstance(action, Create) else s.groups[name]
-        where = ", ".join(f"node/{host.node}" for host in spec.placement)
+        spec = _spec_of(action) if isinstance(action, Create) else snapshot.groups[name]
+        nodes = ", ".join(f"node/{host.node}" for host in spec.placement)
         compares: list[Compare] = []
         match action:
             case Create():
                 kind = "created"
-                message = f"on {where}: {action.reason}"
+                message = f"on {nodes}: {action.reason}"
                 compares = [Compare.absent(keys.group_spec(name))]
-                compares += s.unchanged(*(keys.node_spec(host.node) for host in spec.placement))
+                compares += snapshot.unchanged(*(keys.node_spec(host.node) for host in spec.placement))
                 ops: list[Op] = [Put(keys.group_spec(name), encode(spec)), Delete(keys.group_hold(name))]
                 ops += notify_hosts(keys, spec)
             case Update():
                 kind = "updated"
                 message = "restart and drain settings from the pool's template"
                 template = cast("GroupSpec", action.template)
-                stored = decode_stored(GroupSpec, s.kvs[keys.group_spec(name)].value)
+                stored = decode_stored(GroupSpec, snapshot.kvs[keys.group_spec(name)].value)
                 updated = replace(spec, restart=template.restart, drain=template.drain, standby=template.standby)
                 ops = [Put(keys.group_spec(name), stored.encode(updated))]
             case Drain():
                 kind = "draining"
                 message = action.reason
-                ops = await self._drain(spec, action)
+                ops = await self._build_drain(spec, action)
             case Fence():
                 kind = "fenced"
                 message = action.reason
-                compares, ops = await self._fence(name, action.reason, end=False)
+                compares, ops = await self._build_fence(name, action.reason, end=False)
             case Remove():
                 kind = "removed"
-                message = f"from {where}: {action.reason}"
-                compares, ops = await self._fence(name, action.reason, end=True) if action.fence else ([], [])
-                compares += s.unchanged(keys.endpoint(name), keys.group_generation(name))
-                ops += await self._remove(name, fenced=bool(ops))
-        compares += s.unchanged(keys.group_spec(name), keys.group_hold(name))
-        compares += s.unchanged(*(keys.node_lease(host.node) for host in spec.placement))
-        told = event(f"group.{kind}", f"group/{name}", message, pool=spec.pool, template_hash=spec.template_hash)
-        return await self._write(spec.pool, compares, ops, [told])
+                message = f"from {nodes}: {action.reason}"
+                compares, ops = await self._build_fence(name, action.reason, end=True) if action.fence else ([], [])
+                compares += snapshot.unchanged(keys.endpoint(name), keys.group_generation(name))
+                ops += await self._build_removal(name, fenced=bool(ops))
+        compares += snapshot.unchanged(keys.group_spec(name), keys.group_hold(name))
+        compares += snapshot.unchanged(*(keys.node_lease(host.node) for host in spec.placement))
+        record = build_event(
+            f"group.{kind}", f"group/{name}", message, pool=spec.pool, template_hash=spec.template_hash
+        )
+        return await self._write(spec.pool, compares, ops, [record])
 
     async def status(self, status: PoolStatus, events: Sequence[EventRecord]) -> bool:
         value = encode(replace(status, updated_at=now_text()))
         ops: list[Op] = [Put(self._keys.pool_status(status.pool), value)]
-        control = self._s.controls.get(status.pool)
+        control = self._snapshot.controls.get(status.pool)
         if control and control.promoted and not _may_use_promotion(status, control.promoted):
             # otherwise it would also promote a retry, or a later rollout of the same template
             key = self._keys.pool_rollout(status.pool)
-            stored = decode_stored(RolloutControl, self._s.kvs[key].value)
+            stored = decode_stored(RolloutControl, self._snapshot.kvs[key].value)
             ops.append(Put(key, stored.encode(replace(control, promoted=""))))
         return await self._write(status.pool, [], ops, events)
 
@@ -105,7 +107,7 @@ class Writes:
         """Delete the status of a pool without templates, and whatever daemons wrote for a deleted one."""
         keys = self._keys
         ops: list[Op] = [Delete(keys.pool_status(pool))]
-        if keys.pool_spec(pool) not in self._s.kvs:
+        if keys.pool_spec(pool) not in self._snapshot.kvs:
             ops = [Delete(f"{keys.pools}{pool}/", prefix=True), Delete(keys.disruption(pool))]
         return await self._write(pool, [], ops, [])
 
@@ -118,21 +120,23 @@ class Writes:
 
     async def _write(self, pool: str, compares: list[Compare], ops: list[Op], events: Sequence[EventRecord]) -> bool:
         keys = self._keys
-        current = self._s.unchanged(keys.pool_spec(pool), keys.pool_status(pool), keys.pool_rollout(pool))
-        told = [Put(keys.event(event_id()), encode(record), await self._retention_lease()) for record in events]
-        done = await self._leadership.write([Compare.absent(keys.controller_pause), *current, *compares], [*ops, *told])
-        for record in events if done else ():
+        pool_unchanged = self._snapshot.unchanged(keys.pool_spec(pool), keys.pool_status(pool), keys.pool_rollout(pool))
+        event_puts = [Put(keys.event(event_id()), encode(record), await self._retention_lease()) for record in events]
+        succeeded = await self._leadership.write(
+            [Compare.absent(keys.controller_pause), *pool_unchanged, *compares], [*ops, *event_puts]
+        )
+        for record in events if succeeded else ():
             self._log.info(record.kind, subject=record.subject, why=record.message)
-        return done
+        return succeeded
 
     async def _retention_lease(self) -> int:
-        if self._uses % KEYS_PER_LEASE == 0:
-            self._lease = (await self._store.grant(KEPT)).id
-        self._uses += 1
+        if self._lease_uses % KEYS_PER_LEASE == 0:
+            self._lease = (await self._store.grant(RETENTION_SECONDS)).id
+        self._lease_uses += 1
         return self._lease
 
-    async def _drain(self, spec: GroupSpec, action: Drain) -> list[Op]:
-        generation = self._s.generations.get(spec.name)
+    async def _build_drain(self, spec: GroupSpec, action: Drain) -> list[Op]:
+        generation = self._snapshot.generations.get(spec.name)
         intent = Intent(
             intent=intent_id(),
             kind=str(IntentKind.DRAIN),
@@ -146,24 +150,24 @@ class Writes:
         put = Put(self._keys.intent(intent.intent), encode(await with_timer(self._store, intent)))
         return [put, *notify(self._keys, [spec.node], intents=[intent.intent])]
 
-    async def _fence(self, group: str, why: str, *, end: bool) -> Change:
-        if (target := self._s.fence_target(group)) is None:
+    async def _build_fence(self, group: str, evidence: str, *, end: bool) -> Change:
+        if (target := self._snapshot.fence_target(group)) is None:
             return [], []
-        lost = not all(self._s.is_alive(host.node) for host in target.spec.placement)
+        is_host_lost = not all(self._snapshot.is_alive(host.node) for host in target.spec.placement)
         lease = (await self._store.grant(NOTICE_TTL)).id if end else 0
-        cause = Cause.HOST_LOST if lost else Cause.DELETED
-        return fence(self._keys, target, by=CONTROLLER, cause=cause, evidence=why, notice_lease=lease)
+        cause = Cause.HOST_LOST if is_host_lost else Cause.DELETED
+        return fence(self._keys, target, by=CONTROLLER, cause=cause, evidence=evidence, notice_lease=lease)
 
-    async def _remove(self, group: str, *, fenced: bool) -> list[Op]:
+    async def _build_removal(self, group: str, *, fenced: bool) -> list[Op]:
         """Delete the group's keys except its generation (R1), and close its intents: the name will be used again."""
-        s = self._s
+        snapshot = self._snapshot
         keys = self._keys
         ops: list[Op] = [Delete(keys.group_spec(group)), Delete(keys.group_hold(group))]
-        if not s.has_processes(group):
+        if not snapshot.has_processes(group):
             ops.append(Delete(keys.group_status(group)))
         if not fenced:
             ops.append(Delete(f"{keys.group(group)}launches/", prefix=True))
-        for intent in s.open_intents():
+        for intent in snapshot.open_intents():
             if intent.target == f"group/{group}" and intent.kind in FOR_DAEMONS:
                 name = intent.intent
                 lease = await self._retention_lease()
@@ -171,8 +175,8 @@ class Writes:
                     intent=name, executor=CONTROLLER, state=str(State.EXPIRED), outcome="expired",
                     message="the controller removed the group", updated_at=now_text(),
                 )  # fmt: skip
-                ops.append(Put(keys.intent(name), s.kvs[keys.intent(name)].value, lease))
-                for executor in s.intent_status.get(name) or (BY_INFCTL,):
+                ops.append(Put(keys.intent(name), snapshot.kvs[keys.intent(name)].value, lease))
+                for executor in snapshot.intent_status.get(name) or (BY_INFCTL,):
                     ops.append(Put(keys.intent_status(name, executor), encode(closed), lease))
         return ops
 

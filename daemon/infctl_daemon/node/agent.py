@@ -43,7 +43,7 @@ from infctl_daemon.node.api.metrics_collector import node_metrics
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.api.server import ReadApiServer
 from infctl_daemon.node.cluster.events import EventWriter
-from infctl_daemon.node.cluster.gateways import GatewayPoller, every
+from infctl_daemon.node.cluster.gateways import GatewayPoller, poll_interval
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.membership import Membership
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher
@@ -55,12 +55,12 @@ from infctl_daemon.node.context import HubSettings, NodeContext
 from infctl_daemon.node.gpu import setup
 from infctl_daemon.node.gpu.setup import GpuSettings
 from infctl_daemon.node.groups.cleanup import Cleanup
-from infctl_daemon.node.groups.group_loop import GroupLoop, policy, recorded_policy
+from infctl_daemon.node.groups.group_loop import GroupLoop, recorded_policy, restart_policy
 from infctl_daemon.node.groups.members import MemberRegistry
 from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.launch import hosts
 from infctl_daemon.node.launch.image_pulls import ImagePulls
-from infctl_daemon.node.launch.prepare import unsupported
+from infctl_daemon.node.launch.prepare import why_unsupported
 from infctl_daemon.node.launch.state import digest
 from infctl_daemon.node.watch_handler import WatchHandler
 from infctl_daemon.proc import drivers
@@ -112,81 +112,95 @@ class Agent:
         self._tasks: list[asyncio.Task[Any]] = []
         self._limits = settings.limits
         self._controller = Controller(
-            self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._relay
+            self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._run_relay
         )
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
-        s = self._settings
+        settings = self._settings
         keys = self._keys
         store = self._store
-        for folder in (s.state_dir, s.run_dir):
+        for folder in (settings.state_dir, settings.run_dir):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        state = StateFile(s.state_dir)
-        parts = StateFile(s.state_dir / "parts")
-        containers = await drivers.choose(s.state_dir, s.run_dir, [s.container] if s.container else drivers.KINDS)
+        group_files = StateFile(settings.state_dir)
+        member_files = StateFile(settings.state_dir / "parts")
+        containers = await drivers.choose(
+            settings.state_dir, settings.run_dir, [settings.container] if settings.container else drivers.KINDS
+        )
         self._log.info("process container selected", container=containers.text)
-        states = [file.read(group) for file in (state, parts) for group in file.groups()]
+        states = [file.read(group) for file in (group_files, member_files) for group in file.groups()]
         driver = containers.driver
         await drivers.sweep(
-            driver, {s.container for s in states} | {driver.name_of(s.launch) for s in states if s.launch}
+            driver,
+            {group.container for group in states} | {driver.name_of(group.launch) for group in states if group.launch},
         )
         self._membership = Membership(
-            store, keys, s.node, s.limits.lease_ttl, self._log, self._lease_held, self._lease_ended,
-            earlier=state.node.lease, keep=state.save_lease, engines_at=s.address,
+            store, keys, settings.node, settings.limits.lease_ttl, self._log, self._on_lease_held, self._on_lease_ended,
+            previous_lease=group_files.node.lease, save_lease=group_files.save_lease, engines_at=settings.address,
         )  # fmt: skip
-        spare = SpareLease(store)
-        events = EventWriter(store, keys, s.node)
-        containers = replace(containers, user=s.engine_user)
-        images = Images(s.images, s.state_dir, containers, store, keys, events)
-        standbys = StateFile(s.state_dir / "standby")
+        spare_lease = SpareLease(store)
+        events = EventWriter(store, keys, settings.node)
+        containers = replace(containers, user=settings.engine_user)
+        images = Images(settings.images, settings.state_dir, containers, store, keys, events)
+        standbys = StateFile(settings.state_dir / "standby")
         recorded = [*states, *map(standbys.read, standbys.groups())]
         images.runtime.abandon_all_but([group.launch for group in recorded if group.unfinished])
-        engine_tls = EngineTls(s.engine_tls, s.address, s.run_dir / "tls", self._log) if s.engine_tls else None
+        engine_tls = (
+            EngineTls(settings.engine_tls, settings.address, settings.run_dir / "tls", self._log)
+            if settings.engine_tls
+            else None
+        )
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http:
             self._context = NodeContext(
-                node=s.node,
-                address=s.address,
+                node=settings.node,
+                address=settings.address,
                 store=store,
                 valkey=RequestStoreFinder(
                     store, root=keys.root, key=keys.request_store, read_credentials=load_environment_credentials
                 ),
                 keys=keys,
                 limits=self._limits,
-                claims=GroupTransactions(store, keys, s.node, spare),
+                transactions=GroupTransactions(store, keys, settings.node, spare_lease),
                 events=events,
                 status=StatusWriter(store),
                 rank_keys=RankKeys(store, keys, lambda: self._membership.lease),
-                state=state,
-                state_dir=s.state_dir,
-                run_dir=s.run_dir,
+                state=group_files,
+                state_dir=settings.state_dir,
+                run_dir=settings.run_dir,
                 http=http,
-                kept=HttpPool(),
+                http_pool=HttpPool(),
                 engine_tls=engine_tls,
-                recorder=Recorder(f"noded-{s.node}"),
+                recorder=Recorder(f"noded-{settings.node}"),
                 log=self._log,
                 containers=containers,
                 images=images,
-                advertise=s.advertise,
-                hub=s.hub,
+                advertise=settings.advertise,
+                hub=settings.hub,
                 lease=lambda: self._membership.lease,
             )
-            self._context.tally.drilled_at = state.node.drilled
-            for left in states:
-                if left.unfinished:
-                    self._context.turns.found(left.group, left.launch)
-            self._pulls = ImagePulls(self._context, s.labels, self._publish_node_status)
-            self._members = MemberRegistry(replace(self._context, state=parts))
-            self._gpus = setup.make(s.gpu, self._context, self._loops, self._members, self._publish_node_status)
-            self._api = self._read_api()
-            self._intake = WatchHandler(
-                self._context, self._loops, self._members, self._apply, self._publish_node_status, self._policy_changed
+            self._context.counters.drilled_at = group_files.node.drilled
+            for group_state in states:
+                if group_state.unfinished:
+                    self._context.launch_lock.register(group_state.group, group_state.launch)
+            self._pulls = ImagePulls(self._context, settings.labels, self._publish_node_status)
+            self._members = MemberRegistry(replace(self._context, state=member_files))
+            self._gpus = setup.create_watch(
+                settings.gpu, self._context, self._loops, self._members, self._publish_node_status
+            )
+            self._api = self._build_read_api()
+            self._watch_handler = WatchHandler(
+                self._context,
+                self._loops,
+                self._members,
+                self._apply_spec,
+                self._publish_node_status,
+                self._on_policy_changed,
             )
             try:
                 await self._api.open()
-                await self._live(spare)
+                await self._run_until_stopped(spare_lease)
             finally:
                 await self._api.close()
                 for task in self._tasks:
@@ -195,32 +209,34 @@ class Agent:
                 for loop in self._loops.values():
                     await loop.close()
                 await self._members.close()
-                self._context.kept.close()
+                self._context.http_pool.close()
                 self._context.recorder.close()
-                self._context.reserved.close()
+                self._context.port_reservations.close()
                 await self._context.valkey.close()
                 await store.close()
 
-    async def _live(self, spare: SpareLease) -> None:
+    async def _run_until_stopped(self, spare_lease: SpareLease) -> None:
         context = self._context
         standbys = StateFile(context.state_dir / "standby")
         for group in context.state.groups():
-            if (earlier := context.state.read(group)).unfinished or standbys.read(group).unfinished:
-                self._loop(group, recorded_policy(earlier.spec))  # adopt or kill it, even without the store
-        self._members.remember()
+            if (recorded := context.state.read(group)).unfinished or standbys.read(group).unfinished:
+                self._ensure_loop(group, recorded_policy(recorded.spec))  # adopt or kill it, even without the store
+        self._members.adopt_previous()
         store = self._store
         keys = self._keys
-        observer = NodeWatcher(store, keys, context.node, self._log, self._intake.changed, self._running)
-        context.world.watched = observer.groups
-        self._start(spare.maintain(), context.events.run(), context.status.run(), self._membership.run())
-        self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys))
+        watcher = NodeWatcher(store, keys, context.node, self._log, self._watch_handler.changed, self._running_groups)
+        context.world.watched = watcher.groups
+        self._start_tasks(spare_lease.maintain(), context.events.run(), context.status.run(), self._membership.run())
+        self._start_tasks(
+            context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys)
+        )
         if context.engine_tls is not None:
-            self._start(context.engine_tls.run())
+            self._start_tasks(context.engine_tls.run())
         if self._gpus is not None:
-            self._start(self._gpus.run())
-        self._start(self._observe(observer), self._api.run(), self._pulls.run())
-        self._start(self._controller.run())
-        controlling = self._tasks[-1]
+            self._start_tasks(self._gpus.run())
+        self._start_tasks(self._watch_store(watcher), self._api.run(), self._pulls.run())
+        self._start_tasks(self._controller.run())
+        controller_task = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
         try:
             await asyncio.wait([stopping, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
@@ -229,9 +245,9 @@ class Agent:
         for task in self._tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 self._log.error("a daemon task failed; shutting down", part=task.get_name(), exc_info=error)
-        controlling.cancel()  # first, so that another daemon leads while this one stops
-        await self._leave()
-        await asyncio.wait([controlling])
+        controller_task.cancel()  # first, so that another daemon leads while this one stops
+        await self._shut_down()
+        await asyncio.wait([controller_task])
 
     @property
     def stop_groups(self) -> bool:
@@ -244,35 +260,39 @@ class Agent:
 
     def adopt_limits(self, limits: Limits) -> None:
         """Apply new timers to future work. The lease TTL does not change. Raises ConfigError."""
-        kept = replace(limits, lease_ttl=self._settings.limits.lease_ttl)
-        if problems := kept.problems():
+        new_limits = replace(limits, lease_ttl=self._settings.limits.lease_ttl)
+        if problems := new_limits.problems():
             raise ConfigError("; ".join(sentence for _, sentence in problems))
-        self._limits = kept
+        self._limits = new_limits
         if hasattr(self, "_context"):  # otherwise the context gets them when it is created
-            self._context.limits = kept
+            self._context.limits = new_limits
 
-    def _start(self, *works: Any) -> None:
-        for work in works:
-            self._tasks.append(asyncio.get_running_loop().create_task(work, name=work.__qualname__))
+    def _start_tasks(self, *coroutines: Any) -> None:
+        for coroutine in coroutines:
+            self._tasks.append(asyncio.get_running_loop().create_task(coroutine, name=coroutine.__qualname__))
 
-    def _read_api(self) -> ReadApiServer:
-        member = self._membership
+    def _build_read_api(self) -> ReadApiServer:
+        membership = self._membership
 
-        def reached(url: str, for_gateways: str) -> None:
+        def on_listening(url: str, for_gateways: str) -> None:
             self._context.read_api = for_gateways
-            member.reached_at(url)
+            membership.publish_address(url)
 
-        facts = NodeReporter(
+        reporter = NodeReporter(
             self._context, self._loops, self._members.loops,
-            lambda: member.record, lambda: member.holding, lambda: self.synced.is_set(),
+            lambda: membership.record, lambda: membership.holding, lambda: self.synced.is_set(),
         )  # fmt: skip
-        facts.gpus = self._gpus
-        facts.numbers = lambda: chain(node_metrics(self._context, self._loops, member), self._controller.metrics())
-        s = self._settings
-        return ReadApiServer(s.read_api, facts, self._log, reached, s.address, s.engine_tls)
+        reporter.gpus = self._gpus
+        reporter.collect_metrics = lambda: chain(
+            node_metrics(self._context, self._loops, membership), self._controller.metrics()
+        )
+        settings = self._settings
+        return ReadApiServer(
+            settings.read_api, reporter, self._log, on_listening, settings.address, settings.engine_tls
+        )
 
-    async def _observe(self, observer: NodeWatcher) -> None:
-        revision = await observer.list()
+    async def _watch_store(self, watcher: NodeWatcher) -> None:
+        revision = await watcher.list()
         self._context.world.listed = True
         self.synced.set()
         for loop in self._loops.values():
@@ -281,15 +301,15 @@ class Agent:
         self._end_unwanted()
         self._members.begin()
         self._publish_node_status()
-        self._intake.intents.begin()
-        pause = every(self._settings.limits)
-        gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._intake.changed, pause)
-        await asyncio.gather(observer.follow(revision), gateways.run(self._intake.orphans.begin))
+        self._watch_handler.intents.begin()
+        interval = poll_interval(self._settings.limits)
+        gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._watch_handler.changed, interval)
+        await asyncio.gather(watcher.follow(revision), gateways.run(self._watch_handler.orphans.begin))
 
-    async def _relay(self) -> None:
+    async def _run_relay(self) -> None:
         await NotificationRelay(self._store, self._keys, self._log).run()
 
-    def _running(self) -> set[str]:
+    def _running_groups(self) -> set[str]:
         """Return the groups that have a launch or a member on this node."""
         return {name for name, loop in self._loops.items() if loop.begun or loop.processes_left} | self._members.running
 
@@ -298,10 +318,10 @@ class Agent:
         keys = self._keys
         specs = self._context.world.specs
         for group, loop in self._loops.items():
-            if group not in specs and keys.group_spec(group) not in self._intake.unreadable:
+            if group not in specs and keys.group_spec(group) not in self._watch_handler.unreadable:
                 loop.post(ev.SpecDeleted(Cause.DELETED))
 
-    def _loop(self, group: str, restart: RestartPolicy) -> GroupLoop:
+    def _ensure_loop(self, group: str, restart: RestartPolicy) -> GroupLoop:
         if group not in self._loops:
             loop = GroupLoop(self._context, group, restart)
             self._loops[group] = loop
@@ -311,43 +331,43 @@ class Agent:
             self._publish_node_status()
         return self._loops[group]
 
-    def _lease_held(self, lease: int) -> None:
+    def _on_lease_held(self, lease: int) -> None:
         self._controller.registered.set()
         self._context.rank_keys.leased()
         for loop in self._loops.values():
             loop.post(ev.LeaseHeld(lease))
 
-    def _lease_ended(self) -> None:
+    def _on_lease_ended(self) -> None:
         self._controller.registered.clear()
         for loop in self._loops.values():
             loop.post(ev.LeaseEnded())
 
-    def _apply(self, spec: GroupSpec) -> None:
+    def _apply_spec(self, spec: GroupSpec) -> None:
         if self.stop.is_set():
             return
-        loop = self._loop(spec.name, policy(spec))
-        loop.adopt_policy(policy(spec))
-        if (held := self._context.world.holds.get(spec.name)) is not None:
-            loop.post(ev.GroupHeld(held.state))
-            loop.hold(f"{held.state} by {held.actor}{f': {held.reason}' if held.reason else ''}")
+        loop = self._ensure_loop(spec.name, restart_policy(spec))
+        loop.adopt_policy(restart_policy(spec))
+        if (hold := self._context.world.holds.get(spec.name)) is not None:
+            loop.post(ev.GroupHeld(hold.state))
+            loop.hold(f"{hold.state} by {hold.actor}{f': {hold.reason}' if hold.reason else ''}")
             return
-        closed = [host.node for host in spec.placement if host.node in self._context.world.cordons]
-        if closed and not loop.begun:
-            loop.hold(f"waiting: node/{closed[0]} is cordoned")
+        cordoned = [host.node for host in spec.placement if host.node in self._context.world.cordons]
+        if cordoned and not loop.begun:
+            loop.hold(f"waiting: node/{cordoned[0]} is cordoned")
             return
         if spec.pool not in self._context.world.pools:
             loop.hold(f"waiting for pool {spec.pool}, which does not exist")
             return
-        if why := unsupported(spec):
-            loop.hold(why)
+        if obstacle := why_unsupported(spec):
+            loop.hold(obstacle)
             return
-        if not loop.begun and (why := hosts.not_ready(self._context, spec)):
-            loop.hold(why)  # released when that host registers
+        if not loop.begun and (obstacle := hosts.find_obstacle(self._context, spec)):
+            loop.hold(obstacle)  # released when that host registers
             return
-        loop.held = ""
+        loop.hold_reason = ""
         loop.post(ev.SpecApplied(digest(spec)))
 
-    def _policy_changed(self) -> None:
+    def _on_policy_changed(self) -> None:
         if self._gpus is not None:
             self._gpus.policy_changed()
 
@@ -368,17 +388,17 @@ class Agent:
         key = self._keys.node_status(self._settings.node)
         self._context.status.set(key, encode(stamped), compare=encode(status))
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         """Shut down: leave the groups and the lease for the next daemon, or stop them and revoke it."""
         self.stop.set()
-        await self._intake.orphans.close()
-        await self._intake.intents.close()  # the next daemon resumes open intents
-        left = [loop.name for loop in self._loops.values() if loop.processes_left]
-        left += [part.name for part in self._members.loops.values() if part.processes_left]
+        await self._watch_handler.orphans.close()
+        await self._watch_handler.intents.close()  # the next daemon resumes open intents
+        running_groups = [loop.name for loop in self._loops.values() if loop.processes_left]
+        running_groups += [member.name for member in self._members.loops.values() if member.processes_left]
         if self._settings.stop_groups:
             await self._stop_groups()
-        elif left:
-            self._log.info("leaving groups running", groups=left, lease_s=self._settings.limits.lease_ttl)
+        elif running_groups:
+            self._log.info("leaving groups running", groups=running_groups, lease_s=self._settings.limits.lease_ttl)
         await asyncio.gather(self._context.events.flush(1.0), self._context.status.flush(1.0))
         await self._membership.stop(revoke=self._settings.stop_groups)
 
@@ -386,21 +406,21 @@ class Agent:
         """Stop all groups within a deadline. A second signal kills them immediately."""
         for loop in self._loops.values():
             loop.post(ev.SpecDeleted(Cause.DAEMON_STOPPED))
-        hurrying = asyncio.get_running_loop().create_task(self._hurry())
+        hurrying = asyncio.get_running_loop().create_task(self._kill_when_hurried())
         loops = list(self._loops.values())
         try:
             stopping = asyncio.ensure_future(self._members.stop(STOP_DEADLINE))
-            gone = await asyncio.gather(*(x.wait_idle(STOP_DEADLINE, gone_is_enough=True) for x in loops))
-            parts = await stopping
+            gone = await asyncio.gather(*(loop.wait_idle(STOP_DEADLINE, gone_is_enough=True) for loop in loops))
+            members_left = await stopping
             await asyncio.gather(*(loop.executor.standby.stop() for loop in loops))
-            await asyncio.gather(*(x.wait_idle(STORE_GRACE) for x in loops))
+            await asyncio.gather(*(loop.wait_idle(STORE_GRACE) for loop in loops))
         finally:
             hurrying.cancel()
-        left = [x.name for x, ok in zip(loops, gone, strict=True) if not ok] + parts
-        if left:
-            self._log.error("groups could not be stopped in time", groups=left)
+        groups_left = [loop.name for loop, is_gone in zip(loops, gone, strict=True) if not is_gone] + members_left
+        if groups_left:
+            self._log.error("groups could not be stopped in time", groups=groups_left)
 
-    async def _hurry(self) -> None:
+    async def _kill_when_hurried(self) -> None:
         await self.hurry.wait()
         for loop in self._loops.values():
             loop.executor.hurry()

@@ -8,7 +8,7 @@ from infctl.config.daemons.node import NodeConfig
 from infctl.domain.ids import check_name
 from infctl_daemon.engine.tls import try_engine_files
 from infctl_daemon.node.api.options import read_api
-from infctl_daemon.node.options import chosen_address
+from infctl_daemon.node.options import choose_address
 from infctl_daemon.runtime.etcd_options import find_etcd
 from infctl_daemon.runtime.settings import CheckedSettings, check_settings
 
@@ -36,8 +36,8 @@ def check(arguments: argparse.Namespace, file: str) -> CheckedSettings[NodeConfi
         (
             lambda config: check_name(arguments.cluster or config.cluster, "cluster"),
             lambda config: check_name(arguments.node or config.node, "node"),
-            lambda config: chosen_address(arguments, config),
-            lambda config: try_engine_files(config.engine_tls.files(), chosen_address(arguments, config)),
+            lambda config: choose_address(arguments, config),
+            lambda config: try_engine_files(config.engine_tls.files(), choose_address(arguments, config)),
             lambda config: find_etcd(arguments, config),
             lambda config: read_api(arguments, config),
         ),

@@ -63,7 +63,7 @@ class NodeContext:
     valkey: RequestStoreFinder
     keys: Keys
     limits: Limits
-    claims: GroupTransactions
+    transactions: GroupTransactions
     events: EventWriter
     status: StatusWriter
     rank_keys: RankKeys
@@ -71,7 +71,7 @@ class NodeContext:
     state_dir: Path
     run_dir: Path
     http: aiohttp.ClientSession  # opens a new connection for each request
-    kept: HttpPool
+    http_pool: HttpPool
     engine_tls: EngineTls | None  # for new launches
     images: Images
     recorder: Recorder
@@ -81,9 +81,9 @@ class NodeContext:
     containers: DriverChoice = field(default_factory=lambda: DriverChoice(SessionDriver(), {}))
     ports: dict[str, int] = field(default_factory=dict)
     cores: dict[str, Share] = field(default_factory=dict)  # of the groups whose cores the daemon has chosen
-    reserved: PortReservations = field(default_factory=PortReservations)
-    turns: LaunchLock = field(default_factory=LaunchLock)
-    tally: NodeCounters = field(default_factory=NodeCounters)
+    port_reservations: PortReservations = field(default_factory=PortReservations)
+    launch_lock: LaunchLock = field(default_factory=LaunchLock)
+    counters: NodeCounters = field(default_factory=NodeCounters)
     stalled: dict[str, bool] = field(default_factory=dict)
     gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
@@ -92,7 +92,7 @@ class NodeContext:
     hub: HubSettings = HubSettings()
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
-    is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `turns`
+    is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `launch_lock`
     _writes: set[asyncio.Task[None]] = field(default_factory=set)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:
@@ -108,10 +108,10 @@ class NodeContext:
     def log_of(self, group: str, launch: str = "", generation: int = 0) -> Logger:
         """Return a logger bound to the group and, where known, its pool, launch and generation."""
         spec = self.world.specs.get(group)
-        words = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
-        return self.log.bind(**{word: value for word, value in words.items() if value})
+        fields = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
+        return self.log.bind(**{name: value for name, value in fields.items() if value})
 
-    def hold(self) -> bool:
+    def should_suspend_kills(self) -> bool:
         """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)
 

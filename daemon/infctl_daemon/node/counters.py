@@ -16,43 +16,43 @@ class NodeCounters:
     """Times are monotonic seconds, except `drilled_at` (Unix time). `draining` counts running drains."""
 
     def __init__(self) -> None:
-        self.book = MetricStore()
+        self.metrics = MetricStore()
         self.draining = 0
         self.drilled_at = 0.0
-        self._ended: dict[str, float] = {}
+        self._ended_at: dict[str, float] = {}
 
-    def stepped(self, before: Group, event: ev.GroupEvent, after: Group, now: float) -> None:
+    def record_step(self, before: Group, event: ev.GroupEvent, after: Group, now: float) -> None:
         """Record one state change of a group."""
-        book = self.book
+        store = self.metrics
         if before.phase in ALIVE and after.phase not in ALIVE:
-            self._ended[after.name] = now
+            self._ended_at[after.name] = now
             fault = str(named(after.end_reason))
-            book.count(metrics.ENDS, fault)
+            store.count(metrics.ENDED_LAUNCHES, fault)
             if isinstance(event, ev.ProcessExited):
-                book.count(metrics.RANKS, fault)
+                store.count(metrics.FAILED_PROCESSES, fault)
             elif isinstance(event, ev.CanaryFailed) and before.phase is Phase.CANARY:
-                book.count(metrics.CANARY, "wrong")
-        if (ended := self._ended.get(after.name)) is None:
+                store.count(metrics.FAILED_CANARIES, "wrong")
+        if (ended_at := self._ended_at.get(after.name)) is None:
             return
         if before.fault_pending and isinstance(event, ev.FaultWritten):
-            book.add(metrics.NOTICED, now - ended)
+            store.add(metrics.FAULT_NOTICE_SECONDS, now - ended_at)
         if after.gone and not before.gone:
-            book.add(metrics.GONE, now - ended)
+            store.add(metrics.KILL_SECONDS, now - ended_at)
         if after.phase is Phase.READY:
-            book.add(metrics.RESTART, now - ended)
+            store.add(metrics.RESTART_SECONDS, now - ended_at)
         if after.phase is Phase.READY or after.phase in _AT_REST:
-            del self._ended[after.name]
+            del self._ended_at[after.name]
 
-    def answered(self, event: health.HealthEvent) -> None:
+    def record_health_check(self, event: health.HealthEvent) -> None:
         """Record the result of a health check."""
         if isinstance(event, health.CanarySilent):
-            self.book.count(metrics.CANARY, "silent")
+            self.metrics.count(metrics.FAILED_CANARIES, "silent")
         elif isinstance(event, health.CanaryAnswered) and event.agreed < event.length:
-            self.book.count(metrics.CANARY, "wrong")
+            self.metrics.count(metrics.FAILED_CANARIES, "wrong")
 
-    def drained(self, result: str, took: float, streams: int, moved: int, cut: int) -> None:
+    def record_drain(self, result: str, seconds: float, streams: int, moved: int, cut: int) -> None:
         """Record a finished drain; `streams` were running when it began."""
-        self.book.count(metrics.DRAINS, result)
-        self.book.add(metrics.DRAIN, took)
+        self.metrics.count(metrics.DRAINS, result)
+        self.metrics.add(metrics.DRAIN_SECONDS, seconds)
         for outcome, count in (("all", streams), ("moved", moved), ("cut", cut)):
-            self.book.count(metrics.DRAINED, outcome, by=count)
+            self.metrics.count(metrics.DRAINED_STREAMS, outcome, by=count)

@@ -24,9 +24,9 @@ from infctl.store.keys import Keys
 from infctl.store.records import Generation, GroupSpec, PoolSpec
 from infctl_daemon.node.agent import NodeSettings
 from infctl_daemon.node.dry_run_members import MemberObservation, PlannedAction
-from infctl_daemon.node.groups.group_loop import policy
+from infctl_daemon.node.groups.group_loop import restart_policy
 from infctl_daemon.node.launch.adopt import AdoptionFailed, check_living
-from infctl_daemon.node.launch.prepare import unsupported
+from infctl_daemon.node.launch.prepare import why_unsupported
 from infctl_daemon.node.launch.state import digest
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, StateFile
@@ -57,119 +57,129 @@ def main(args: argparse.Namespace) -> int:
 
     log.configure(args.log_level or "warning")
     try:
-        chosen = find_settings(args)
-        seen = asyncio.run(_read_cluster(chosen))
+        settings = find_settings(args)
+        observed = asyncio.run(_read_cluster(settings))
     except InfctlError as error:
         return print_error(error)
-    groups = plan(seen)
-    parts = seen.parts.findings(supervised=seen.supervised)
-    findings = [*groups, *parts]
-    running = "daemon running" if seen.supervised else "no daemon running"
-    others = f" and {len(parts)} parts of other nodes' groups" if parts else ""
-    print_out(f"node {chosen.node}, cluster {chosen.cluster}: {len(groups)} groups{others}, {running}")
-    if findings:
-        print_out(columns((f"group/{one.group}", one.state, one.todo or "nothing to do") for one in findings))
-    for key in seen.unreadable:
+    groups = plan(observed)
+    members = observed.parts.plan_actions(supervised=observed.supervised)
+    actions = [*groups, *members]
+    daemon_state = "daemon running" if observed.supervised else "no daemon running"
+    others = f" and {len(members)} parts of other nodes' groups" if members else ""
+    print_out(f"node {settings.node}, cluster {settings.cluster}: {len(groups)} groups{others}, {daemon_state}")
+    if actions:
+        print_out(
+            columns((f"group/{action.group}", action.state, action.todo or "nothing to do") for action in actions)
+        )
+    for key in observed.unreadable:
         print_out(f"{key}: cannot be decoded, ignored")
-    return int(any(one.todo for one in findings) or bool(seen.unreadable))
+    return int(any(action.todo for action in actions) or bool(observed.unreadable))
 
 
-async def _read_cluster(chosen: NodeSettings) -> Observation:
-    store = EtcdStore(chosen.etcd.endpoints, tls=chosen.etcd.tls)
+async def _read_cluster(settings: NodeSettings) -> Observation:
+    store = EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
     try:
-        seen = await observe(store, Keys(chosen.cluster), chosen.node)
+        observed = await observe(store, Keys(settings.cluster), settings.node)
     finally:
         await store.close()
-    records(seen, StateFile(chosen.state_dir))
-    seen.parts.read_local_state(StateFile(chosen.state_dir / "parts"))
-    seen.supervised = _held(chosen.state_dir / "lock")
-    return seen
+    read_state_files(observed, StateFile(settings.state_dir))
+    observed.parts.read_local_state(StateFile(settings.state_dir / "parts"))
+    observed.supervised = _is_locked(settings.state_dir / "lock")
+    return observed
 
 
 async def observe(store: Store, keys: Keys, node: str) -> Observation:
     """Read the store. Raises StoreError."""
-    seen = Observation(MemberObservation(node))
+    observed = Observation(MemberObservation(node))
     groups = await store.range(keys.groups, timeout=STORE_DEADLINE)
     pools = await store.range(keys.pools, revision=groups.revision, timeout=STORE_DEADLINE)
     faults = await store.range(keys.faults, revision=groups.revision, timeout=STORE_DEADLINE)
-    own = await store.get(keys.node_lease(node), timeout=STORE_DEADLINE)
-    seen.lease = own.lease if own else 0
+    lease_kv = await store.get(keys.node_lease(node), timeout=STORE_DEADLINE)
+    observed.lease = lease_kv.lease if lease_kv else 0
     for kv in (*groups.kvs, *pools.kvs, *faults.kvs):
         try:
-            seen.parts.take(keys.parts(kv.key), kv.value)
+            observed.parts.take(keys.parts(kv.key), kv.value)
             match keys.parts(kv.key):
                 case ("groups", group, "spec") if (spec := decode(GroupSpec, kv.value)).node == node:
-                    seen.specs[group] = spec
+                    observed.specs[group] = spec
                 case ("groups", group, "generation"):
-                    seen.registered[group] = decode(Generation, kv.value)
+                    observed.registered[group] = decode(Generation, kv.value)
                 case ("pools", pool, "spec"):
                     decode(PoolSpec, kv.value)
-                    seen.pools.add(pool)
+                    observed.pools.add(pool)
         except BadRecord:
-            seen.unreadable.append(kv.key)
-    return seen
+            observed.unreadable.append(kv.key)
+    return observed
 
 
-def records(seen: Observation, state: StateFile) -> None:
+def read_state_files(observed: Observation, state: StateFile) -> None:
     """Read the state files and check which recorded processes are alive."""
     for group in state.groups():
-        known = state.read(group)
-        if not known.unfinished:
+        recorded = state.read(group)
+        if not recorded.unfinished:
             continue
-        seen.recorded[group] = known
-        seen.alive[group] = sum(procfs.is_alive(p.ident) for p in state.leftovers(group))
+        observed.recorded[group] = recorded
+        observed.alive[group] = sum(procfs.is_alive(process.ident) for process in state.leftovers(group))
         try:
-            check_living(known)
-        except AdoptionFailed as lost:
-            seen.lost[group] = lost
+            check_living(recorded)
+        except AdoptionFailed as failure:
+            observed.lost[group] = failure
 
 
-def plan(seen: Observation) -> list[PlannedAction]:
+def plan(observed: Observation) -> list[PlannedAction]:
     """Return the planned action for each specified or recorded group. Pure."""
-    names = sorted({*seen.specs, *seen.recorded})
-    return [_finding(name, seen) for name in names]
+    names = sorted({*observed.specs, *observed.recorded})
+    return [_plan_group(name, observed) for name in names]
 
 
-def _finding(name: str, seen: Observation) -> PlannedAction:
-    spec = seen.specs.get(name)
-    record = seen.recorded.get(name)
-    alive = seen.alive.get(name, 0)
+def _plan_group(name: str, observed: Observation) -> PlannedAction:
+    spec = observed.specs.get(name)
+    record = observed.recorded.get(name)
+    alive = observed.alive.get(name, 0)
     if record is None:
         state = "not running"
     else:
         state = f"launch {record.launch}, generation {record.generation}, {alive} of {len(record.processes)} processes"
     if spec is None:
         return PlannedAction(name, state, "stop it: its specification is gone" if alive else "forget it")
-    if why := unsupported(spec):
-        return PlannedAction(name, state, f"do not start it: {why}")
-    if spec.pool not in seen.pools:
+    if problem := why_unsupported(spec):
+        return PlannedAction(name, state, f"do not start it: {problem}")
+    if spec.pool not in observed.pools:
         return PlannedAction(name, state, f"wait: pool {spec.pool} does not exist")
-    registered = seen.registered.get(name)
-    if record and name not in seen.lost and seen.supervised and registered and registered.launch == record.launch:
+    registered = observed.registered.get(name)
+    if (
+        record
+        and name not in observed.lost
+        and observed.supervised
+        and registered
+        and registered.launch == record.launch
+    ):
         return PlannedAction(name, state, "")
-    return PlannedAction(name, state, _describe_effects(_effects(name, spec, record, seen)))
+    return PlannedAction(name, state, _describe_effects(_simulate_start(name, spec, record, observed)))
 
 
-def _effects(name: str, spec: GroupSpec, record: GroupState | None, seen: Observation) -> Iterable[ev.GroupEffect]:
+def _simulate_start(
+    name: str, spec: GroupSpec, record: GroupState | None, observed: Observation
+) -> Iterable[ev.GroupEffect]:
     """Return the effects that the group state machine would produce at start-up."""
-    group = Group(name, policy(spec), generation=record.generation if record else 0)
+    group = Group(name, restart_policy(spec), generation=record.generation if record else 0)
     events: list[ev.GroupEvent] = []
-    then: list[ev.GroupEvent] = []
-    if record and (lost := seen.lost.get(name)):
-        events = [ev.LaunchFound(record.launch, record.generation, lost.reason, lost.evidence)]
+    follow_ups: list[ev.GroupEvent] = []
+    if record and (failure := observed.lost.get(name)):
+        events = [ev.LaunchFound(record.launch, record.generation, failure.reason, failure.evidence)]
         # the events that follow if those effects succeed
-        then = [ev.FaultWritten(record.launch), ev.LaunchGone(record.launch), ev.TimerFired("relaunch", "")]
+        follow_ups = [ev.FaultWritten(record.launch), ev.LaunchGone(record.launch), ev.TimerFired("relaunch", "")]
     elif record:
         checked = record.stage == "checked"
         events = [ev.LaunchAdopted(record.launch, record.generation, checked, record.lease, digest(spec))]
     effects: list[ev.GroupEffect] = []
-    for event in (*events, ev.LeaseHeld(seen.lease), ev.SpecApplied(digest(spec)), *then):
-        group, more = step(group, event, time.monotonic())
-        effects += more
+    for event in (*events, ev.LeaseHeld(observed.lease), ev.SpecApplied(digest(spec)), *follow_ups):
+        group, step_effects = step(group, event, time.monotonic())
+        effects += step_effects
     return effects
 
 
-_TODO = {
+_EFFECT_TEXTS = {
     ev.KillLaunch: "kill what is left of {launch}",
     ev.StopLaunch: "stop {launch}",
     ev.WriteFault: "write its fault notice",
@@ -183,18 +193,18 @@ _TODO = {
 
 def _describe_effects(effects: Iterable[ev.GroupEffect]) -> str:
     """Describe the effects in words, falling back to their class names."""
-    said = []
+    phrases = []
     for effect in effects:
         if isinstance(effect, ev.Announce) and effect.kind == "launch.adopted":
-            said.append(f"take over {effect.launch}")
+            phrases.append(f"take over {effect.launch}")
         if isinstance(effect, (ev.Announce, ev.SetTimer)):
             continue
-        text = _TODO.get(type(effect), type(effect).__name__)
-        said.append(text.format(launch=getattr(effect, "launch", "")))
-    return ", ".join(said)
+        text = _EFFECT_TEXTS.get(type(effect), type(effect).__name__)
+        phrases.append(text.format(launch=getattr(effect, "launch", "")))
+    return ", ".join(phrases)
 
 
-def _held(path: Path) -> bool:
+def _is_locked(path: Path) -> bool:
     """Check /proc/locks for a daemon's lock. Trying to take it could make a starting daemon fail."""
     with contextlib.suppress(OSError):
         inode = f":{path.stat().st_ino}"

@@ -27,12 +27,12 @@ class PlannedAction:
 
 @dataclass(slots=True)
 class MemberObservation:
-    """The observed members. `plans` name this node as a member; `there` holds each (launch, host) with a rank key."""
+    """The observed members. `plans` name this node as a member; `rank_keys` are pairs of launch and host."""
 
     node: str
     plans: dict[str, LaunchPlan] = field(default_factory=dict)
-    there: set[tuple[str, str]] = field(default_factory=set)
-    over: dict[str, str] = field(default_factory=dict)  # launch -> why
+    rank_keys: set[tuple[str, str]] = field(default_factory=set)
+    end_reasons: dict[str, str] = field(default_factory=dict)  # launch -> why
     recorded: dict[str, GroupState] = field(default_factory=dict)
     alive: dict[str, int] = field(default_factory=dict)
     lost: dict[str, AdoptionFailed] = field(default_factory=dict)
@@ -44,73 +44,77 @@ class MemberObservation:
                 if node_rank(plan := decode(LaunchPlan, value), self.node):
                     self.plans[group] = plan
             case ("groups", _, "launches", launch) if (record := decode(LaunchRecord, value)).ended_at:
-                self.over[launch] = record.ended_why
+                self.end_reasons[launch] = record.ended_why
             case ("groups", _, "ranks", launch, host):
-                self.there.add((launch, host))
+                self.rank_keys.add((launch, host))
             case ("faults", _, launch):
-                self.over[launch] = decode(FaultNotice, value).reason
+                self.end_reasons[launch] = decode(FaultNotice, value).reason
 
     def read_local_state(self, state: StateFile) -> None:
         """Read the state files and check which recorded processes are alive."""
         for group in state.groups():
-            known = self.recorded[group] = state.read(group)
-            if not known.unfinished:
+            recorded = self.recorded[group] = state.read(group)
+            if not recorded.unfinished:
                 continue
-            self.alive[group] = sum(procfs.is_alive(p.ident) for p in state.leftovers(group))
+            self.alive[group] = sum(procfs.is_alive(process.ident) for process in state.leftovers(group))
             try:
-                check_living(known)
-            except AdoptionFailed as lost:
-                self.lost[group] = lost
+                check_living(recorded)
+            except AdoptionFailed as failure:
+                self.lost[group] = failure
 
-    def findings(self, *, supervised: bool) -> list[PlannedAction]:
+    def plan_actions(self, *, supervised: bool) -> list[PlannedAction]:
         """Return the planned action for each planned or recorded member."""
-        left = {group for group, known in self.recorded.items() if known.unfinished}
-        return [self._finding(group, supervised) for group in sorted({*self.plans, *left})]
+        unfinished = {group for group, recorded in self.recorded.items() if recorded.unfinished}
+        return [self._plan_member(group, supervised) for group in sorted({*self.plans, *unfinished})]
 
-    def _finding(self, group: str, supervised: bool) -> PlannedAction:
-        known = self.recorded.get(group)
+    def _plan_member(self, group: str, supervised: bool) -> PlannedAction:
+        recorded = self.recorded.get(group)
         plan = self.plans.get(group)
-        if known is None or not known.unfinished:
+        if recorded is None or not recorded.unfinished:
             state = f"part of {plan.owner}'s launch {plan.launch}, not running" if plan else "not running"
         else:
-            counted = f"{self.alive[group]} of {len(known.processes)} processes"
-            state = f"part of launch {known.launch}, node-rank {known.node_rank}, {counted}"
-            right = plan is not None and plan.launch == known.launch and known.launch not in self.over
-            if supervised and right and group not in self.lost:
+            processes = f"{self.alive[group]} of {len(recorded.processes)} processes"
+            state = f"part of launch {recorded.launch}, node-rank {recorded.node_rank}, {processes}"
+            is_planned = plan is not None and plan.launch == recorded.launch and recorded.launch not in self.end_reasons
+            if supervised and is_planned and group not in self.lost:
                 return PlannedAction(group, state, "")
-        return PlannedAction(group, state, _describe_effects(self._effects(group, known, plan)))
+        return PlannedAction(group, state, _describe_effects(self._simulate_start(group, recorded, plan)))
 
-    def _effects(self, group: str, known: GroupState | None, plan: LaunchPlan | None) -> Iterable[ev.MemberEffect]:
+    def _simulate_start(
+        self, group: str, recorded: GroupState | None, plan: LaunchPlan | None
+    ) -> Iterable[ev.MemberEffect]:
         """Return the effects that the member state machine would produce at start-up."""
-        left = known if known and known.unfinished else None
-        member = Member(group, launch=known.launch if known and not left else "")
+        unfinished = recorded if recorded and recorded.unfinished else None
+        member = Member(group, launch=recorded.launch if recorded and not unfinished else "")
         effects: list[ev.MemberEffect] = []
-        for event in self._events(group, left, plan):
-            member, more = step(member, event, time.monotonic())
-            effects += more
-        if left and member.phase is Phase.ENDING:
+        for event in self._start_events(group, unfinished, plan):
+            member, step_effects = step(member, event, time.monotonic())
+            effects += step_effects
+        if unfinished and member.phase is Phase.ENDING:
             # the events that follow if those effects succeed
-            for event in (ev.FaultWritten(left.launch), ev.PartGone(left.launch)):
-                member, more = step(member, event, time.monotonic())
-                effects += more
+            for event in (ev.FaultWritten(unfinished.launch), ev.PartGone(unfinished.launch)):
+                member, step_effects = step(member, event, time.monotonic())
+                effects += step_effects
         return effects
 
-    def _events(self, group: str, left: GroupState | None, plan: LaunchPlan | None) -> Iterable[ev.MemberEvent]:
-        if left and (lost := self.lost.get(group)):
-            yield ev.PartFound(left.launch, lost.reason, lost.evidence)
-        elif left:
-            yield ev.PartAdopted(left.launch, left.stage == "checked")
-        if left and left.launch in self.over:
-            yield ev.FaultSeen(left.launch, self.over[left.launch])
-        elif left and plan is None:
-            yield ev.LaunchClosed(left.launch, "its plan is no longer in the store")
-        elif left and plan and (plan.launch, plan.owner) not in self.there:
+    def _start_events(
+        self, group: str, unfinished: GroupState | None, plan: LaunchPlan | None
+    ) -> Iterable[ev.MemberEvent]:
+        if unfinished and (failure := self.lost.get(group)):
+            yield ev.PartFound(unfinished.launch, failure.reason, failure.evidence)
+        elif unfinished:
+            yield ev.PartAdopted(unfinished.launch, unfinished.stage == "checked")
+        if unfinished and unfinished.launch in self.end_reasons:
+            yield ev.FaultSeen(unfinished.launch, self.end_reasons[unfinished.launch])
+        elif unfinished and plan is None:
+            yield ev.LaunchClosed(unfinished.launch, "its plan is no longer in the store")
+        elif unfinished and plan and (plan.launch, plan.owner) not in self.rank_keys:
             yield ev.OwnerAway(plan.launch)
-        if plan and plan.launch not in self.over:
+        if plan and plan.launch not in self.end_reasons:
             yield ev.PlanSeen(plan.launch)
 
 
-_TODO = {
+_EFFECT_TEXTS = {
     ev.SpawnPart: "start its part of {launch}",
     ev.AwaitPart: "wait until it has loaded",
     ev.KillPart: "end its part of {launch}",
@@ -121,11 +125,11 @@ _TODO = {
 
 def _describe_effects(effects: Iterable[ev.MemberEffect]) -> str:
     """Describe the effects in words, falling back to their class names."""
-    said = []
+    phrases = []
     for effect in effects:
         if isinstance(effect, ev.Announce) and effect.kind == "part.adopted":
-            said.append(f"take over its part of {effect.launch}")
+            phrases.append(f"take over its part of {effect.launch}")
         if isinstance(effect, (ev.Announce, ev.SetTimer, ev.SayPart)):
             continue
-        said.append(_TODO.get(type(effect), type(effect).__name__).format(launch=effect.launch))
-    return ", ".join(said)
+        phrases.append(_EFFECT_TEXTS.get(type(effect), type(effect).__name__).format(launch=effect.launch))
+    return ", ".join(phrases)

@@ -20,10 +20,10 @@ class GpuPort(Protocol):
     def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
         """Close a GPU's findings for an operator. Return an error message, or ""."""
 
-    def strike(self, pci: str, actor: str) -> str:
+    def inject_xid(self, pci: str, actor: str) -> str:
         """Simulate a GPU falling off the bus, for a drill. Return an error message, or ""."""
 
-    def mend(self, pci: str) -> None:
+    def clear_injected_xid(self, pci: str) -> None:
         """Revert a drill's GPU fault."""
 
     def remote_suspicion_changed(self, group: str, launch: str) -> None:
@@ -43,10 +43,10 @@ class NoGpus:
     def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
         return "GPU monitoring is off on this node"
 
-    def strike(self, pci: str, actor: str) -> str:
+    def inject_xid(self, pci: str, actor: str) -> str:
         return "GPU monitoring is off on this node"
 
-    def mend(self, pci: str) -> None:
+    def clear_injected_xid(self, pci: str) -> None:
         return None
 
     def remote_suspicion_changed(self, group: str, launch: str) -> None:

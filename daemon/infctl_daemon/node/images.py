@@ -34,12 +34,12 @@ from infctl_daemon.proc import log_tail, oci, procfs, stuck
 from infctl_daemon.proc.drivers import DriverChoice
 from infctl_daemon.proc.oci_arguments import ContainerRequest, choose_ids
 
-CACHE = "/var/cache/infctl-engine"  # inside a container
+CACHE_DIR = "/var/cache/infctl-engine"  # inside a container
 PULL_STALL_SECONDS = 1800.0  # Docker prints nothing during a layer, which may have 10 GB
 PROGRESS_SECONDS = 2.0
 STORE_RETRY = 0.5
 MAX_OUTPUT_BYTES = 256 * 2**20  # a tokenizer.json has up to tens of MB
-_INHERITED = ("CUDA_VISIBLE_DEVICES", "HF_HUB_OFFLINE", "TZ")
+_INHERITED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HF_HUB_OFFLINE", "TZ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ class Images:
         try:
             return msgspec.json.decode(await self.runtime.call(argv), type=tuple[LocalImage])[0]
         except StartFailed as error:
-            if any(words in error.message.lower() for words in ("no such image", "image not known")):
+            if any(phrase in error.message.lower() for phrase in ("no such image", "image not known")):
                 return None
             raise StartFailed(f"{argv[0]} does not work: {error.message}", reason="ImageUnavailable") from None
         except msgspec.MsgspecError as error:
@@ -199,15 +199,15 @@ class Images:
         self._cache.mkdir(mode=0o700, exist_ok=True)
         if self._user is not None:
             os.chown(self._cache, self._user.uid, self._user.gid)
-        defaults = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-        defaults["SGLANG_CACHE_DIR"] = image.env.get("SGLANG_CACHE_DIR", f"{CACHE}/.cache/sglang")
+        defaults = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
+        defaults["SGLANG_CACHE_DIR"] = image.env.get("SGLANG_CACHE_DIR", f"{CACHE_DIR}/.cache/sglang")
         uid, _ = choose_ids(self.runtime.find_program(), self._user)
         if uid:  # the image has no account for it
-            defaults |= {"HOME": CACHE, "USER": "infctl-engine"}
+            defaults |= {"HOME": CACHE_DIR, "USER": "infctl-engine"}
         env = defaults | dict(env)
         if folder := os.path.dirname(argv[0]):  # as in `group_env`
             env["PATH"] = f"{folder}{os.pathsep}{(image.env | env).get('PATH', os.defpath)}"
-        mounts = [Mount(str(self._cache), CACHE, writable=True), *self._check_mounts(spec), *mounts]
+        mounts = [Mount(str(self._cache), CACHE_DIR, writable=True), *self._check_mounts(spec), *mounts]
         return ContainerRequest(image.id, argv, env, mounts, self._user, uses_gpus(spec))
 
     async def run(
@@ -228,19 +228,19 @@ class Images:
             client = await self.runtime.run(name, request, folder / "err", folder / "out")
             ends_at = time.monotonic() + (setup or deadline)
             while (is_running := procfs.is_alive(client.main)) and time.monotonic() < ends_at:
-                if setup and begun(log_tail.more(folder / "out", 0)[0]):
+                if setup and begun(log_tail.read_from(folder / "out", 0)[0]):
                     setup = 0.0
                     ends_at = time.monotonic() + deadline
                 await asyncio.sleep(oci.POLL_SECONDS)
             code = None if is_running else (await oci.read_exit_status(client)).returncode
-            out, _ = await asyncio.to_thread(log_tail.more, folder / "out", 0, MAX_OUTPUT_BYTES)
+            out, _ = await asyncio.to_thread(log_tail.read_from, folder / "out", 0, MAX_OUTPUT_BYTES)
             err = oci.read_last_line(folder / "err").encode()
             processes = await asyncio.to_thread(oci.list_processes, folder.name)
         finally:
             await self.runtime.remove(folder)
         survivors = [survivor for process in processes if (survivor := stuck.examine(process.ident))]
-        left = tuple(survivor.ident for survivor in survivors)
-        return RunResult(code, out, err, is_running, stuck.text(survivors), left)
+        survivor_ids = tuple(survivor.ident for survivor in survivors)
+        return RunResult(code, out, err, is_running, stuck.text(survivors), survivor_ids)
 
 
 def mount_model(path: str) -> list[Mount]:

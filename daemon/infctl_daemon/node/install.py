@@ -32,11 +32,11 @@ SYSUSERS = Path("/etc/sysusers.d")
 
 @dataclass(frozen=True, slots=True)
 class InstallFile:
-    """A file to write. `ours`: it is generated and carries a digest of its text."""
+    """A file to write. `is_generated`: it is generated and carries a digest of its text."""
 
     path: Path
     text: str
-    ours: bool
+    is_generated: bool
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -56,9 +56,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--root", type=Path, default=Path("/"), help="write under this directory, e.g. an image")
     args = parser.parse_args(argv)
     try:
-        placed = plan(args)
+        files = plan(args)
         if args.show:
-            print_out("\n".join(f"# {one.path}\n{one.text}" for one in placed))
+            print_out("\n".join(f"# {file.path}\n{file.text}" for file in files))
             return 0
         if os.geteuid() != 0 and args.root == Path("/"):
             raise PermissionDenied(
@@ -66,15 +66,15 @@ def main(argv: Sequence[str] | None = None) -> int:
             )
         if args.root == Path("/") and (problem := too_old()):
             raise ConfigError(problem, hint="upgrade systemd, or start the programs from a unit of your own")
-        if (problem := unreachable(args.gateway)) and not args.force:
+        if (problem := find_access_problem(args.gateway)) and not args.force:
             raise ConfigError(problem, hint="install infctl where every user can read it, such as /opt/infctl")
-        done = [f"{write(one, args.root, force=args.force)} {one.path}" for one in placed]
+        outcomes = [f"{write(file, args.root, force=args.force)} {file.path}" for file in files]
     except InfctlError as error:
         return print_error(error)
-    steps = next_steps(args.gateway, placed[-1].path)
-    if args.root != Path("/") or not create_user(placed[1].path):
-        steps.insert(0, f"systemd-sysusers {placed[1].path}")
-    print_out("\n".join([*done, "next:", *(f"  {line}" for line in steps)]))
+    steps = next_steps(args.gateway, files[-1].path)
+    if args.root != Path("/") or not create_user(files[1].path):
+        steps.insert(0, f"systemd-sysusers {files[1].path}")
+    print_out("\n".join([*outcomes, "next:", *(f"  {line}" for line in steps)]))
     return 0
 
 
@@ -82,19 +82,21 @@ def plan(args: argparse.Namespace) -> list[InstallFile]:
     """Return the unit, its users and its configuration. Raises ConfigError if the existing one is invalid."""
     program = "infctl-gateway" if args.gateway else "infctl-noded"
     config = (args.config or Path("/etc/infctl") / ("gateway.yaml" if args.gateway else "node.yaml")).absolute()
-    endpoints = [e.strip() for e in (args.endpoints or "127.0.0.1:2379").split(",") if e.strip()]
-    there = args.root / config.relative_to("/")
-    words = {
+    endpoints = [endpoint.strip() for endpoint in (args.endpoints or "127.0.0.1:2379").split(",") if endpoint.strip()]
+    existing = args.root / config.relative_to("/")
+    values = {
         "noded": command(program, "infctl_daemon.node.main"),
         "gateway": command(program, "infctl_daemon.gateway.main"),
-        "config": quoted(config),
-        "writable": writable(args.gateway, there if there.exists() else None),
+        "config": quote_path(config),
+        "writable": list_writable_paths(args.gateway, existing if existing.exists() else None),
         "cluster": check_name(args.cluster, "cluster"),
         "endpoints": json.dumps(endpoints),
     }
-    files = [InstallFile(UNITS / f"{program}.service", signed(filled(f"{program}.service", words)), True)]
-    files.append(InstallFile(SYSUSERS / f"{program}.conf", signed(filled(f"{program}.sysusers.conf", words)), True))
-    text = there.read_text() if there.exists() else filled(config_template(args.gateway), words)
+    files = [InstallFile(UNITS / f"{program}.service", add_digest(fill_template(f"{program}.service", values)), True)]
+    files.append(
+        InstallFile(SYSUSERS / f"{program}.conf", add_digest(fill_template(f"{program}.sysusers.conf", values)), True)
+    )
+    text = existing.read_text() if existing.exists() else fill_template(config_template(args.gateway), values)
     return [*files, InstallFile(config, text, False)]
 
 
@@ -102,86 +104,86 @@ def config_template(gateway: bool) -> str:
     return "gateway.yaml" if gateway else "node.yaml"
 
 
-def filled(name: str, words: dict[str, str]) -> str:
+def fill_template(name: str, values: dict[str, str]) -> str:
     """Return a template with its @word@ placeholders replaced."""
-    text = (_templates() / name).read_text()
-    for word, value in words.items():
-        text = text.replace(f"@{word}@", value)
+    text = (_find_templates() / name).read_text()
+    for placeholder, value in values.items():
+        text = text.replace(f"@{placeholder}@", value)
     return text
 
 
-def _templates() -> Path:
+def _find_templates() -> Path:
     """Find the templates: inside the package in a wheel, beside it in a source tree."""
     package = Path(infctl_daemon.__file__).parent
-    found = [folder for folder in (package / "systemd", package.parent / "systemd") if folder.is_dir()]
-    if not found:
+    folders = [folder for folder in (package / "systemd", package.parent / "systemd") if folder.is_dir()]
+    if not folders:
         raise ConfigError(f"the unit templates are missing from {package}", hint="reinstall infctl")
-    return found[0]
+    return folders[0]
 
 
 def command(program: str, module: str) -> str:
     """Return the unit's command: the console script beside this interpreter, or `python -m module`."""
     script = Path(sys.executable).with_name(program)
-    return quoted(script) if script.exists() else f"{quoted(Path(sys.executable))} -m {module}"
+    return quote_path(script) if script.exists() else f"{quote_path(Path(sys.executable))} -m {module}"
 
 
-def quoted(path: Path) -> str:
+def quote_path(path: Path) -> str:
     """Quote a path for a unit file."""
     text = str(path).replace("\\", "\\\\").replace("%", "%%").replace('"', '\\"')
     return f'"{text}"' if any(c in text for c in " \t\"';") else text
 
 
-def writable(gateway: bool, config: Path | None) -> str:
+def list_writable_paths(gateway: bool, config: Path | None) -> str:
     """Return the configured directories that the unit must make writable, beyond systemd's defaults."""
     if gateway:
-        chosen = load_config(GatewayConfig, config) if config else GatewayConfig()
-        asked = {chosen.state_dir: "/var/lib/infctl/gateway"}
+        gateway_config = load_config(GatewayConfig, config) if config else GatewayConfig()
+        defaults = {gateway_config.state_dir: "/var/lib/infctl/gateway"}
     else:
         node = load_config(NodeConfig, config) if config else NodeConfig()
-        asked = {node.state_dir: "/var/lib/infctl/node", node.run_dir: "/run/infctl/node"}
-        asked[node.hub.cache_dir] = ""
-    return "".join(f" {quoted(Path(path))}" for path, usual in asked.items() if path != usual)
+        defaults = {node.state_dir: "/var/lib/infctl/node", node.run_dir: "/run/infctl/node"}
+        defaults[node.hub.cache_dir] = ""
+    return "".join(f" {quote_path(Path(path))}" for path, default in defaults.items() if path != default)
 
 
-def signed(text: str) -> str:
+def add_digest(text: str) -> str:
     return f"{text}{MARK}{hashlib.sha256(text.encode()).hexdigest()[:16]}\n"
 
 
-def untouched(text: str) -> bool:
+def matches_digest(text: str) -> bool:
     """Check that the file still matches its digest."""
     body, mark, digest = text.rpartition(MARK)
-    return bool(mark) and signed(body) == f"{body}{MARK}{digest}"
+    return bool(mark) and add_digest(body) == f"{body}{MARK}{digest}"
 
 
-def write(one: InstallFile, root: Path, *, force: bool) -> str:
+def write(file: InstallFile, root: Path, *, force: bool) -> str:
     """Write one file and return what was done. Raises Conflict if it was edited, or PermissionDenied."""
-    path = root / one.path.relative_to("/")
+    path = root / file.path.relative_to("/")
     try:
-        old = path.read_text() if path.exists() else None
-        if old == one.text:
-            return "unchanged" if one.ours else "kept     "
-        if old is not None and not untouched(old) and not force:
+        old_text = path.read_text() if path.exists() else None
+        if old_text == file.text:
+            return "unchanged" if file.is_generated else "kept     "
+        if old_text is not None and not matches_digest(old_text) and not force:
             raise Conflict(
                 f"{path} was changed by hand",
                 reason="Changed",
                 hint="move the changes to a drop-in (systemctl edit), or overwrite them with --force",
             )
         path.parent.mkdir(parents=True, exist_ok=True)
-        fresh = path.with_name(f".{path.name}.new")
-        fresh.write_text(one.text)
-        fresh.chmod(0o644)
-        fresh.replace(path)
+        temporary = path.with_name(f".{path.name}.new")
+        temporary.write_text(file.text)
+        temporary.chmod(0o644)
+        temporary.replace(path)
     except OSError as error:
         raise PermissionDenied(f"{path}: {error.strerror or error}") from None
-    return "wrote    " if old is None else "replaced "
+    return "wrote    " if old_text is None else "replaced "
 
 
-def unreachable(gateway: bool) -> str:
+def find_access_problem(gateway: bool) -> str:
     """Return why the gateway's user could not run this installation, or ""."""
     if not gateway:
         return ""
-    for place in {Path(sys.executable), Path(sys.base_prefix), Path(infctl_daemon.__file__)}:
-        real = place.resolve()
+    for path in {Path(sys.executable), Path(sys.base_prefix), Path(infctl_daemon.__file__)}:
+        real = path.resolve()
         for folder in real.parents:
             if not folder.stat().st_mode & 0o001:
                 return f"the gateway runs as infctl-gateway, which cannot access {folder} (needed for {real})"
@@ -199,10 +201,10 @@ def create_user(sysusers: Path) -> bool:
 
 def next_steps(gateway: bool, config: Path) -> list[str]:
     program = "infctl-gateway" if gateway else "infctl-noded"
-    ends = "streams finish, unless it is 0.1.0" if gateway else "engines keep running"
+    restart_note = "streams finish, unless it is 0.1.0" if gateway else "engines keep running"
     return [
         f"{program} check-config {config}",
         "systemctl daemon-reload",
         f"systemctl enable --now {program}",
-        f"systemctl restart {program}   # if it is already running; {ends}",
+        f"systemctl restart {program}   # if it is already running; {restart_note}",
     ]

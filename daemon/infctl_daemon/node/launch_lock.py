@@ -14,35 +14,35 @@ class LaunchLock:
     """One lock per group."""
 
     def __init__(self) -> None:
-        self._there: dict[str, set[str]] = {}
+        self._holders: dict[str, set[str]] = {}
         self._changed: dict[str, asyncio.Event] = {}
 
-    def before(self, group: str, launch: str) -> str:
+    def describe_blockers(self, group: str, launch: str) -> str:
         """Name the launches that must exit first, or return ""."""
-        return ", ".join(sorted(self._there.get(group, set()) - {launch}))
+        return ", ".join(sorted(self._holders.get(group, set()) - {launch}))
 
-    def found(self, group: str, launch: str) -> None:
+    def register(self, group: str, launch: str) -> None:
         """Register a launch as present, without waiting."""
-        self._there.setdefault(group, set()).add(launch)
+        self._holders.setdefault(group, set()).add(launch)
 
-    async def enter(self, group: str, launch: str, given_up: Callable[[], bool]) -> bool:
+    async def enter(self, group: str, launch: str, is_given_up: Callable[[], bool]) -> bool:
         """Wait for the lock. Return False if the launch was given up meanwhile.
 
         The load timer bounds the wait. Call `wake` after giving up.
         """
-        while self.before(group, launch) and not given_up():
+        while self.describe_blockers(group, launch) and not is_given_up():
             await self._changed.setdefault(group, asyncio.Event()).wait()
-        if given_up():
+        if is_given_up():
             return False
-        self.found(group, launch)
+        self.register(group, launch)
         return True
 
     def leave(self, group: str, launch: str) -> None:
         """Release the lock of a launch that is gone or never started."""
-        there = self._there.get(group, set())
-        there.discard(launch)
-        if not there:
-            self._there.pop(group, None)
+        holders = self._holders.get(group, set())
+        holders.discard(launch)
+        if not holders:
+            self._holders.pop(group, None)
         self.wake(group)
 
     def wake(self, group: str) -> None:

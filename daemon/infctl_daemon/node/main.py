@@ -22,7 +22,7 @@ from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
 from infctl_daemon.node.options import add_options, find_settings, read_arguments
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.console import print_error
-from infctl_daemon.runtime.memory import one_arena
+from infctl_daemon.runtime.memory import limit_malloc_arenas
 from infctl_daemon.runtime.reload import Reloader, follow_sighup
 from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
@@ -45,9 +45,9 @@ def lock(folder: Path) -> int:
     return fd
 
 
-async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier) -> None:
-    logger = log.get("noded", node=chosen.node, cluster=chosen.cluster)
-    agent = Agent(chosen, logger)
+async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Notifier) -> None:
+    logger = log.get("noded", node=settings.node, cluster=settings.cluster)
+    agent = Agent(settings, logger)
 
     def on_signal() -> None:
         if agent.stop.is_set():
@@ -55,17 +55,17 @@ async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier
             agent.hurry.set()
             return
         logger.info("stopping", groups="stopped" if agent.stop_groups else "run on")
-        notify.stopping(STOP_DEADLINE + 10.0)
+        notifier.stopping(STOP_DEADLINE + 10.0)
         agent.stop.set()
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
-    logger.info("starting", endpoints=list(chosen.etcd.endpoints), state_dir=str(chosen.state_dir))
-    feed_watchdog(notify)
-    reloading = follow_sighup(_reloader(agent, args, logger, notify), logger)
+    logger.info("starting", endpoints=list(settings.etcd.endpoints), state_dir=str(settings.state_dir))
+    feed_watchdog(notifier)
+    reloading = follow_sighup(_build_reloader(agent, args, logger, notifier), logger)
     # report ready now: if the store is unreachable, the daemon waits instead of failing
-    notify.ready(SUPERVISING)
+    notifier.ready(SUPERVISING)
     try:
         await agent.run()
     finally:
@@ -73,8 +73,8 @@ async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier
     logger.info("stopped")
 
 
-def _reloader(
-    agent: Agent, args: argparse.Namespace, logger: log.Logger, notify: Notifier
+def _build_reloader(
+    agent: Agent, args: argparse.Namespace, logger: log.Logger, notifier: Notifier
 ) -> Reloader[NodeConfig] | None:
     """Build the SIGHUP reloader, or return None if there is no configuration file."""
     if not args.config:
@@ -94,21 +94,21 @@ def _reloader(
         "limits": lambda config: agent.adopt_limits(config.limits),
         "limits.leaseTtlSeconds": None,  # a granted lease's TTL cannot change
     }
-    return Reloader(read, read(), rules, logger, notify, SUPERVISING)
+    return Reloader(read, read(), rules, logger, notifier, SUPERVISING)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    words = list(sys.argv[1:] if argv is None else argv)
-    match words[:1]:
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    match arguments[:1]:
         case ["check-config"]:
-            return _check_config(words[1:])
+            return _check_config(arguments[1:])
         case ["install"]:
             from infctl_daemon.node.install import main as install
 
-            return install(words[1:])
+            return install(arguments[1:])
         case ["run"]:
-            words = words[1:]
-    args = read_arguments(words)
+            arguments = arguments[1:]
+    args = read_arguments(arguments)
     if args.once:
         from infctl_daemon.node.dry_run import main as once
 
@@ -121,23 +121,23 @@ def _run(args: argparse.Namespace) -> int:
     faulthandler.enable()
     # /proc is read in a thread; the default 5 ms would delay the loop just when it writes a fault
     sys.setswitchinterval(0.0005)
-    one_arena()
+    limit_malloc_arenas()
     log.configure(args.log_level or "info")
     try:
-        chosen = find_settings(args)
-        log.set_level(chosen.log_level)
-        held = lock(chosen.state_dir)
+        settings = find_settings(args)
+        log.set_level(settings.log_level)
+        lock_fd = lock(settings.state_dir)
         try:
-            asyncio.run(serve(chosen, args, Notifier.from_environment()))
+            asyncio.run(serve(settings, args, Notifier.from_environment()))
         finally:
-            os.close(held)
+            os.close(lock_fd)
     except InfctlError as error:
         log.get("noded").error(error.message, reason=error.reason, hint=error.hint)
         return error.exit_code
     return 0
 
 
-def _check_config(words: Sequence[str]) -> int:
+def _check_config(arguments: Sequence[str]) -> int:
     from infctl_daemon.node.check_config import DEFAULT_FILE, check
     from infctl_daemon.runtime.settings import report
 
@@ -147,7 +147,7 @@ def _check_config(words: Sequence[str]) -> int:
     )
     parser.add_argument("file", nargs="?", metavar="FILE", help=f"default: --config, or {DEFAULT_FILE}")
     add_options(parser)
-    args = parser.parse_args(words)
+    args = parser.parse_args(arguments)
     args.config = args.file or args.config or DEFAULT_FILE
     try:
         return report(check(args, args.config))

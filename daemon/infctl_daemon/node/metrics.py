@@ -9,12 +9,14 @@ from infctl_daemon.runtime.metrics import Catalogue
 NODE = Catalogue("infctl_node_")
 
 # launches of groups that this node owns
-ENDS = NODE.counter("ended_launches", "Launches that ended, by cause, including planned stops.", fault=Cause)
-RANKS = NODE.counter("failed_processes", "Engine processes whose exit ended their launch.", fault=Cause)
-NOTICED = NODE.seconds("fault_notice_seconds", "Time from the end of a launch to its fault notice in etcd.")
-GONE = NODE.seconds("kill_seconds", "Time from the end of a launch to the exit of its last process.")
-RESTART = NODE.seconds("restart_seconds", "Time from the end of a launch until the next one is ready.")
-CANARY = NODE.counter(
+ENDED_LAUNCHES = NODE.counter("ended_launches", "Launches that ended, by cause, including planned stops.", fault=Cause)
+FAILED_PROCESSES = NODE.counter("failed_processes", "Engine processes whose exit ended their launch.", fault=Cause)
+FAULT_NOTICE_SECONDS = NODE.seconds(
+    "fault_notice_seconds", "Time from the end of a launch to its fault notice in etcd."
+)
+KILL_SECONDS = NODE.seconds("kill_seconds", "Time from the end of a launch to the exit of its last process.")
+RESTART_SECONDS = NODE.seconds("restart_seconds", "Time from the end of a launch until the next one is ready.")
+FAILED_CANARIES = NODE.counter(
     "failed_canaries", "Canary requests that returned a wrong answer or timed out.", reason=("wrong", "silent")
 )
 STUCK = NODE.gauge("stuck_groups", "Groups with processes that survived SIGKILL.")
@@ -22,14 +24,14 @@ STUCK = NODE.gauge("stuck_groups", "Groups with processes that survived SIGKILL.
 # drains
 DRAINING = NODE.gauge("running_drains", "Groups being drained.")
 DRAINS = NODE.counter("drains", "Finished drains, by result.", result=Result)
-DRAIN = NODE.seconds("drain_seconds", "Drain duration.")
-DRAINED = NODE.counter(
+DRAIN_SECONDS = NODE.seconds("drain_seconds", "Drain duration.")
+DRAINED_STREAMS = NODE.counter(
     "drained_streams",
     "Streams running when a drain began, and how many of them were migrated or cut off.",
     outcome=("all", "moved", "cut"),
 )
 
-DRILLED = NODE.gauge(
+LAST_DRILL = NODE.gauge(
     "last_drill_seconds",
     "Time of the last drill fault on this node, in Unix seconds; 0 if none.",
     unit="seconds",

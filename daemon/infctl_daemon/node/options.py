@@ -87,12 +87,12 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         from infctl.config.daemons.node import NodeConfig
 
         config = load_config(NodeConfig, args.config)
-    found = NodeSettings(
+    settings = NodeSettings(
         etcd=find_etcd(args, config),
         cluster=check_name(args.cluster or (config.cluster if config else "default"), "cluster"),
         node=check_name(args.node or (config.node if config else default_node_name()), "node"),
-        address=chosen_address(args, config),
-        advertise=advertised(args.advertise),
+        address=choose_address(args, config),
+        advertise=check_advertise(args.advertise),
         state_dir=Path(args.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
         run_dir=Path(args.run_dir or (config.run_dir if config else RUN_DIR)).absolute(),
         stop_groups=bool(args.stop_groups_on_exit or (config and config.stop_groups_on_exit)),
@@ -101,9 +101,9 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         gpu=GpuSettings(simulated=args.simulated_gpus),
     )
     if config is None:
-        return found
+        return settings
     return replace(
-        found,
+        settings,
         labels=config.labels,
         hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
         images=ImageSettings(config.images.runtime, tuple(config.images.allowed_mounts)),
@@ -116,15 +116,15 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
     )
 
 
-def advertised(given: str) -> str:
+def check_advertise(address: str) -> str:
     """Raises ConfigError."""
     try:
-        return host_address(given) if given else ""
+        return host_address(address) if address else ""
     except ValueError as error:
         raise ConfigError(f"--advertise: {error}") from None
 
 
-def chosen_address(args: argparse.Namespace, config: NodeConfig | None) -> str:
+def choose_address(args: argparse.Namespace, config: NodeConfig | None) -> str:
     """Raises ConfigError."""
     try:
         return host_address(args.address) if args.address else config.address if config else LOOPBACK

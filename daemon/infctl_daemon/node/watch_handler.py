@@ -31,7 +31,7 @@ from infctl_daemon.node.intents.runner import IntentRunner
 
 
 class WatchHandler:
-    """`apply` acts on a specification that this node owns; `counted` is called when the set of groups shrinks."""
+    """`apply` acts on a specification that this node owns."""
 
     def __init__(
         self,
@@ -39,16 +39,16 @@ class WatchHandler:
         loops: Mapping[str, GroupLoop],
         members: MemberRegistry,
         apply: Callable[[GroupSpec], None],
-        counted: Callable[[], None],
-        policy_changed: Callable[[], None] = lambda: None,
+        publish_node_status: Callable[[], None],
+        on_policy_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = context
         self._loops = loops
         self._members = members
         self._apply = apply
-        self._counted = counted
-        self._policy_changed = policy_changed
-        self.intents = IntentRunner(context, loops.get, self.let_go)
+        self._publish_node_status = publish_node_status
+        self._on_policy_changed = on_policy_changed
+        self.intents = IntentRunner(context, loops.get, self.release_group)
         self.orphans = OrphanReaper(context, loops)
         self.unreadable: set[str] = set()
 
@@ -59,22 +59,22 @@ class WatchHandler:
             self._members.changed(parts, value)
             match parts:
                 case ("groups", group, "spec"):
-                    self._group_changed(group, value, revision)
+                    self._on_group_spec(group, value, revision)
                     self.intents.start_open()
                 case ("groups", group, "generation") if value is not None and group in self._loops:
                     if (registered := decode(Generation, value)).fenced:
                         self._loops[group].post(ev.GenerationRaised(registered.launch, registered.generation))
                 case ("groups", group, "hold"):
-                    self._hold_changed(group, value)
+                    self._on_hold(group, value)
                 case ("nodes", node, "spec"):
-                    self._node_changed(node, value)
+                    self._on_node_spec(node, value)
                 case ("nodes", node, "lease"):
-                    self._lease_changed(node, value)
+                    self._on_node_lease(node, value)
                 case ("nodes", node, "status"):
-                    self._status_changed(node, value)
+                    self._on_node_status(node, value)
                 case ("policy",):
                     self._context.world.policy = decode(Policy, value) if value is not None else Policy()
-                    self._policy_changed()
+                    self._on_policy_changed()
                 case ("groups", group, "ranks", launch, node):
                     part = decode(RankPart, value) if value is not None else None
                     self._context.world.set_part(launch, node, part)
@@ -86,11 +86,11 @@ class WatchHandler:
                 case ("gateways", name):
                     self.orphans.changed(name, value)
                 case ("pools", pool, "spec"):
-                    self._pool_changed(pool, value)
+                    self._on_pool_spec(pool, value)
                 case ("faults", group, _) if value is not None and group in self._loops:
-                    self._loops[group].fault_seen(decode(FaultNotice, value))
+                    self._loops[group].on_fault_notice(decode(FaultNotice, value))
                 case ("suspicions", group, launch, gateway) if group in self._loops:
-                    self._suspicion(group, launch, gateway, value)
+                    self._on_suspicion(group, launch, gateway, value)
         except BadRecord as error:
             if key not in self.unreadable:
                 self.unreadable.add(key)
@@ -98,50 +98,50 @@ class WatchHandler:
         else:
             self.unreadable.discard(key)
 
-    def _group_changed(self, group: str, value: bytes | None, revision: int) -> None:
-        world = self._context.world
+    def _on_group_spec(self, group: str, value: bytes | None, revision: int) -> None:
+        cluster = self._context.world
         spec = decode(GroupSpec, value) if value is not None else None
         if spec is None:
-            world.owners.pop(group, None)
+            cluster.owners.pop(group, None)
         else:
-            world.owners[group] = spec.node
+            cluster.owners[group] = spec.node
         if spec is None or spec.node != self._context.node:
-            known = world.specs.pop(group, None)
+            spec_entry = cluster.specs.pop(group, None)
             # a launch that was adopted while its spec was unreadable runs without a known spec
             unreadable = self._context.keys.group_spec(group) in self.unreadable
-            if (known is not None or unreadable) and group in self._loops:
+            if (spec_entry is not None or unreadable) and group in self._loops:
                 self._loops[group].post(ev.SpecDeleted(Cause.DELETED if spec is None else Cause.MOVED))
-                self._counted()
-            if known is not None and spec is None:
+                self._publish_node_status()
+            if spec_entry is not None and spec is None:
                 if group in self._loops:
                     self._loops[group].drop_status()
-                self.intents.group_gone(group)
+                self.intents.on_group_deleted(group)
             return
-        world.specs[group] = (spec, revision)
+        cluster.specs[group] = (spec, revision)
         self._apply(spec)
 
-    def _hold_changed(self, group: str, value: bytes | None) -> None:
+    def _on_hold(self, group: str, value: bytes | None) -> None:
         holds = self._context.world.holds
         if value is None:
             holds.pop(group, None)
-            self.let_go(group)
+            self.release_group(group)
             return
         holds[group] = decode(Hold, value)
         if group in self._context.world.specs:
             self._apply(self._context.world.specs[group][0])
-            self._counted()  # a drained replica's GPUs are free
+            self._publish_node_status()  # a drained replica's GPUs are free
 
-    def _node_changed(self, node: str, value: bytes | None) -> None:
-        world = self._context.world
+    def _on_node_spec(self, node: str, value: bytes | None) -> None:
+        cluster = self._context.world
         if value is not None and decode(NodeSpec, value).cordoned:
-            world.cordons.add(node)
-        elif node in world.cordons:
-            world.cordons.discard(node)
-            for group, (spec, _) in list(world.specs.items()):
+            cluster.cordons.add(node)
+        elif node in cluster.cordons:
+            cluster.cordons.discard(node)
+            for group, (spec, _) in list(cluster.specs.items()):
                 if node in {host.node for host in spec.placement}:
-                    self.let_go(group)
+                    self.release_group(group)
 
-    def _lease_changed(self, node: str, value: bytes | None) -> None:
+    def _on_node_lease(self, node: str, value: bytes | None) -> None:
         nodes = self._context.world.nodes
         if value is None:
             nodes.pop(node, None)
@@ -150,9 +150,9 @@ class WatchHandler:
             for group, (spec, _) in list(self._context.world.specs.items()):
                 begun = group in self._loops and self._loops[group].begun
                 if not begun and node in {host.node for host in spec.placement[1:]}:
-                    self.let_go(group)
+                    self.release_group(group)
 
-    def _status_changed(self, node: str, value: bytes | None) -> None:
+    def _on_node_status(self, node: str, value: bytes | None) -> None:
         """Track another host's GPUs, which decide whether a multi-host launch may start."""
         if node == self._context.node:
             return
@@ -162,26 +162,26 @@ class WatchHandler:
             for group, (spec, _) in list(self._context.world.specs.items()):
                 begun = group in self._loops and self._loops[group].begun
                 if not begun and node in {host.node for host in spec.placement[1:]}:
-                    self.let_go(group)
+                    self.release_group(group)
 
-    def let_go(self, group: str) -> None:
+    def release_group(self, group: str) -> None:
         """Apply the group's specification again after a hold is lifted."""
-        if (known := self._context.world.specs.get(group)) is not None:
-            self._apply(known[0])
+        if (spec_entry := self._context.world.specs.get(group)) is not None:
+            self._apply(spec_entry[0])
 
-    def _pool_changed(self, pool: str, value: bytes | None) -> None:
-        world = self._context.world
+    def _on_pool_spec(self, pool: str, value: bytes | None) -> None:
+        cluster = self._context.world
         if value is None:
-            world.pools.pop(pool, None)  # running groups continue; new launches wait for the pool
+            cluster.pools.pop(pool, None)  # running groups continue; new launches wait for the pool
             return
-        first = pool not in world.pools
-        world.pools[pool] = decode(PoolSpec, value)
-        if first:
-            for spec, _ in list(world.specs.values()):
+        is_new = pool not in cluster.pools
+        cluster.pools[pool] = decode(PoolSpec, value)
+        if is_new:
+            for spec, _ in list(cluster.specs.values()):
                 if spec.pool == pool:
                     self._apply(spec)
 
-    def _suspicion(self, group: str, launch: str, gateway: str, value: bytes | None) -> None:
+    def _on_suspicion(self, group: str, launch: str, gateway: str, value: bytes | None) -> None:
         suspicions = self._context.world.suspicions
         if value is None:
             suspicions.get((group, launch), {}).pop(gateway, None)
@@ -189,4 +189,4 @@ class WatchHandler:
                 suspicions.pop((group, launch), None)
         else:
             suspicions.setdefault((group, launch), {})[gateway] = decode(Suspicion, value)
-        self._loops[group].executor.suspected(launch)
+        self._loops[group].executor.on_suspicions_changed(launch)

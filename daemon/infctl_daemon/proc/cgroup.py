@@ -23,7 +23,7 @@ from infctl_daemon.proc.session import main_of
 
 PREFIX: Final = "cgroup:"
 # enough for `enter.py`; the engine's environment is in the request file
-BARE = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
+MINIMAL_ENV = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 
 
 class CgroupContainer:
@@ -90,26 +90,26 @@ class CgroupDriver:
     def name_of(self, launch: str) -> str:
         return f"{PREFIX}{self._path(launch)}"
 
-    async def start(self, order: SpawnRequest) -> Container:
-        if why := self.refuses(order.limits):
-            raise StartFailed(why, reason="LimitsUnavailable")
-        group = self._path(order.launch)
-        group.mkdir()
+    async def start(self, request: SpawnRequest) -> Container:
+        if refusal := self.refuses(request.limits):
+            raise StartFailed(refusal, reason="LimitsUnavailable")
+        cgroup = self._path(request.launch)
+        cgroup.mkdir()
         child = None
         try:
-            _write_limits(group, order.limits)
-            with ExecRequest(self._folder, order, str(group / "cgroup.procs")) as entry:
-                child = spawn.start(entry.argv, BARE, order.log)
+            _write_limits(cgroup, request.limits)
+            with ExecRequest(self._folder, request, str(cgroup / "cgroup.procs")) as exec_request:
+                child = spawn.start(exec_request.argv, MINIMAL_ENV, request.log)
                 main = main_of(child)
-                await entry.executed()
+                await exec_request.wait_for_exec()
         except BaseException:
             if child is not None:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(child.pid, signal.SIGKILL)  # not reaped yet, so the pid cannot have been reused
                 await asyncio.shield(asyncio.to_thread(child.wait, 5.0))
-            cgroupfs.remove(group)
+            cgroupfs.remove(cgroup)
             raise
-        return CgroupContainer(group, main, child)
+        return CgroupContainer(cgroup, main, child)
 
     async def find(self, name: str, main: ProcessId) -> Container | None:
         path = Path(name.removeprefix(PREFIX))
@@ -121,11 +121,11 @@ class CgroupDriver:
         return sorted(f"{PREFIX}{path}" for path in self._parent.glob(f"infctl-*.{self._mark}"))
 
 
-def _write_limits(group: Path, limits: ResourceLimits) -> None:
+def _write_limits(cgroup: Path, limits: ResourceLimits) -> None:
     values = {"memory.max": limits.memory_bytes, "cpu.weight": limits.cpu_weight, "pids.max": limits.processes}
     for name, value in values.items():
         if value:
-            (group / name).write_text(str(value))
+            (cgroup / name).write_text(str(value))
     if limits.memory_bytes:
         # an engine that lost one rank is useless, so let the kernel kill all of it
-        (group / "memory.oom.group").write_text("1")
+        (cgroup / "memory.oom.group").write_text("1")

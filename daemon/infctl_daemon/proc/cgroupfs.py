@@ -27,18 +27,18 @@ def mounts(table: Path = Path("/proc/self/mountinfo")) -> list[Mount]:
         lines = table.read_text(errors="replace").splitlines()
     except OSError:
         return []
-    found = []
+    hierarchies = []
     for line in lines:
         left, _, right = line.partition(" - ")
-        before = left.split()
-        after = right.split()
-        if len(before) < 6 or len(after) < 3 or before[3] != "/":
+        mount_fields = left.split()
+        fs_fields = right.split()
+        if len(mount_fields) < 6 or len(fs_fields) < 3 or mount_fields[3] != "/":
             continue
-        unified = after[0] == "cgroup2"
-        if unified or (after[0] == "cgroup" and "name=systemd" in after[2].split(",")):
-            path = before[4].replace("\\040", " ")
-            found.append(Mount(Path(path), unified, "ro" not in before[5].split(",")))
-    return sorted(found, key=lambda m: not m.unified)
+        unified = fs_fields[0] == "cgroup2"
+        if unified or (fs_fields[0] == "cgroup" and "name=systemd" in fs_fields[2].split(",")):
+            path = mount_fields[4].replace("\\040", " ")
+            hierarchies.append(Mount(Path(path), unified, "ro" not in mount_fields[5].split(",")))
+    return sorted(hierarchies, key=lambda mount: not mount.unified)
 
 
 def own_path(text: str) -> str:
@@ -46,56 +46,56 @@ def own_path(text: str) -> str:
     return next((line[3:] for line in text.splitlines() if line.startswith("0::")), "")
 
 
-def pids(group: Path) -> frozenset[int]:
+def pids(cgroup: Path) -> frozenset[int]:
     """Return the cgroup's processes, without those of other pid namespaces, which show as 0."""
     try:
-        with open(f"{group}/cgroup.procs", "rb", buffering=0) as members:
+        with open(f"{cgroup}/cgroup.procs", "rb", buffering=0) as members:
             return frozenset(map(int, members.read().split())) - {0}
     except (OSError, ValueError):
         return frozenset()
 
 
-def kill(group: Path) -> bool:
+def kill(cgroup: Path) -> bool:
     """SIGKILL the cgroup and its descendants atomically. Return False if the kernel cannot."""
     try:
-        (group / "cgroup.kill").write_text("1")
+        (cgroup / "cgroup.kill").write_text("1")
     except OSError:
         return False
     return True
 
 
-def oom_kills(group: Path) -> int:
+def oom_kills(cgroup: Path) -> int:
     """Return the cgroup's OOM kill count."""
     try:
-        events = dict(line.split() for line in (group / "memory.events").read_text().splitlines())
+        events = dict(line.split() for line in (cgroup / "memory.events").read_text().splitlines())
         return int(events.get("oom_kill", 0))
     except (OSError, ValueError):
         return 0
 
 
-def controllers(group: Path) -> frozenset[str]:
+def controllers(cgroup: Path) -> frozenset[str]:
     """Return the cgroup's available controllers."""
     try:
-        return frozenset((group / "cgroup.controllers").read_text().split())
+        return frozenset((cgroup / "cgroup.controllers").read_text().split())
     except OSError:
         return frozenset()
 
 
-def delegate(group: Path, wanted: frozenset[str]) -> frozenset[str]:
+def delegate(cgroup: Path, wanted: frozenset[str]) -> frozenset[str]:
     """Enable the `wanted` controllers for child cgroups, and return those now enabled."""
-    for name in sorted(wanted & controllers(group)):
+    for name in sorted(wanted & controllers(cgroup)):
         with contextlib.suppress(OSError):
-            (group / "cgroup.subtree_control").write_text(f"+{name}")
+            (cgroup / "cgroup.subtree_control").write_text(f"+{name}")
     try:
-        return frozenset((group / "cgroup.subtree_control").read_text().split())
+        return frozenset((cgroup / "cgroup.subtree_control").read_text().split())
     except OSError:
         return frozenset()
 
 
-def remove(group: Path) -> bool:
+def remove(cgroup: Path) -> bool:
     """Remove an empty cgroup. Return True if it no longer exists."""
     try:
-        os.rmdir(group)
+        os.rmdir(cgroup)
     except OSError as error:
         return error.errno == errno.ENOENT
     return True

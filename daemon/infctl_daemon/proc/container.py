@@ -28,8 +28,8 @@ class ResourceLimits:
     @property
     def controllers(self) -> frozenset[str]:
         """The cgroup controllers needed to enforce these limits."""
-        asked = {"memory": self.memory_bytes, "cpu": self.cpu_weight, "pids": self.processes}
-        return frozenset(name for name, value in asked.items() if value)
+        limits = {"memory": self.memory_bytes, "cpu": self.cpu_weight, "pids": self.processes}
+        return frozenset(name for name, value in limits.items() if value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class ContainerDriver(Protocol):
     def name_of(self, launch: str) -> str:
         """Return the name the launch's container will have, or "" if that depends on its start."""
 
-    async def start(self, order: SpawnRequest) -> Container:
+    async def start(self, request: SpawnRequest) -> Container:
         """Start the main process. Raises StartFailed or OSError, and leaves nothing behind then."""
 
     async def find(self, name: str, main: ProcessId) -> Container | None:

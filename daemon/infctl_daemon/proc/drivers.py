@@ -20,7 +20,7 @@ from pathlib import Path
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
 from infctl.domain.ids import launch_id
 from infctl_daemon.proc import cgroupfs, kill
-from infctl_daemon.proc.cgroup import BARE, CgroupDriver
+from infctl_daemon.proc.cgroup import MINIMAL_ENV, CgroupDriver
 from infctl_daemon.proc.container import UNKNOWN, Container, ContainerDriver, ExitStatus, Kind, SpawnRequest
 from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.proc.procfs import ProcessId
@@ -43,8 +43,8 @@ class DriverChoice:
     @property
     def text(self) -> str:
         """One line for the log and the status."""
-        whys = "; ".join(f"no {kind}: {why}" for kind, why in self.refused.items())
-        return f"{self.driver.kind} ({whys})" if whys else self.driver.kind
+        reasons = "; ".join(f"no {kind}: {why}" for kind, why in self.refused.items())
+        return f"{self.driver.kind} ({reasons})" if reasons else self.driver.kind
 
 
 def systemd_here() -> str:
@@ -59,25 +59,25 @@ def systemd_here() -> str:
 
 def cgroup_parent() -> Path | str:
     """Return the daemon's own cgroup, as the parent for launches, or the reason it cannot be used."""
-    mount = next((m for m in cgroupfs.mounts() if m.unified), None)
+    mount = next((mount for mount in cgroupfs.mounts() if mount.unified), None)
     if mount is None:
         return "no cgroup version 2 hierarchy is mounted"
     if not mount.writable:
         return f"{mount.path} is mounted read-only"
-    own = mount.path / cgroupfs.own_path(Path("/proc/self/cgroup").read_text()).lstrip("/")
-    if not os.access(own, os.W_OK):
-        return f"{own} is not writable"
-    return own
+    own_cgroup = mount.path / cgroupfs.own_path(Path("/proc/self/cgroup").read_text()).lstrip("/")
+    if not os.access(own_cgroup, os.W_OK):
+        return f"{own_cgroup} is not writable"
+    return own_cgroup
 
 
 async def self_test(driver: ContainerDriver, folder: Path) -> None:
     """Test the driver with one launch from start to removal. Raises InfctlError or OSError."""
     launch = launch_id("proof", secrets.token_bytes(5))
     log = folder / f"{launch}.log"
-    order = SpawnRequest(launch, ["/bin/sleep", "60"], dict(BARE), log, Path("/"))
+    request = SpawnRequest(launch, ["/bin/sleep", "60"], dict(MINIMAL_ENV), log, Path("/"))
     container: Container | None = None
     try:
-        container = await driver.start(order)
+        container = await driver.start(request)
         if container.main.pid not in (container.pids() or ()):
             raise StartFailed("a started process is not listed")
         if await driver.find(container.name, container.main) is None:
@@ -86,7 +86,7 @@ async def self_test(driver: ContainerDriver, folder: Path) -> None:
             if container.kind == "cgroup":
                 raise StartFailed("the kernel has no cgroup.kill (Linux 5.14)")
             kill.kill_recorded(container.main, frozenset({container.main}))
-        status = await _ended(container)
+        status = await _wait_until_empty(container)
         if status.signal != signal.SIGKILL:
             raise StartFailed(f"a killed process has exit status {status.text or 'unknown'}")
         if not await container.remove():
@@ -96,12 +96,12 @@ async def self_test(driver: ContainerDriver, folder: Path) -> None:
         if container is not None:
             kill.kill_recorded(container.main, frozenset({container.main}), container=container)
             with contextlib.suppress(InfctlError, OSError):
-                await _ended(container)
+                await _wait_until_empty(container)
                 await container.remove()
         log.unlink(missing_ok=True)
 
 
-async def _ended(container: Container) -> ExitStatus:
+async def _wait_until_empty(container: Container) -> ExitStatus:
     """Wait up to five seconds for the container to empty, and return the main process's status."""
     status = UNKNOWN
     for _ in range(250):
@@ -117,7 +117,7 @@ def mark_of(state_dir: Path) -> str:
     return f"{zlib.crc32(os.fsencode(state_dir)):08x}"
 
 
-def _candidate(kind: Kind, state_dir: Path, folder: Path) -> ContainerDriver | str:
+def _create_driver(kind: Kind, state_dir: Path, folder: Path) -> ContainerDriver | str:
     mark = mark_of(state_dir)
     if kind == "systemd":
         return systemd_here() or SystemdDriver(folder, "" if state_dir == DEFAULT_STATE else mark)
@@ -132,7 +132,7 @@ async def choose(state_dir: Path, run_dir: Path, kinds: Sequence[Kind] = KINDS) 
     folder = run_dir / "orders"
     refused: dict[Kind, str] = {}
     for kind in kinds:
-        driver = _candidate(kind, state_dir, folder)
+        driver = _create_driver(kind, state_dir, folder)
         if isinstance(driver, str):
             refused[kind] = driver
             continue
@@ -147,8 +147,8 @@ async def choose(state_dir: Path, run_dir: Path, kinds: Sequence[Kind] = KINDS) 
             refused[kind] = f"self-test failed: {error}"
         else:
             return DriverChoice(driver, refused)
-    whys = "\n".join(f"{kind}: {why}" for kind, why in refused.items())
-    raise ConfigError(f"no allowed process container works on this host\n{whys}", reason="NoContainer")
+    reasons = "\n".join(f"{kind}: {why}" for kind, why in refused.items())
+    raise ConfigError(f"no allowed process container works on this host\n{reasons}", reason="NoContainer")
 
 
 async def find(name: str, main: ProcessId, state_dir: Path, run_dir: Path) -> Container | None:
@@ -157,9 +157,9 @@ async def find(name: str, main: ProcessId, state_dir: Path, run_dir: Path) -> Co
     Raises StartFailed if systemd does not respond, because the container may still exist.
     """
     kind = name.partition(":")[0]
-    for known in KINDS:
-        if kind == known:
-            driver = _candidate(known, state_dir, run_dir / "orders")
+    for known_kind in KINDS:
+        if kind == known_kind:
+            driver = _create_driver(known_kind, state_dir, run_dir / "orders")
             return None if isinstance(driver, str) else await driver.find(name, main)
     return None
 

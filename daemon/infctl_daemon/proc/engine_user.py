@@ -26,25 +26,27 @@ class EngineUser:
     def named(cls, name: str) -> EngineUser | None:
         """Look the account up; return None if it is empty or the daemon's own. Raises ConfigError."""
         try:
-            entry = pwd.getpwnam(name) if name else None
+            account = pwd.getpwnam(name) if name else None
         except KeyError:
             hint = "create it; infctl-noded install creates infctl-engine"
             raise ConfigError(f"engineUser: there is no user {name}", hint=hint) from None
-        if entry is None or entry.pw_uid == os.geteuid():
+        if account is None or account.pw_uid == os.geteuid():
             return None
         if os.geteuid() != 0:
             raise ConfigError(f"engineUser: only root can start engines as {name}", hint="remove engineUser")
-        return cls(name, entry.pw_uid, entry.pw_gid, tuple(os.getgrouplist(name, entry.pw_gid)), Path(entry.pw_dir))
+        return cls(
+            name, account.pw_uid, account.pw_gid, tuple(os.getgrouplist(name, account.pw_gid)), Path(account.pw_dir)
+        )
 
     def env(self) -> dict[str, str]:
         return {"HOME": str(self.home), "USER": self.name}
 
     def share(self, path: Path, within: Path, *, write: bool = False) -> None:
         """Let this user use a file of ours below the directory `within`, which it can cross but not list."""
-        for one in (path, *(folder for folder in path.parents if folder.is_relative_to(within))):
-            allowed = stat.S_IXGRP if one != path else stat.S_IRGRP | (stat.S_IWGRP if write else 0)
-            os.chown(one, -1, self.gid)
-            one.chmod(stat.S_IMODE(one.stat().st_mode) | allowed)
+        for target in (path, *(folder for folder in path.parents if folder.is_relative_to(within))):
+            mode = stat.S_IXGRP if target != path else stat.S_IRGRP | (stat.S_IWGRP if write else 0)
+            os.chown(target, -1, self.gid)
+            target.chmod(stat.S_IMODE(target.stat().st_mode) | mode)
 
     def check_reads(self, path: Path) -> None:
         """Raise StartFailed if this user cannot read an existing file. Blocking."""

@@ -17,26 +17,26 @@ import warnings  # noqa: F401  # `execvpe` needs it, and the engine's user may b
 def encode(gate: str, log: str, procs: str, ids: str, cwd: str, argv: list[str], env: dict[str, str]) -> bytes:
     """Encode a request. Raises ValueError if a field contains a NUL."""
     fields = [gate, log, procs, ids, cwd, str(len(argv)), *argv, *(f"{name}={value}" for name, value in env.items())]
-    if any("\0" in one for one in fields):
+    if any("\0" in field for field in fields):
         raise ValueError("an argument or variable contains a NUL")
-    return b"".join(os.fsencode(one) + b"\0" for one in fields)
+    return b"".join(os.fsencode(field) + b"\0" for field in fields)
 
 
 def main(path: str) -> None:
-    with open(path, "rb") as order:
-        fields = order.read().split(b"\0")[:-1]
+    with open(path, "rb") as request:
+        fields = request.read().split(b"\0")[:-1]
     os.unlink(path)
     gate = os.open(fields[0], os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     log, procs, ids, cwd, count, *rest = fields[1:]
     argv = rest[: int(count)]
-    env = dict(one.split(b"=", 1) for one in rest[int(count) :])
+    env = dict(pair.split(b"=", 1) for pair in rest[int(count) :])
     try:
         out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)  # systemd 239 cannot append to a file
         os.dup2(out, 1)
         os.dup2(out, 2)
         if procs:
-            with open(procs, "wb", buffering=0) as entry:
-                entry.write(b"0")
+            with open(procs, "wb", buffering=0) as procs_file:
+                procs_file.write(b"0")
         if ids:
             uid, gid, *groups = map(int, ids.split())
             os.setgroups(groups)

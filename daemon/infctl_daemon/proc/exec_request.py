@@ -23,28 +23,28 @@ DEADLINE = 20.0  # for the interpreter to start: normally 15 ms, but seconds on 
 class ExecRequest:
     """A context manager for one request. Start `argv` with a minimal environment."""
 
-    def __init__(self, folder: Path, order: SpawnRequest, procs: str = "") -> None:
+    def __init__(self, folder: Path, request: SpawnRequest, procs: str = "") -> None:
         """Write the request file. Raises OSError or ValueError."""
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._order = folder / f"{order.launch}.{secrets.token_hex(4)}.order"
-        self._gate = self._order.with_suffix(".gate")
-        ids = " ".join(map(str, (order.user.uid, order.user.gid, *order.user.groups))) if order.user else ""
+        self._path = folder / f"{request.launch}.{secrets.token_hex(4)}.order"
+        self._gate = self._path.with_suffix(".gate")
+        ids = " ".join(map(str, (request.user.uid, request.user.gid, *request.user.groups))) if request.user else ""
         data = enter.encode(
-            str(self._gate), str(order.log), procs, ids, str(order.cwd), list(order.argv), dict(order.env)
+            str(self._gate), str(request.log), procs, ids, str(request.cwd), list(request.argv), dict(request.env)
         )
         try:
             os.mkfifo(self._gate, 0o600)
             self._fd = os.open(self._gate, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-            fd = os.open(self._order, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             with os.fdopen(fd, "wb") as file:
                 file.write(data)
         except OSError:
             self._unlink()
             raise
-        self.argv = [sys.executable, "-I", "-S", enter.__file__, str(self._order)]
+        self.argv = [sys.executable, "-I", "-S", enter.__file__, str(self._path)]
 
     def _unlink(self) -> None:
-        for path in (self._order, self._gate):
+        for path in (self._path, self._gate):
             with contextlib.suppress(OSError):
                 path.unlink()
 
@@ -57,22 +57,22 @@ class ExecRequest:
         self._unlink()
         os.close(self._fd)
 
-    async def executed(self, deadline: float = DEADLINE) -> None:
+    async def wait_for_exec(self, deadline: float = DEADLINE) -> None:
         """Wait until the engine has been executed. Raises StartFailed."""
         loop = asyncio.get_running_loop()
-        told: asyncio.Future[str] = loop.create_future()
+        exec_error: asyncio.Future[str] = loop.create_future()
 
-        def readable() -> None:
-            if not told.done():
+        def on_readable() -> None:
+            if not exec_error.done():
                 try:
-                    told.set_result(os.read(self._fd, 4096).decode(errors="replace"))
+                    exec_error.set_result(os.read(self._fd, 4096).decode(errors="replace"))
                 except BlockingIOError:
                     return
 
-        loop.add_reader(self._fd, readable)
+        loop.add_reader(self._fd, on_readable)
         try:
             async with asyncio.timeout(deadline):
-                reason = await told
+                reason = await exec_error
         except TimeoutError:
             raise StartFailed(f"the engine's program was not executed within {deadline:.0f} s") from None
         finally:

@@ -12,8 +12,8 @@ import msgspec
 from infctl.domain.ids import check_name
 from infctl_daemon.proc.state_file import write_durably
 
-KEPT = 10
-_LOG = re.compile(r"(.+)-[a-z2-7]{8}\.log")
+MAX_RECORDS = 10
+_LOG_NAME = re.compile(r"(.+)-[a-z2-7]{8}\.log")
 
 
 class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,29 +46,29 @@ def log_path(folder: Path, launch: str) -> Path:
     return folder / "logs" / f"{launch}.log"
 
 
-def _records(folder: Path, group: str) -> Path:
+def _records_dir(folder: Path, group: str) -> Path:
     return folder / "ended" / check_name(group, "group")
 
 
 def read(folder: Path, group: str) -> list[ExitRecord]:
     """Return a group's records, newest first, skipping invalid ones."""
-    found = []
-    for path in _records(folder, group).glob("*.json"):
+    records = []
+    for path in _records_dir(folder, group).glob("*.json"):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            found.append(msgspec.json.decode(path.read_bytes(), type=ExitRecord))
-    return sorted(found, key=lambda e: (e.ended_at, e.launch), reverse=True)
+            records.append(msgspec.json.decode(path.read_bytes(), type=ExitRecord))
+    return sorted(records, key=lambda ended: (ended.ended_at, ended.launch), reverse=True)
 
 
 def write(folder: Path, record: ExitRecord) -> None:
     """Write the record unless one exists, and prune all but the newest ten with their logs. Raises OSError."""
-    records = _records(folder, record.group)
-    if (records / f"{record.launch}.json").exists():
+    records_dir = _records_dir(folder, record.group)
+    if (records_dir / f"{record.launch}.json").exists():
         return
-    write_durably(records / f"{record.launch}.json", msgspec.json.encode(record))
-    known = read(folder, record.group)
-    for old in known[KEPT:]:
-        (records / f"{old.launch}.json").unlink(missing_ok=True)
-    _drop_logs(folder, record.group, {e.launch for e in known[:KEPT]})
+    write_durably(records_dir / f"{record.launch}.json", msgspec.json.encode(record))
+    records = read(folder, record.group)
+    for old in records[MAX_RECORDS:]:
+        (records_dir / f"{old.launch}.json").unlink(missing_ok=True)
+    _drop_logs(folder, record.group, {ended.launch for ended in records[:MAX_RECORDS]})
 
 
 def prune_logs(folder: Path, group: str, current_launch: str) -> None:
@@ -78,25 +78,27 @@ def prune_logs(folder: Path, group: str, current_launch: str) -> None:
 
 def groups(folder: Path) -> set[str]:
     """List the groups that have records or logs."""
-    logs = (_LOG.fullmatch(path.name) for path in (folder / "logs").glob("*.log"))
+    logs = (_LOG_NAME.fullmatch(path.name) for path in (folder / "logs").glob("*.log"))
     return {path.name for path in (folder / "ended").glob("*")} | {log[1] for log in logs if log}
 
 
 def remove(folder: Path, group: str, *, logs: bool) -> None:
     """Delete a group's records, and with `logs` its engines' output. Raises OSError."""
-    shutil.rmtree(_records(folder, group), ignore_errors=True)
-    for path in _logs(folder, group) if logs else ():
+    shutil.rmtree(_records_dir(folder, group), ignore_errors=True)
+    for path in _list_logs(folder, group) if logs else ():
         path.unlink(missing_ok=True)
 
 
-def _logs(folder: Path, group: str) -> list[Path]:
-    return [p for p in (folder / "logs").glob("*.log") if (log := _LOG.fullmatch(p.name)) and log[1] == group]
+def _list_logs(folder: Path, group: str) -> list[Path]:
+    return [
+        path for path in (folder / "logs").glob("*.log") if (log := _LOG_NAME.fullmatch(path.name)) and log[1] == group
+    ]
 
 
 def _drop_logs(folder: Path, group: str, keep: set[str]) -> None:
     """Delete logs without a record, except the newest ten, whose launch may be running or starting."""
     with contextlib.suppress(OSError):
-        paths = [p for p in _logs(folder, group) if p.stem not in keep]
-        paths.sort(key=lambda p: p.stat().st_mtime, reverse=True)
-        for path in paths[KEPT:]:
+        paths = [path for path in _list_logs(folder, group) if path.stem not in keep]
+        paths.sort(key=lambda path: path.stat().st_mtime, reverse=True)
+        for path in paths[MAX_RECORDS:]:
             path.unlink(missing_ok=True)

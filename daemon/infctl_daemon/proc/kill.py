@@ -31,26 +31,26 @@ async def kill_tree(tree: ProcessTree, deadline: float) -> bool:
     """Kill and rescan until no process is alive. Return False after `deadline` seconds."""
     tree.kill()
     loop = asyncio.get_running_loop()
-    until = loop.time() + deadline
+    give_up_at = loop.time() + deadline
     while True:
-        await tree.wait_empty(min(0.5, max(0.0, until - loop.time())))
+        await tree.wait_empty(min(0.5, max(0.0, give_up_at - loop.time())))
         await tree.scan()
         if not tree.living:
             return True
         tree.kill()  # only those not yet signalled
-        if loop.time() >= until:
+        if loop.time() >= give_up_at:
             return False
 
 
 async def kill_until_gone(tree: ProcessTree, on_stuck: Callable[[str], None], every: float = STUCK_AFTER) -> None:
     """Kill until no process is alive. Call `on_stuck` whenever the evidence about survivors changes."""
-    said = ""
+    last_evidence = ""
     while not await kill_tree(tree, every):
-        left = [stuck.examine(w.ident, w.title) for w in tree.living]
-        text = stuck.text(s for s in left if s is not None)
-        if text and text != said:
-            said = text
-            on_stuck(text)
+        survivors = [stuck.examine(process.ident, process.title) for process in tree.living]
+        evidence = stuck.text(survivor for survivor in survivors if survivor is not None)
+        if evidence and evidence != last_evidence:
+            last_evidence = evidence
+            on_stuck(evidence)
 
 
 def kill_recorded(
@@ -60,16 +60,16 @@ def kill_recorded(
     container: Container | None = None,
 ) -> list[ProcessId]:
     """SIGKILL a recorded launch, its container and descendants, except those in `killed`. Return what was alive."""
-    own = os.getpid()
-    listed = container.pids() if container else None
-    swept = container is not None and not killed and bool(listed) and container.kill()
+    own_pid = os.getpid()
+    container_pids = container.pids() if container else None
+    is_container_killed = container is not None and not killed and bool(container_pids) and container.kill()
     living = [
-        s.ident
-        for s in procfs.members(procfs.snapshot(), main, recorded | _idents(listed or ()))
-        if s.state not in ("Z", "X") and s.ident.pid != own
+        stat.ident
+        for stat in procfs.members(procfs.snapshot(), main, recorded | _identify(container_pids or ()))
+        if stat.state not in ("Z", "X") and stat.ident.pid != own_pid
     ]
     for ident in living:
-        if ident in killed or (swept and listed and ident.pid in listed):
+        if ident in killed or (is_container_killed and container_pids and ident.pid in container_pids):
             continue
         with contextlib.suppress(ProcessLookupError, PermissionError):
             fd = pidfd_open(ident.pid)
@@ -82,8 +82,8 @@ def kill_recorded(
     return living
 
 
-def _idents(pids: Iterable[int]) -> frozenset[ProcessId]:
-    return frozenset(s.ident for s in map(procfs.stat, pids) if s is not None)
+def _identify(pids: Iterable[int]) -> frozenset[ProcessId]:
+    return frozenset(stat.ident for stat in map(procfs.stat, pids) if stat is not None)
 
 
 async def end_recorded(
@@ -95,21 +95,21 @@ async def end_recorded(
 ) -> frozenset[int]:
     """Kill a previous run's launch until no process is alive, and return all of its pids."""
     loop = asyncio.get_running_loop()
-    began = loop.time()
-    said = ""
+    examined_at = loop.time()
+    last_evidence = ""
     known = recorded
     killed = frozenset[ProcessId]()
-    while left := await asyncio.to_thread(kill_recorded, main, known, killed, container):
-        killed |= frozenset(left)
+    while survivors := await asyncio.to_thread(kill_recorded, main, known, killed, container):
+        killed |= frozenset(survivors)
         known |= killed
         await asyncio.sleep(0.05)
-        if loop.time() - began > every:
-            began = loop.time()
-            text = stuck.text(s for s in map(stuck.examine, left) if s is not None)
-            if text and text != said:
-                said = text
-                on_stuck(text)
-    return frozenset(i.pid for i in known)
+        if loop.time() - examined_at > every:
+            examined_at = loop.time()
+            evidence = stuck.text(survivor for survivor in map(stuck.examine, survivors) if survivor is not None)
+            if evidence and evidence != last_evidence:
+                last_evidence = evidence
+                on_stuck(evidence)
+    return frozenset(ident.pid for ident in known)
 
 
 def left_in_shm(mapped: Iterable[str], pids: frozenset[int], started: float) -> list[str]:
@@ -122,19 +122,19 @@ def left_in_shm(mapped: Iterable[str], pids: frozenset[int], started: float) -> 
         present = os.listdir(SHM)
     except OSError:
         return []
-    seen = set(mapped)
-    ours = []
+    mapped_names = set(mapped)
+    leftovers = []
     for name in present:
-        if name in seen and name.startswith(_MAPPED):
-            ours.append(name)
+        if name in mapped_names and name.startswith(_MAPPED):
+            leftovers.append(name)
             continue
         match = _WITH_PID.fullmatch(name)
         if match is None or int(match[1]) not in pids:
             continue
         with contextlib.suppress(OSError):
             if (SHM / name).stat().st_mtime >= started - 1.0:
-                ours.append(name)
-    return ours
+                leftovers.append(name)
+    return leftovers
 
 
 def remove_from_shm(names: Iterable[str]) -> list[str]:

@@ -42,7 +42,7 @@ class LoadProgress:
     def _has_new_message(self) -> bool:
         """Look for a progress bar that has moved, or a line that differs from all before in more than its numbers."""
         try:
-            text, self._log_offset = log_tail.more(self._log, self._log_offset, log_tail.MAX_BYTES)
+            text, self._log_offset = log_tail.read_from(self._log, self._log_offset, log_tail.MAX_BYTES)
         except OSError:
             return False
         positions = {}

@@ -19,40 +19,44 @@ class Tail:
     cut: bool = False
 
 
-def tail(path: Path, lines: int, most: int = MAX_BYTES) -> Tail:
-    """Return the last `lines` lines, up to `most` bytes. A missing file is empty. Raises OSError."""
+def tail(path: Path, lines: int, max_bytes: int = MAX_BYTES) -> Tail:
+    """Return the last `lines` lines, up to `max_bytes` bytes. A missing file is empty. Raises OSError."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return Tail(b"", 0)
     try:
-        end = at = os.fstat(fd).st_size
-        floor = max(0, end - most)
+        end = offset = os.fstat(fd).st_size
+        floor = max(0, end - max_bytes)
         blocks: list[bytes] = []
         newlines = 0
         # one extra newline marks the start of the first line
-        while at > floor and newlines <= lines and lines > 0:
-            start = max(floor, at - BLOCK)
-            block = os.pread(fd, at - start, start)
+        while offset > floor and newlines <= lines and lines > 0:
+            start = max(floor, offset - BLOCK)
+            block = os.pread(fd, offset - start, start)
             newlines += block.count(b"\n")
             blocks.append(block)
-            at = start
+            offset = start
     finally:
         os.close(fd)
-    *whole, rest = b"".join(reversed(blocks)).split(b"\n")
-    found = [line + b"\n" for line in whole] + ([rest] if rest else [])
-    if at > 0 and len(found) > 1:
-        found = found[1:]  # drop the partial first line
-    return Tail(b"".join(found[-lines:]) if lines > 0 else b"", end, cut=at > 0 and lines > 0 and len(found) < lines)
+    *whole_lines, rest = b"".join(reversed(blocks)).split(b"\n")
+    tail_lines = [line + b"\n" for line in whole_lines] + ([rest] if rest else [])
+    if offset > 0 and len(tail_lines) > 1:
+        tail_lines = tail_lines[1:]  # drop the partial first line
+    return Tail(
+        b"".join(tail_lines[-lines:]) if lines > 0 else b"",
+        end,
+        cut=offset > 0 and lines > 0 and len(tail_lines) < lines,
+    )
 
 
-def more(path: Path, at: int, most: int = BLOCK) -> tuple[bytes, int]:
-    """Read up to `most` bytes from offset `at` (0 if the file shrank), and return them with the new offset."""
+def read_from(path: Path, offset: int, max_bytes: int = BLOCK) -> tuple[bytes, int]:
+    """Read up to `max_bytes` bytes from offset `offset` (0 if the file shrank), and return them with the new offset."""
     try:
         with open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size
-            file.seek(at if at <= size else 0)
-            data = file.read(most)
+            file.seek(offset if offset <= size else 0)
+            data = file.read(max_bytes)
             return data, file.tell()
     except FileNotFoundError:
         return b"", 0

@@ -29,25 +29,25 @@ class OomKills:
             return None
         for line in lines:
             _, controllers, path = (*line.split(":", 2), "", "")[:3]
-            inside = path.lstrip("/")
+            relative = path.lstrip("/")
             if controllers == "":
-                candidates = [cgroups / inside / "memory.events", cgroups / "unified" / inside / "memory.events"]
+                candidates = [cgroups / relative / "memory.events", cgroups / "unified" / relative / "memory.events"]
             elif "memory" in controllers.split(","):
-                candidates = [cgroups / "memory" / inside / "memory.oom_control"]
+                candidates = [cgroups / "memory" / relative / "memory.oom_control"]
             else:
                 continue
             for file in candidates:
-                if (count := _count(file)) is not None:
+                if (count := _read_count(file)) is not None:
                     return OomKills(file, count)
         return None
 
     @property
     def since(self) -> int:
-        now = _count(self.file)
-        return max(0, now - self.before) if now is not None else 0
+        count = _read_count(self.file)
+        return max(0, count - self.before) if count is not None else 0
 
 
-def _count(file: Path) -> int | None:
+def _read_count(file: Path) -> int | None:
     try:
         for line in file.read_text().splitlines():
             name, _, value = line.partition(" ")

@@ -40,9 +40,9 @@ def is_ours(host: str) -> bool:
 async def wait_free(port: int, timeout: float, host: str = LOOPBACK) -> bool:
     """Wait up to `timeout` seconds for the port; the kernel may hold it briefly after SIGKILL."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + timeout
+    deadline = loop.time() + timeout
     while not is_free(port, host):
-        if loop.time() >= until:
+        if loop.time() >= deadline:
             return False
         await asyncio.sleep(0.1)
     return True

@@ -48,10 +48,10 @@ def _read(path: str) -> bytes:
     """Read a /proc file with raw system calls, at half the cost of `Path.read_bytes`. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        whole = b""
-        while part := os.read(fd, _CHUNK):
-            whole += part
-        return whole
+        content = b""
+        while chunk := os.read(fd, _CHUNK):
+            content += chunk
+        return content
     finally:
         os.close(fd)
 
@@ -114,25 +114,25 @@ def size(fd: int) -> tuple[int, int]:
 
 def is_alive(ident: ProcessId) -> bool:
     """Check that this exact process is running and not a zombie."""
-    seen = stat(ident.pid)
-    return seen is not None and seen.ident == ident and seen.state not in ("Z", "X")
+    process = stat(ident.pid)
+    return process is not None and process.ident == ident and process.state not in ("Z", "X")
 
 
 def snapshot() -> list[Stat]:
     """Read every process on the host, at about 30 µs each."""
-    found = (stat(int(name)) for name in os.listdir(_PROC) if name.isdigit())
-    return [s for s in found if s is not None]
+    processes = (stat(int(name)) for name in os.listdir(_PROC) if name.isdigit())
+    return [process for process in processes if process is not None]
 
 
 _last: tuple[float, list[Stat]] = (0.0, [])
-_reading = threading.Lock()
+_snapshot_lock = threading.Lock()
 
 
-def recent_snapshot(age: float) -> list[Stat]:
-    """Return a snapshot at most `age` seconds old, shared between threads."""
+def recent_snapshot(max_age: float) -> list[Stat]:
+    """Return a snapshot at most `max_age` seconds old, shared between threads."""
     global _last
-    with _reading:
-        if time.monotonic() - _last[0] > age:
+    with _snapshot_lock:
+        if time.monotonic() - _last[0] > max_age:
             _last = (time.monotonic(), snapshot())
         return _last[1]
 
@@ -142,18 +142,22 @@ def members(processes: list[Stat], main: ProcessId, known: frozenset[ProcessId] 
 
     A child with its own session is found through its parent, and an orphan through the session.
     """
-    by_pid = {s.ident.pid: s for s in processes}
+    by_pid = {process.ident.pid: process for process in processes}
     leader = by_pid.get(main.pid)
     # a session id is not reused while it has members; a leader with another start time is not ours
-    ours = main.pid > 0 and (leader is None or leader.ident == main)  # kernel threads are in session 0
-    found = {s.ident for s in processes if s.ident in known or s.ident == main or (ours and s.session == main.pid)}
+    owns_session = main.pid > 0 and (leader is None or leader.ident == main)  # kernel threads are in session 0
+    idents = {
+        process.ident
+        for process in processes
+        if process.ident in known or process.ident == main or (owns_session and process.session == main.pid)
+    }
     grew = True
     while grew:
-        pids = {i.pid for i in found}
-        more = {s.ident for s in processes if s.ppid in pids and s.ident not in found}
-        grew = bool(more)
-        found |= more
-    return [s for s in processes if s.ident in found]
+        pids = {ident.pid for ident in idents}
+        children = {process.ident for process in processes if process.ppid in pids and process.ident not in idents}
+        grew = bool(children)
+        idents |= children
+    return [process for process in processes if process.ident in idents]
 
 
 def marked(variable: str, value: str) -> list[ProcessId]:
@@ -176,18 +180,18 @@ def is_init(pid: int) -> bool:
 
 
 def _search(file: str, text: str) -> list[ProcessId]:
-    wanted = os.fsencode(f"\0{text}\0")
-    found = []
+    needle = os.fsencode(f"\0{text}\0")
+    idents = []
     for name in os.listdir(_PROC):
         if not name.isdigit():
             continue
         try:
-            words = b"\0" + (_PROC / name / file).read_bytes() + b"\0"
+            content = b"\0" + (_PROC / name / file).read_bytes() + b"\0"
         except OSError:
             continue
-        if wanted in words and (seen := stat(int(name))) is not None:
-            found.append(seen.ident)
-    return found
+        if needle in content and (process := stat(int(name))) is not None:
+            idents.append(process.ident)
+    return idents
 
 
 def promised_ports() -> frozenset[int]:
@@ -195,8 +199,8 @@ def promised_ports() -> frozenset[int]:
 
     An engine binds its port minutes after it starts, and has no reservation if its daemon is gone.
     """
-    own = _network("self")
-    found = set()
+    own_namespace = _network_namespace("self")
+    promised = set()
     for name in os.listdir(_PROC):
         if not name.isdigit():
             continue
@@ -204,13 +208,16 @@ def promised_ports() -> frozenset[int]:
             words = _read(f"/proc/{name}/cmdline").replace(b"--port=", b"--port\0").split(b"\0")
         except OSError:
             continue
-        after = (words[i + 1] for i, word in enumerate(words[:-1]) if word == b"--port")
-        if (ports := {int(w) for w in after if w.isdigit()}) and _network(name) in (own, 0):
-            found |= ports
-    return frozenset(found)
+        values = (words[i + 1] for i, word in enumerate(words[:-1]) if word == b"--port")
+        if (ports := {int(word) for word in values if word.isdigit()}) and _network_namespace(name) in (
+            own_namespace,
+            0,
+        ):
+            promised |= ports
+    return frozenset(promised)
 
 
-def _network(process: str) -> int:
+def _network_namespace(process: str) -> int:
     """Return the id of the process's network namespace, or 0 if it is not readable."""
     try:
         return os.stat(f"/proc/{process}/ns/net").st_ino
@@ -224,7 +231,7 @@ def title(pid: int) -> str:
         raw = _read(f"/proc/{pid}/cmdline")
     except OSError:
         return ""
-    words = [w.decode(errors="replace") for w in raw.rstrip(b"\0 ").split(b"\0")]
+    words = [word.decode(errors="replace") for word in raw.rstrip(b"\0 ").split(b"\0")]
     if words and "::" in words[0]:
         return words[0].split()[0]
     if "-m" in words[:-1]:
@@ -239,8 +246,8 @@ def shared_memory(pid: int) -> set[str]:
     except OSError:
         return set()
     lines = maps.split(b"\n") if b"/dev/shm/" in maps else ()
-    found = (line.partition(b"/dev/shm/")[2] for line in lines)
-    return {name.decode(errors="replace").removesuffix(" (deleted)") for name in found if name}
+    names = (line.partition(b"/dev/shm/")[2] for line in lines)
+    return {name.decode(errors="replace").removesuffix(" (deleted)") for name in names if name}
 
 
 def shared_names() -> frozenset[str]:

@@ -20,13 +20,13 @@ PREFIX: Final = "session:"
 
 def main_of(child: subprocess.Popen[bytes]) -> ProcessId:
     """Identify a child. Only we can reap it, so its /proc entry exists even if it has exited."""
-    seen = procfs.stat(child.pid)
-    return seen.ident if seen else ProcessId(child.pid, 0)
+    stat = procfs.stat(child.pid)
+    return stat.ident if stat else ProcessId(child.pid, 0)
 
 
-def living(main: ProcessId) -> list[ProcessId]:
+def find_living(main: ProcessId) -> list[ProcessId]:
     """Scan for the session's live processes."""
-    return [s.ident for s in procfs.members(procfs.snapshot(), main) if s.state not in ("Z", "X")]
+    return [stat.ident for stat in procfs.members(procfs.snapshot(), main) if stat.state not in ("Z", "X")]
 
 
 class SessionContainer:
@@ -64,7 +64,7 @@ class SessionContainer:
 
     async def remove(self) -> bool:
         self.status_now()  # reaps the child
-        return not await asyncio.to_thread(living, self._main)
+        return not await asyncio.to_thread(find_living, self._main)
 
 
 class SessionDriver:
@@ -76,16 +76,16 @@ class SessionDriver:
     def name_of(self, launch: str) -> str:
         return ""
 
-    async def start(self, order: SpawnRequest) -> Container:
-        if why := self.refuses(order.limits):
-            raise StartFailed(why, reason="LimitsUnavailable")
-        child = spawn.start(order.argv, order.env, order.log, order.cwd, order.user)
+    async def start(self, request: SpawnRequest) -> Container:
+        if refusal := self.refuses(request.limits):
+            raise StartFailed(refusal, reason="LimitsUnavailable")
+        child = spawn.start(request.argv, request.env, request.log, request.cwd, request.user)
         return SessionContainer(main_of(child), child)
 
     async def find(self, name: str, main: ProcessId) -> Container | None:
         if name != f"{PREFIX}{main.pid}":
             return None
-        return SessionContainer(main, None) if await asyncio.to_thread(living, main) else None
+        return SessionContainer(main, None) if await asyncio.to_thread(find_living, main) else None
 
     async def names(self) -> list[str]:
         """Return nothing: sessions are unmarked, and known only from the state file."""

@@ -139,7 +139,7 @@ class StateFile:
         """List the groups that have a file."""
         if not self._folder.is_dir():
             return []
-        return sorted(p.stem for p in self._folder.glob("*.json") if not p.name.startswith("."))
+        return sorted(path.stem for path in self._folder.glob("*.json") if not path.name.startswith("."))
 
     def read(self, group: str) -> GroupState:
         """Read a group's state. An invalid file counts as empty; etcd still has the generation."""
@@ -150,9 +150,9 @@ class StateFile:
 
     def write(self, state: GroupState) -> None:
         """Write `state`, never lowering the stored generation."""
-        known = self.read(state.group)
-        if known.generation > state.generation:
-            state = msgspec.structs.replace(state, generation=known.generation)
+        stored = self.read(state.group)
+        if stored.generation > state.generation:
+            state = msgspec.structs.replace(state, generation=stored.generation)
         write_durably(self._path(state.group), msgspec.json.encode(state))
 
     def remove(self, group: str) -> None:

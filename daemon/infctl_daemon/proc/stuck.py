@@ -12,7 +12,7 @@ from pathlib import Path
 from infctl_daemon.proc.procfs import ProcessId
 
 PROC = Path("/proc")
-FRAMES = 6
+MAX_FRAMES = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +46,12 @@ def examine(ident: ProcessId, title: str = "") -> StuckProcess | None:
         return None
     channel = _read(ident.pid, "wchan").strip()
     # "[<0>] nv_wait_event+0x1c/0x40 [nvidia]"
-    lines = (line.split("]", 1)[-1].strip() for line in _read(ident.pid, "stack").splitlines()[:FRAMES])
+    lines = (line.split("]", 1)[-1].strip() for line in _read(ident.pid, "stack").splitlines()[:MAX_FRAMES])
     stack = tuple(line.split("+", 1)[0] for line in lines if line)
     return StuckProcess(ident, title, fields[0], "" if channel == "0" else channel, stack)
 
 
 def text(processes: Iterable[StuckProcess]) -> str:
     """Describe the processes in one line, those in state D first."""
-    ordered = sorted(processes, key=lambda s: (s.state != "D", s.ident.pid))
-    return "; ".join(s.text for s in ordered)
+    ordered = sorted(processes, key=lambda process: (process.state != "D", process.ident.pid))
+    return "; ".join(process.text for process in ordered)

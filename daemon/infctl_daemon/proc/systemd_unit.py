@@ -25,9 +25,9 @@ from infctl_daemon.proc.procfs import ProcessId
 PREFIX: Final = "systemd:"
 SLICE: Final = "infctl.slice"
 DEADLINE = 10.0
-OLDEST = 239
+OLDEST_VERSION = 239
 _OOM_POLICY_SINCE = 243
-_ASKED = "LoadState,ActiveState,ExecMainPID,ExecMainCode,ExecMainStatus,Result,ControlGroup"
+_QUERIED_PROPERTIES = "LoadState,ActiveState,ExecMainPID,ExecMainCode,ExecMainStatus,Result,ControlGroup"
 _PROPERTIES = (
     # not "exec", which reports an early exit as a failed start without an exit code; the gate confirms the exec
     "Type=simple",
@@ -50,15 +50,19 @@ _DUMPED = "3"
 def version() -> int:
     """Return the installed systemd's version, or 0 if there is none."""
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        said = subprocess.run(["systemctl", "--version"], capture_output=True, text=True, timeout=DEADLINE).stdout
-        if found := re.match(r"systemd (\d+)", said):
-            return int(found[1])
+        output = subprocess.run(["systemctl", "--version"], capture_output=True, text=True, timeout=DEADLINE).stdout
+        if match := re.match(r"systemd (\d+)", output):
+            return int(match[1])
     return 0
 
 
 def too_old() -> str:
     """Return why the installed systemd is not supported, or ""."""
-    return f"systemd {version()} is too old: infctl needs {OLDEST} or later" if 0 < version() < OLDEST else ""
+    return (
+        f"systemd {version()} is too old: infctl needs {OLDEST_VERSION} or later"
+        if 0 < version() < OLDEST_VERSION
+        else ""
+    )
 
 
 async def run_command(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
@@ -87,14 +91,14 @@ async def run_command(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]
 
 async def show(unit: str) -> dict[str, str]:
     """Return the unit's properties."""
-    _, out = await run_command("systemctl", "show", f"--property={_ASKED}", "--", unit)
+    _, out = await run_command("systemctl", "show", f"--property={_QUERIED_PROPERTIES}", "--", unit)
     return dict(line.split("=", 1) for line in out.splitlines() if "=" in line)
 
 
-def status_of(shown: Mapping[str, str]) -> ExitStatus:
+def status_of(properties: Mapping[str, str]) -> ExitStatus:
     """Return the exit status of a unit's main process; unknown while it runs."""
-    code = shown.get("ExecMainCode")
-    number = shown.get("ExecMainStatus", "")
+    code = properties.get("ExecMainCode")
+    number = properties.get("ExecMainStatus", "")
     if not number.isdigit():
         return UNKNOWN
     if code == _EXITED:
@@ -114,15 +118,15 @@ def cgroup_of(control_group: str) -> Path | None:
 
 
 class SystemdUnit:
-    """One transient service. `group` is None if its cgroup is already gone."""
+    """One transient service. `cgroup` is None if its cgroup is already gone."""
 
     kind: Literal["systemd"] = "systemd"
 
-    def __init__(self, unit: str, main: ProcessId, group: Path | None) -> None:
+    def __init__(self, unit: str, main: ProcessId, cgroup: Path | None) -> None:
         self._unit = unit
         self._main = main
-        self._group = group
-        self._oom = False
+        self._cgroup = cgroup
+        self._was_oom_killed = False
 
     @property
     def name(self) -> str:
@@ -133,23 +137,23 @@ class SystemdUnit:
         return self._main
 
     def pids(self) -> frozenset[int] | None:
-        return cgroupfs.pids(self._group) if self._group else frozenset()
+        return cgroupfs.pids(self._cgroup) if self._cgroup else frozenset()
 
     def kill(self) -> bool:
-        return self._group is not None and cgroupfs.kill(self._group)
+        return self._cgroup is not None and cgroupfs.kill(self._cgroup)
 
     def oom_kills(self) -> int:
-        counted = cgroupfs.oom_kills(self._group) if self._group else 0
-        return max(counted, int(self._oom))
+        counted = cgroupfs.oom_kills(self._cgroup) if self._cgroup else 0
+        return max(counted, int(self._was_oom_killed))
 
     def status_now(self) -> ExitStatus:
         return UNKNOWN
 
     async def status(self) -> ExitStatus:
         for _ in range(20):
-            shown = await show(self._unit)
-            self._oom |= shown.get("Result") == "oom-kill"
-            if (status := status_of(shown)) != UNKNOWN or procfs.is_alive(self._main):
+            properties = await show(self._unit)
+            self._was_oom_killed |= properties.get("Result") == "oom-kill"
+            if (status := status_of(properties)) != UNKNOWN or procfs.is_alive(self._main):
                 break
             await asyncio.sleep(0.05)  # it has just exited, and systemd has not reaped it yet
         return status
@@ -179,38 +183,40 @@ class SystemdDriver:
         return f"infctl-{launch}{self._suffix}"
 
     def refuses(self, limits: ResourceLimits) -> str:
-        held: frozenset[str] = frozenset().union(
-            *(cgroupfs.controllers(m.path) for m in cgroupfs.mounts() if m.unified)
+        available: frozenset[str] = frozenset().union(
+            *(cgroupfs.controllers(mount.path) for mount in cgroupfs.mounts() if mount.unified)
         )
-        missing = limits.controllers - held
+        missing = limits.controllers - available
         return f"systemd has no cgroup controller for {', '.join(sorted(missing))} here" * bool(missing)
 
     def name_of(self, launch: str) -> str:
         return f"{PREFIX}{self.unit(launch)}"
 
-    async def start(self, order: SpawnRequest) -> Container:
-        if why := self.refuses(order.limits):
-            raise StartFailed(why, reason="LimitsUnavailable")
-        unit = self.unit(order.launch)
-        order.log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    async def start(self, request: SpawnRequest) -> Container:
+        if refusal := self.refuses(request.limits):
+            raise StartFailed(refusal, reason="LimitsUnavailable")
+        unit = self.unit(request.launch)
+        request.log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            with ExecRequest(self._folder, order) as entry:
-                code, said = await run_command("systemd-run", *self._arguments(unit, order), "--", *entry.argv)
+            with ExecRequest(self._folder, request) as exec_request:
+                code, output = await run_command(
+                    "systemd-run", *self._arguments(unit, request), "--", *exec_request.argv
+                )
                 if code:
-                    raise StartFailed(f"systemd-run: {said}")
-                await entry.executed()
-            shown = await show(unit)
+                    raise StartFailed(f"systemd-run: {output}")
+                await exec_request.wait_for_exec()
+            properties = await show(unit)
         except BaseException:
             await asyncio.shield(self._undo(unit))
             raise
-        pid = int(shown.get("ExecMainPID") or 0)
-        seen = procfs.stat(pid)
+        pid = int(properties.get("ExecMainPID") or 0)
+        stat = procfs.stat(pid)
         # if it has already exited, start time 0 matches no process that reuses the pid
-        main = seen.ident if seen else ProcessId(pid, 0)
-        return SystemdUnit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
+        main = stat.ident if stat else ProcessId(pid, 0)
+        return SystemdUnit(unit, main, cgroup_of(properties.get("ControlGroup", "")))
 
-    def _arguments(self, unit: str, order: SpawnRequest) -> list[str]:
-        limits = order.limits
+    def _arguments(self, unit: str, request: SpawnRequest) -> list[str]:
+        limits = request.limits
         properties = [
             *_PROPERTIES,
             *(["OOMPolicy=kill"] if self._version >= _OOM_POLICY_SINCE else []),
@@ -225,8 +231,8 @@ class SystemdDriver:
             "--no-ask-password",
             f"--unit={unit}",
             f"--slice={SLICE}",
-            f"--description=infctl launch {order.launch}",
-            *(f"--property={one}" for one in properties),
+            f"--description=infctl launch {request.launch}",
+            *(f"--property={setting}" for setting in properties),
         ]
 
     async def _undo(self, unit: str) -> None:
@@ -239,16 +245,16 @@ class SystemdDriver:
         unit = name.removeprefix(PREFIX)
         if not name.startswith(PREFIX):
             return None
-        shown = await show(unit)
-        if shown.get("LoadState") != "loaded":
+        properties = await show(unit)
+        if properties.get("LoadState") != "loaded":
             return None
-        return SystemdUnit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
+        return SystemdUnit(unit, main, cgroup_of(properties.get("ControlGroup", "")))
 
     async def names(self) -> list[str]:
         _, out = await run_command(
             "systemctl", "list-units", "--all", "--plain", "--no-legend", f"infctl-*{self._suffix}"
         )
         # match launch names only, which excludes infctl's own services and other daemons' units
-        ours = re.compile(rf"infctl-.+-[a-z2-7]{{8}}{re.escape(self._suffix)}")
+        launch_unit = re.compile(rf"infctl-.+-[a-z2-7]{{8}}{re.escape(self._suffix)}")
         units = (line.split()[0] for line in out.splitlines() if line.strip())
-        return sorted(f"{PREFIX}{unit}" for unit in units if ours.fullmatch(unit))
+        return sorted(f"{PREFIX}{unit}" for unit in units if launch_unit.fullmatch(unit))

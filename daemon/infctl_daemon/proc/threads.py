@@ -14,10 +14,10 @@ from collections.abc import Callable
 from infctl.adapters.pidfd import pidfd_open
 
 _PIDFD_THREAD = os.O_EXCL  # include/uapi/linux/pidfd.h
-WATCHED = 2
+WATCHED_THREADS = 2
 
 
-def supported() -> bool:
+def has_thread_pidfds() -> bool:
     """Check whether the kernel has thread pidfds."""
     try:
         os.close(pidfd_open(os.getpid(), _PIDFD_THREAD))
@@ -27,28 +27,28 @@ def supported() -> bool:
 
 
 class ThreadWatch:
-    """Watches two threads of a process, and calls `sign` when one exits. The process may still be alive."""
+    """Watches two threads of a process, and calls `on_exit` when one exits. The process may still be alive."""
 
-    def __init__(self, pid: int, sign: Callable[[], None]) -> None:
+    def __init__(self, pid: int, on_exit: Callable[[], None]) -> None:
         self._pid = pid
-        self._sign = sign
+        self._on_exit = on_exit
         self._fds: dict[int, int] = {}  # thread: descriptor
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether enough threads are watched."""
-        return len(self._fds) >= WATCHED
+        return len(self._fds) >= WATCHED_THREADS
 
     def refresh(self) -> None:
         """Replace exited threads with the oldest ones, which tend to live longest."""
-        if self.whole:
+        if self.is_complete:
             return
         try:
-            threads = sorted(int(t) for t in os.listdir(f"/proc/{self._pid}/task"))
+            threads = sorted(int(name) for name in os.listdir(f"/proc/{self._pid}/task"))
         except OSError:
             return
         for thread in threads:
-            if self.whole:
+            if self.is_complete:
                 return
             if thread != self._pid and thread not in self._fds:
                 self._add(thread)
@@ -62,11 +62,11 @@ class ThreadWatch:
             os.close(fd)  # the id has been reused
             return
         self._fds[thread] = fd
-        asyncio.get_running_loop().add_reader(fd, self._ended, thread)
+        asyncio.get_running_loop().add_reader(fd, self._on_thread_exit, thread)
 
-    def _ended(self, thread: int) -> None:
+    def _on_thread_exit(self, thread: int) -> None:
         self._drop(thread)
-        self._sign()
+        self._on_exit()
 
     def _drop(self, thread: int) -> None:
         fd = self._fds.pop(thread)

@@ -21,20 +21,22 @@ from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.container import Container
 from infctl_daemon.proc.procfs import ProcessId, Stat
-from infctl_daemon.proc.threads import WATCHED, ThreadWatch, supported
+from infctl_daemon.proc.threads import WATCHED_THREADS, ThreadWatch, has_thread_pidfds
 from infctl_daemon.runtime.ticker import next_tick
 
 EXIT_POLL = 0.02
 POLL_COST, POLL_SHARE = 10e-6, 0.005  # seconds to poll one process; share of a core for all polling
 LARGE_RSS = 256 * 2**20  # resident bytes above which a process is polled
 CONFIRM_POLL, CONFIRM_TRIES = 0.002, 50  # polls for the process's exit after one of its threads exits
-THREADS = supported()
+HAS_THREAD_PIDFDS = has_thread_pidfds()
 FAST_SCAN = 0.25
 SLOW_SCAN = 5.0
-SHARED = 0.1  # seconds for which launches share one snapshot of /proc
+SNAPSHOT_MAX_AGE = 0.1  # seconds for which launches share one snapshot of /proc
 CONTAINER_POLL = 1.0  # seconds between checks of a container for new processes
-DEEP = 60  # every this many slow scans, read the memory maps
-NEW_NAMES = 2  # scans that read the maps after a new name appears in /dev/shm; it exists before it is mapped
+DEEP_SCAN_PERIOD = 60  # every this many slow scans, read the memory maps
+DEEP_SCANS_PER_NEW_NAME = (
+    2  # scans that read the maps after a new name appears in /dev/shm; it exists before it is mapped
+)
 
 
 @dataclass(slots=True)
@@ -47,7 +49,7 @@ class WatchedProcess:
     title: str = ""
     parent: str = ""  # the parent's title
     alive: bool = True
-    told: bool = False
+    exit_reported: bool = False
     killed: bool = False  # SIGKILL was sent
     status: int | None = None  # exit code or minus the signal, once known
     threads: ThreadWatch | None = None
@@ -71,24 +73,28 @@ class ProcScan:
 
 
 def read_tree(
-    main: ProcessId, known: frozenset[ProcessId], deep: bool, listed: frozenset[int] | None = None, age: float = 0.0
+    main: ProcessId,
+    known: frozenset[ProcessId],
+    deep: bool,
+    container_pids: frozenset[int] | None = None,
+    age: float = 0.0,
 ) -> ProcScan:
     """Read the launch's processes and titles and, with `deep`, their shared memory.
 
-    `listed` are the container's pids. If it is None, search a snapshot of /proc up to `age` seconds old.
+    `container_pids` are the container's pids. If it is None, search a snapshot of /proc up to `age` seconds old.
     """
-    if listed is None:
-        found = procfs.members(procfs.recent_snapshot(age) if age else procfs.snapshot(), main, known)
+    if container_pids is None:
+        members = procfs.members(procfs.recent_snapshot(age) if age else procfs.snapshot(), main, known)
     else:
-        stats = (procfs.stat(pid) for pid in listed | {ident.pid for ident in known})
+        stats = (procfs.stat(pid) for pid in container_pids | {ident.pid for ident in known})
         # skip known pids that have been reused
-        found = [s for s in stats if s and (s.ident.pid in listed or s.ident in known)]
+        members = [stat for stat in stats if stat and (stat.ident.pid in container_pids or stat.ident in known)]
     shm: set[str] = set()
-    for s in found if deep else ():
-        shm |= procfs.shared_memory(s.ident.pid)
-    titles = {s.ident: procfs.title(s.ident.pid) for s in found}
+    for stat in members if deep else ():
+        shm |= procfs.shared_memory(stat.ident.pid)
+    titles = {stat.ident: procfs.title(stat.ident.pid) for stat in members}
     by_pid = {ident.pid: title for ident, title in titles.items()}
-    return ProcScan(found, titles, {s.ident: by_pid.get(s.ppid, "") for s in found}, shm)
+    return ProcScan(members, titles, {stat.ident: by_pid.get(stat.ppid, "") for stat in members}, shm)
 
 
 @dataclass(slots=True)
@@ -107,9 +113,9 @@ class ProcessTree:
     stopped: dict[ProcessId, str] = field(default_factory=dict)  # in state T; evidence only, never a trigger
     loading: bool = True
     container: Container | None = None
-    _swept: bool = False  # the container was killed as a whole
-    _names: frozenset[str] = frozenset()  # under /dev/shm, at the last scan
-    _deep: int = NEW_NAMES  # upcoming scans that read the memory maps
+    _container_killed: bool = False  # the container was killed as a whole
+    _shm_names: frozenset[str] = frozenset()  # under /dev/shm, at the last scan
+    _deep_scans_left: int = DEEP_SCANS_PER_NEW_NAME  # upcoming scans that read the memory maps
     _staggered: bool = False
     _empty: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -121,144 +127,150 @@ class ProcessTree:
             fd = pidfd_open(ident.pid)
         except OSError:
             return
-        seen = procfs.stat(ident.pid)
-        if seen is None or seen.ident != ident:
+        stat = procfs.stat(ident.pid)
+        if stat is None or stat.ident != ident:
             os.close(fd)
             return
-        one = WatchedProcess(ident, fd, title=title, parent=parent)
+        process = WatchedProcess(ident, fd, title=title, parent=parent)
         with contextlib.suppress(OSError):
-            one.stat_fd = procfs.open_stat(ident.pid)
-        self.watched[ident] = one
+            process.stat_fd = procfs.open_stat(ident.pid)
+        self.watched[ident] = process
         self._empty.clear()
-        asyncio.get_running_loop().add_reader(fd, self._readable, one)
+        asyncio.get_running_loop().add_reader(fd, self._on_pidfd_readable, process)
 
     def begin(self, title: str = "") -> None:
         """Watch the main process. If it is already gone, report that in the next loop iteration."""
         self.add(self.main, title)
         if self.main not in self.watched:
-            one = self.watched[self.main] = WatchedProcess(self.main, -1, title=title, alive=False)
+            process = self.watched[self.main] = WatchedProcess(self.main, -1, title=title, alive=False)
             self._empty.set()
-            asyncio.get_running_loop().call_soon(self._report_exit, one)
+            asyncio.get_running_loop().call_soon(self._report_exit, process)
 
-    def _readable(self, one: WatchedProcess) -> None:
-        asyncio.get_running_loop().remove_reader(one.fd)
-        one.alive = False
-        one.read_status()
-        if not any(w.alive for w in self.watched.values()):
+    def _on_pidfd_readable(self, process: WatchedProcess) -> None:
+        asyncio.get_running_loop().remove_reader(process.fd)
+        process.alive = False
+        process.read_status()
+        if not any(other.alive for other in self.watched.values()):
             self._empty.set()
-        self._report_exit(one)
-        self._forget(one)
+        self._report_exit(process)
+        self._close_descriptors(process)
 
-    def _report_exit(self, one: WatchedProcess) -> None:
-        if not one.told:
-            one.told = True
-            one.read_status()
-            self.on_exit(one)
+    def _report_exit(self, process: WatchedProcess) -> None:
+        if not process.exit_reported:
+            process.exit_reported = True
+            process.read_status()
+            self.on_exit(process)
 
-    def _forget(self, one: WatchedProcess) -> None:
-        if one.fd >= 0:
-            asyncio.get_running_loop().remove_reader(one.fd)
-            os.close(one.fd)
-        if one.stat_fd >= 0:
-            os.close(one.stat_fd)
-        if one.threads is not None:
-            one.threads.close()
-        one.fd = one.stat_fd = -1
+    def _close_descriptors(self, process: WatchedProcess) -> None:
+        if process.fd >= 0:
+            asyncio.get_running_loop().remove_reader(process.fd)
+            os.close(process.fd)
+        if process.stat_fd >= 0:
+            os.close(process.stat_fd)
+        if process.threads is not None:
+            process.threads.close()
+        process.fd = process.stat_fd = -1
 
     async def poll_exits(self) -> None:
         """Detect exits of serving processes early, until cancelled or none is alive."""
         loop = asyncio.get_running_loop()
-        asked: list[WatchedProcess] = []
-        sorted_at = 0.0
+        polled: list[WatchedProcess] = []
+        selected_at = 0.0
         while self.living:
-            glance = CONTAINER_POLL if self.loading else SLOW_SCAN
-            if loop.time() >= sorted_at + glance or not asked:
-                sorted_at = loop.time()
-                asked = [one for one in self._serving() if self._needs_polling(one)]
-            for one in asked:
-                if one.stat_fd >= 0 and not one.told and procfs.is_ending(one.stat_fd):
-                    self._report_exit(one)
-            if asked:
-                await asyncio.sleep(max(EXIT_POLL, len(asked) * POLL_COST / POLL_SHARE))
+            interval = CONTAINER_POLL if self.loading else SLOW_SCAN
+            if loop.time() >= selected_at + interval or not polled:
+                selected_at = loop.time()
+                polled = [process for process in self._serving() if self._needs_polling(process)]
+            for process in polled:
+                if process.stat_fd >= 0 and not process.exit_reported and procfs.is_ending(process.stat_fd):
+                    self._report_exit(process)
+            if polled:
+                await asyncio.sleep(max(EXIT_POLL, len(polled) * POLL_COST / POLL_SHARE))
             else:
-                await next_tick(glance)
+                await next_tick(interval)
 
     def _serving(self) -> list[WatchedProcess]:
-        return [w for w in self.living if w.ident == self.main or self.serves(w.title, w.parent)]
+        return [
+            process
+            for process in self.living
+            if process.ident == self.main or self.serves(process.title, process.parent)
+        ]
 
-    def _needs_polling(self, one: WatchedProcess) -> bool:
-        if one.threads is not None and one.threads.whole:
+    def _needs_polling(self, process: WatchedProcess) -> bool:
+        if process.threads is not None and process.threads.is_complete:
             return False
-        count, resident = procfs.size(one.stat_fd)
-        if THREADS and count > WATCHED:
-            if one.threads is None:
-                one.threads = ThreadWatch(one.ident.pid, lambda: self._signed(one))
-            one.threads.refresh()
-            if one.threads.whole:
+        thread_count, resident = procfs.size(process.stat_fd)
+        if HAS_THREAD_PIDFDS and thread_count > WATCHED_THREADS:
+            if process.threads is None:
+                process.threads = ThreadWatch(process.ident.pid, lambda: self._confirm_exit(process))
+            process.threads.refresh()
+            if process.threads.is_complete:
                 return False
         return resident >= LARGE_RSS
 
-    def _signed(self, one: WatchedProcess, tries: int = CONFIRM_TRIES) -> None:
+    def _confirm_exit(self, process: WatchedProcess, tries: int = CONFIRM_TRIES) -> None:
         """Handle a thread's exit, which may be the start of the process's exit."""
-        if one.told or not one.alive or one.stat_fd < 0:
+        if process.exit_reported or not process.alive or process.stat_fd < 0:
             return
-        if procfs.is_ending(one.stat_fd):
-            self._report_exit(one)
+        if procfs.is_ending(process.stat_fd):
+            self._report_exit(process)
         elif tries:
-            asyncio.get_running_loop().call_later(CONFIRM_POLL, self._signed, one, tries - 1)
-        elif one.threads is not None:
-            one.threads.refresh()  # the process is alive: watch another thread
+            asyncio.get_running_loop().call_later(CONFIRM_POLL, self._confirm_exit, process, tries - 1)
+        elif process.threads is not None:
+            process.threads.refresh()  # the process is alive: watch another thread
 
     @property
     def living(self) -> list[WatchedProcess]:
-        return [w for w in self.watched.values() if w.alive]
+        return [process for process in self.watched.values() if process.alive]
 
     def pids(self) -> frozenset[int]:
         """Return every pid that ever belonged to this launch."""
-        return frozenset(i.pid for i in self.watched)
+        return frozenset(ident.pid for ident in self.watched)
 
     async def scan(self, *, deep: bool = False, age: float = 0.0) -> int:
         """Scan for new processes, in a snapshot up to `age` seconds old, and return how many were found."""
-        listed = self.container.pids() if self.container else None
-        seen = await asyncio.to_thread(read_tree, self.main, frozenset(w.ident for w in self.living), deep, listed, age)
+        container_pids = self.container.pids() if self.container else None
+        scan = await asyncio.to_thread(
+            read_tree, self.main, frozenset(process.ident for process in self.living), deep, container_pids, age
+        )
         before = len(self.watched)
-        for s in seen.stats:
-            if s.state not in ("Z", "X"):
-                self.add(s.ident, seen.titles[s.ident], seen.parents[s.ident])
+        for stat in scan.stats:
+            if stat.state not in ("Z", "X"):
+                self.add(stat.ident, scan.titles[stat.ident], scan.parents[stat.ident])
         retitled = False
-        for ident, title in seen.titles.items():
+        for ident, title in scan.titles.items():
             # an exited process has no title; keep the last one
             if title and ident in self.watched and self.watched[ident].title != title:
                 self.watched[ident].title = title
                 retitled = True
-        mapped = seen.shm - self.shm
-        self.shm |= seen.shm
-        self.stopped = {s.ident: seen.titles[s.ident] for s in seen.stats if s.state == "T"}
-        grown = len(self.watched) - before
-        if grown or mapped or retitled:
+        new_shm = scan.shm - self.shm
+        self.shm |= scan.shm
+        self.stopped = {stat.ident: scan.titles[stat.ident] for stat in scan.stats if stat.state == "T"}
+        added = len(self.watched) - before
+        if added or new_shm or retitled:
             self.on_change()
-        return grown
+        return added
 
     async def keep_scanning(self) -> None:
         """Scan until cancelled or until nothing is left alive."""
-        turn = 0
+        scan_count = 0
         while self.living:
-            await self.scan(deep=self._is_deep(turn), age=SHARED)
-            turn += 1
-            await self._pause()
+            await self.scan(deep=self._is_deep(scan_count), age=SNAPSHOT_MAX_AGE)
+            scan_count += 1
+            await self._wait_for_next_scan()
 
-    def _is_deep(self, turn: int) -> bool:
+    def _is_deep(self, scan_count: int) -> bool:
         """Decide whether this scan reads the memory maps, which are thousands of lines per engine process."""
         if self.loading:
-            return turn % 8 == 0
+            return scan_count % 8 == 0
         names = procfs.shared_names()
-        if names - self._names:
-            self._deep = NEW_NAMES
-        self._names = names
-        self._deep -= 1
-        return self._deep >= 0 or turn % DEEP == 0
+        if names - self._shm_names:
+            self._deep_scans_left = DEEP_SCANS_PER_NEW_NAME
+        self._shm_names = names
+        self._deep_scans_left -= 1
+        return self._deep_scans_left >= 0 or scan_count % DEEP_SCAN_PERIOD == 0
 
-    async def _pause(self) -> None:
+    async def _wait_for_next_scan(self) -> None:
         """Sleep until the next scan, or until the container has an unwatched process."""
         if self.loading:
             await asyncio.sleep(FAST_SCAN)
@@ -266,36 +278,36 @@ class ProcessTree:
         if self.container is None or self.container.pids() is None:
             await next_tick(SLOW_SCAN)  # on a shared tick, so that launches share one snapshot of /proc
             return
-        every = round(SLOW_SCAN / CONTAINER_POLL)
+        ticks_per_scan = round(SLOW_SCAN / CONTAINER_POLL)
         # stagger the launches, because their scan threads contend with each other
-        beats = every if self._staggered else 1 + self.main.pid % every
+        ticks = ticks_per_scan if self._staggered else 1 + self.main.pid % ticks_per_scan
         self._staggered = True
-        for _ in range(beats):
+        for _ in range(ticks):
             await next_tick(CONTAINER_POLL)
-            if (self.container.pids() or frozenset()) - {w.ident.pid for w in self.living}:
+            if (self.container.pids() or frozenset()) - {process.ident.pid for process in self.living}:
                 return
 
     def kill(self) -> int:
         """SIGKILL every process that has not had one yet, and return their number."""
-        swept: frozenset[int] = frozenset()
-        if self.container is not None and not self._swept:
-            listed = self.container.pids() or frozenset()
+        killed_pids: frozenset[int] = frozenset()
+        if self.container is not None and not self._container_killed:
+            container_pids = self.container.pids() or frozenset()
             if self.container.kill():
-                self._swept = True
-                swept = listed
-        waiting = [w for w in self.living if not w.killed]
-        for one in waiting:
-            if one.ident.pid in swept:
-                one.killed = True
+                self._container_killed = True
+                killed_pids = container_pids
+        targets = [process for process in self.living if not process.killed]
+        for process in targets:
+            if process.ident.pid in killed_pids:
+                process.killed = True
             else:
-                self.signal_one(one, signal.SIGKILL)
-        return len(waiting)
+                self.send_signal(process, signal.SIGKILL)
+        return len(targets)
 
     @staticmethod
-    def signal_one(one: WatchedProcess, number: signal.Signals) -> bool:
-        one.killed |= number is signal.SIGKILL
+    def send_signal(process: WatchedProcess, number: signal.Signals) -> bool:
+        process.killed |= number is signal.SIGKILL
         try:
-            pidfd_send_signal(one.fd, number)
+            pidfd_send_signal(process.fd, number)
         except (ProcessLookupError, PermissionError):
             return False
         return True
@@ -312,5 +324,5 @@ class ProcessTree:
 
     def close(self) -> None:
         """Stop watching; the processes keep running."""
-        for w in self.watched.values():
-            self._forget(w)
+        for process in self.watched.values():
+            self._close_descriptors(process)

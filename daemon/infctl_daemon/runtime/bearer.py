@@ -22,9 +22,9 @@ def bearer(headers: Mapping[str, str]) -> str:
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def same(given: str, digest: str) -> bool:
-    """Check that `given` has this SHA-256. Comparing digests leaks neither length nor content through timing."""
-    return hmac.compare_digest(hashlib.sha256(given.encode("utf-8", "surrogateescape")).hexdigest(), digest)
+def matches_digest(token: str, digest: str) -> bool:
+    """Check that `token` has this SHA-256. Comparing digests leaks neither length nor content through timing."""
+    return hmac.compare_digest(hashlib.sha256(token.encode("utf-8", "surrogateescape")).hexdigest(), digest)
 
 
 class BearerTokens:
@@ -34,33 +34,33 @@ class BearerTokens:
         """Raises ConfigError."""
         self._path = path
         self._log = log
-        self._mark = file_stamp(self._path)
-        self._digests = _digests(path) if path else {}
+        self._stamp = file_stamp(self._path)
+        self._digests = _read_digests(path) if path else {}
 
     def refusal(self, headers: Mapping[str, str]) -> str:
         """Return why the request is rejected, or ""."""
         if self._path is None:
             return ""
-        if (mark := file_stamp(self._path)) != self._mark:
-            self._mark = mark
+        if (stamp := file_stamp(self._path)) != self._stamp:
+            self._stamp = stamp
             try:
-                self._digests = _digests(self._path)
+                self._digests = _read_digests(self._path)
             except ConfigError as error:
                 self._log.error("invalid token file; keeping the previous tokens", **error_fields(error))
-        given = bearer(headers)
-        if not given:
+        token = bearer(headers)
+        if not token:
             return "this API requires a token: send Authorization: Bearer TOKEN"
-        return "" if self._known(given) is not None else "invalid token"
+        return "" if self._look_up(token) is not None else "invalid token"
 
     def is_viewers(self, headers: Mapping[str, str]) -> bool:
         """Check whether the caller has the viewer role, which may not read prompts or output."""
-        return self._path is not None and self._known(bearer(headers)) is not False
+        return self._path is not None and self._look_up(bearer(headers)) is not False
 
-    def _known(self, given: str) -> bool | None:
+    def _look_up(self, token: str) -> bool | None:
         """Return whether this is a viewer token, or None if it is unknown."""
-        found = [viewer for digest, viewer in self._digests.items() if same(given, digest)]
-        return found[0] if found else None
+        matches = [viewer for digest, viewer in self._digests.items() if matches_digest(token, digest)]
+        return matches[0] if matches else None
 
 
-def _digests(path: Path) -> dict[str, bool]:
+def _read_digests(path: Path) -> dict[str, bool]:
     return {hashlib.sha256(token).hexdigest(): viewer for token, viewer in read_tokens(path).items()}

@@ -15,8 +15,10 @@ from typing import Any, cast
 
 from infctl_daemon.runtime.server_tls import ServerTls
 
-_FULL = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
-GRAIN = 0.05  # seconds; granularity of the header timeout
+_OVERLOADED_RESPONSE = (
+    b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+)
+TIMER_GRANULARITY = 0.05  # seconds; granularity of the header timeout
 
 
 class ConnectionLimiter:
@@ -36,7 +38,7 @@ class ConnectionLimiter:
         self._tls = tls
         self._slow_client = slow_client
         self._per_address = per_address
-        self._of: dict[str, int] = {}
+        self._open_by_address: dict[str, int] = {}
         self._deadlines: dict[asyncio.Protocol, tuple[float, asyncio.Transport]] = {}  # deadlines, oldest first
         self._timer_running = False  # one timer for all: creating one per connection would delay each request
         self.open = 0
@@ -46,12 +48,12 @@ class ConnectionLimiter:
         """Return a protocol factory for `create_server`; `server` creates the protocols of accepted connections."""
         assert server is not None
 
-        def enter() -> asyncio.Protocol:
+        def create_protocol() -> asyncio.Protocol:
             if self._tls is not None:
                 self._tls.refresh()
             return _LimitedConnection(self, server)
 
-        return enter
+        return create_protocol
 
     def prepare(self, listener: socket.socket) -> None:
         """Set socket options before listening; connections inherit them."""
@@ -67,12 +69,12 @@ class ConnectionLimiter:
         """Count a connection and return the address that it counts under, or None if it is over the limit."""
         peer = transport.get_extra_info("peername") if self._per_address else None
         address = str(peer[0]) if peer else ""
-        count = self._of.get(address, 0)
+        count = self._open_by_address.get(address, 0)
         if self.open >= self._limit or 0 < self._per_address <= count:
             self.refused += 1
             return None
         self.open += 1
-        self._of[address] = count + 1
+        self._open_by_address[address] = count + 1
         return address
 
     def start_header_timeout(self, protocol: asyncio.Protocol, transport: asyncio.Transport) -> None:
@@ -84,19 +86,19 @@ class ConnectionLimiter:
         """Close the connections past their deadline, and schedule the next check."""
         now = time.monotonic()
         deadlines = self._deadlines
-        for protocol in list(takewhile(lambda one: deadlines[one][0] <= now, deadlines)):
+        for protocol in list(takewhile(lambda waiting: deadlines[waiting][0] <= now, deadlines)):
             deadlines.pop(protocol)[1].abort()
         self._timer_running = bool(deadlines)
         if deadlines:
-            until, _ = next(iter(deadlines.values()))
-            asyncio.get_running_loop().call_later(max(until - now, GRAIN), self._expire)
+            deadline, _ = next(iter(deadlines.values()))
+            asyncio.get_running_loop().call_later(max(deadline - now, TIMER_GRANULARITY), self._expire)
 
     def leave(self, protocol: asyncio.Protocol, address: str) -> None:
         self.request_received(protocol)
         self.open -= 1
-        self._of[address] -= 1
-        if not self._of[address]:
-            del self._of[address]
+        self._open_by_address[address] -= 1
+        if not self._open_by_address[address]:
+            del self._open_by_address[address]
 
 
 class _LimitedConnection(asyncio.Protocol):
@@ -113,7 +115,7 @@ class _LimitedConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         if (address := self._limiter.enter(transport)) is None:
-            transport.write(_FULL)
+            transport.write(_OVERLOADED_RESPONSE)
             transport.close()
             return
         self._address, self._inner = address, self._make()

@@ -25,6 +25,6 @@ def print_error(error: InfctlError) -> int:
 def columns(rows: Iterable[Sequence[str]]) -> str:
     """Format rows as left-aligned columns, two spaces apart."""
     table = [list(row) for row in rows]
-    widths = [max(len(row[at]) for row in table) for at in range(len(table[0]))] if table else []
-    lines = ("  ".join(word.ljust(width) for word, width in zip(row, widths, strict=True)) for row in table)
+    widths = [max(len(row[column]) for row in table) for column in range(len(table[0]))] if table else []
+    lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in table)
     return "\n".join(line.rstrip() for line in lines)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import signal
 
-_AT = os.environ.get("INFCTL_CRASH_AT", "")
+_CRASH_AT = os.environ.get("INFCTL_CRASH_AT", "")
 
 
 def point(name: str) -> None:
-    if _AT and name == _AT:
+    if _CRASH_AT and name == _CRASH_AT:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -34,8 +34,8 @@ def add_etcd_options(parser: argparse.ArgumentParser) -> None:
 
 def find_etcd(arguments: argparse.Namespace, config: NodeConfig | GatewayConfig | None) -> EtcdTarget:
     """Resolve flags, then environment, then file. All certificates come from one source. Raises ConfigError."""
-    listed = _split(arguments.endpoints) or _split(os.environ.get("INFCTL_ENDPOINTS"))
-    endpoints = listed or [e.strip() for e in (config.endpoints if config else ()) if e.strip()]
+    override = _split(arguments.endpoints) or _split(os.environ.get("INFCTL_ENDPOINTS"))
+    endpoints = override or [endpoint.strip() for endpoint in (config.endpoints if config else ()) if endpoint.strip()]
     if not endpoints:
         raise ConfigError(
             "no etcd endpoint is configured",
@@ -54,20 +54,20 @@ def etcd_values(arguments: argparse.Namespace) -> list[Value]:
     """Return the etcd settings that flags or the environment override."""
     from infctl.config.daemons.effective import Value
 
-    found = []
-    given = ((arguments.endpoints, "--endpoints"), (os.environ.get("INFCTL_ENDPOINTS"), "INFCTL_ENDPOINTS"))
-    for text, origin in given:
-        if listed := _split(text):
-            found.append(Value("endpoints", listed, origin))
+    values = []
+    sources = ((arguments.endpoints, "--endpoints"), (os.environ.get("INFCTL_ENDPOINTS"), "INFCTL_ENDPOINTS"))
+    for text, origin in sources:
+        if endpoints := _split(text):
+            values.append(Value("endpoints", endpoints, origin))
             break
     names = ("ca", "cert", "key", "serverName")
     flags = (arguments.etcd_ca, arguments.etcd_cert, arguments.etcd_key, "")
     variables = tuple(os.environ.get(name, "") for name in VARIABLES)
-    for words, origin in ((flags, "--etcd-*"), (variables, "INFCTL_ETCD_*")):
-        if any(words):
-            found += [Value(f"etcdTls.{name}", word, origin) for name, word in zip(names, words, strict=True)]
+    for files, origin in ((flags, "--etcd-*"), (variables, "INFCTL_ETCD_*")):
+        if any(files):
+            values += [Value(f"etcdTls.{name}", file, origin) for name, file in zip(names, files, strict=True)]
             break
-    return found
+    return values
 
 
 def _split(text: str | None) -> list[str]:

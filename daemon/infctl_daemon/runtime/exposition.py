@@ -16,9 +16,9 @@ from aiohttp import web
 from infctl_daemon.runtime.metrics import Catalogue, Family, Histogram, Metric, MetricKind, Value
 
 MOST_SERIES = 3000
-SLICE = 250  # series
-TEXT = "text/plain; version=0.0.4; charset=utf-8"
-OPEN = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+SERIES_PER_SLICE = 250  # series
+TEXT_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+OPENMETRICS_CONTENT_TYPE = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 OURS = Catalogue("infctl_metrics_")
 LEFT_OUT = OURS.gauge("left_out_series", f"Series dropped because a process exports at most {MOST_SERIES}.")
 
@@ -30,58 +30,60 @@ async def metrics_response(request: web.Request, families: Iterable[Family]) -> 
         pieces.append(piece)
         await asyncio.sleep(0)
     body = "".join(pieces).encode()
-    return web.Response(body=body, headers={"content-type": OPEN if openmetrics else TEXT})
+    return web.Response(
+        body=body, headers={"content-type": OPENMETRICS_CONTENT_TYPE if openmetrics else TEXT_CONTENT_TYPE}
+    )
 
 
-def written(families: Iterable[Family], *, openmetrics: bool, most: int = MOST_SERIES) -> Iterator[str]:
-    """Yield the text in slices. `families` is read lazily; series beyond `most` are dropped from the end."""
-    room = most - 1
+def written(families: Iterable[Family], *, openmetrics: bool, max_series: int = MOST_SERIES) -> Iterator[str]:
+    """Yield the text in slices. `families` is read lazily; series beyond `max_series` are dropped from the end."""
+    room = max_series - 1
     left_out = 0
-    held = 0
+    buffered = 0
     lines: list[str] = []
     for metric, rows in families:
-        lines.append(_head(metric, openmetrics=openmetrics))
+        lines.append(_format_header(metric, openmetrics=openmetrics))
         size = len(metric.bounds) + 3 if metric.kind is MetricKind.HISTOGRAM else 1
         for labels, value in list(rows.items()):
             if room < size:
                 left_out += size
                 continue
             room -= size
-            held += size
-            lines.append(_lines(metric, labels, value))
-            if held >= SLICE:
+            buffered += size
+            lines.append(_format_series(metric, labels, value))
+            if buffered >= SERIES_PER_SLICE:
                 yield "".join(lines)
                 lines = []
-                held = 0
-    lines.append(_head(LEFT_OUT, openmetrics=openmetrics) + _lines(LEFT_OUT, (), left_out))
+                buffered = 0
+    lines.append(_format_header(LEFT_OUT, openmetrics=openmetrics) + _format_series(LEFT_OUT, (), left_out))
     yield "".join(lines) + ("# EOF\n" if openmetrics else "")
 
 
-def _head(metric: Metric, *, openmetrics: bool) -> str:
+def _format_header(metric: Metric, *, openmetrics: bool) -> str:
     name = metric.name if openmetrics else metric.shown
     unit = f"# UNIT {name} {metric.unit}\n" if openmetrics and metric.unit else ""
     return f"# HELP {name} {metric.meaning}\n# TYPE {name} {metric.kind}\n{unit}"
 
 
-def _lines(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
-    named = _named(metric.labels, labels) if labels else ""
+def _format_series(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
+    pairs = _format_labels(metric.labels, labels) if labels else ""
     if not isinstance(value, Histogram):
-        return f"{metric.shown}{{{named}}} {value}\n" if named else f"{metric.shown} {value}\n"
+        return f"{metric.shown}{{{pairs}}} {value}\n" if pairs else f"{metric.shown} {value}\n"
     name = metric.name
-    before = f"{named}," if named else ""
-    among = f"{{{named}}}" if named else ""
+    bucket_prefix = f"{pairs}," if pairs else ""
+    label_set = f"{{{pairs}}}" if pairs else ""
     lines = []
     count = 0
-    for bound, more in zip((*value.bounds, "+Inf"), value.counts, strict=True):
-        count += more
-        lines.append(f'{name}_bucket{{{before}le="{bound}"}} {count}\n')
-    return "".join(lines) + f"{name}_sum{among} {value.total}\n{name}_count{among} {count}\n"
+    for bound, bucket_count in zip((*value.bounds, "+Inf"), value.counts, strict=True):
+        count += bucket_count
+        lines.append(f'{name}_bucket{{{bucket_prefix}le="{bound}"}} {count}\n')
+    return "".join(lines) + f"{name}_sum{label_set} {value.total}\n{name}_count{label_set} {count}\n"
 
 
 @lru_cache(2 * MOST_SERIES)  # label sets rarely change between scrapes
-def _named(words: tuple[str, ...], said: tuple[str, ...]) -> str:
-    return ",".join([f'{word}="{_escaped(text)}"' for word, text in zip(words, said, strict=True)])
+def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
+    return ",".join([f'{name}="{_escape(text)}"' for name, text in zip(names, values, strict=True)])
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

@@ -11,7 +11,7 @@ def file_stamp(path: Path | None) -> tuple[int, int, int]:
     if path is None:
         return (0, 0, 0)
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return (0, 0, 0)
-    return (found.st_mtime_ns, found.st_ino, found.st_mode)
+    return (stat.st_mtime_ns, stat.st_ino, stat.st_mode)

@@ -12,25 +12,25 @@ from collections.abc import MutableMapping
 from typing import Any, TextIO, cast
 
 from infctl.domain.errors import InfctlError
-from infctl_daemon.runtime.memory import without
+from infctl_daemon.runtime.memory import hide_module
 
-with without("rich"):  # only used for tracebacks on a terminal
+with hide_module("rich"):  # only used for tracebacks on a terminal
     import structlog
 
-_SECRET = ("api_key", "admin_api_key", "secret", "password", "token_value", "authorization")
+_SECRET_FIELDS = ("api_key", "admin_api_key", "secret", "password", "token_value", "authorization")
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 
 Logger = structlog.typing.FilteringBoundLogger
 
 
 def _redact(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    for field in _SECRET:
+    for field in _SECRET_FIELDS:
         if field in event:
             event[field] = "***"
     return event
 
 
-class _Bridge(logging.Handler):
+class _StdlibBridge(logging.Handler):
     """Forwards standard-library log records to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -38,7 +38,7 @@ class _Bridge(logging.Handler):
         log.log(record.levelno, record.getMessage(), exc_info=record.exc_info)
 
 
-class _Lossy:
+class _LossyFile:
     """A file wrapper that ignores write errors."""
 
     def __init__(self, file: TextIO) -> None:
@@ -67,17 +67,17 @@ class _Threshold:
 
 
 _threshold = _Threshold()
-_signature: dict[str, str] = {}
+_global_fields: dict[str, str] = {}
 
 
-def bind_global(**words: str) -> None:
+def bind_global(**fields: str) -> None:
     """Add these fields to every later log line of this process."""
-    _signature.update(words)
+    _global_fields.update(fields)
 
 
-def _signed(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    for word, value in _signature.items():
-        event.setdefault(word, value)
+def _add_global_fields(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    for name, value in _global_fields.items():
+        event.setdefault(name, value)
     return event
 
 
@@ -98,13 +98,13 @@ def is_enabled(level: str) -> bool:
 
 def configure(level: str = "info") -> None:
     """Set up logging for this process: structlog, and the standard library's loggers through it."""
-    logging.basicConfig(handlers=[_Bridge()], force=True)
+    logging.basicConfig(handlers=[_StdlibBridge()], force=True)
     set_level(level)
     structlog.configure(
         processors=[
             _threshold,
             structlog.contextvars.merge_contextvars,
-            _signed,
+            _add_global_fields,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True, key="logged_at"),
             structlog.processors.format_exc_info,
@@ -112,7 +112,7 @@ def configure(level: str = "info") -> None:
             structlog.processors.JSONRenderer(),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(10),
-        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(sys.stderr))),
+        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _LossyFile(sys.stderr))),
         cache_logger_on_first_use=True,
     )
 
@@ -122,12 +122,12 @@ def error_fields(error: InfctlError) -> dict[str, str]:
     return {"why": error.message, "reason": error.reason, **({"hint": error.hint} if error.hint else {})}
 
 
-_ABOUT = ("pool", "group", "launch", "generation", "fault_id", "reason")
+_RECORD_FIELDS = ("pool", "group", "launch", "generation", "fault_id", "reason")
 
 
 def record_fields(record: object) -> dict[str, Any]:
     """Return the pool, group, launch and fault fields that are set on `record`."""
-    return {word: value for word in _ABOUT if (value := getattr(record, word, None))}
+    return {name: value for name in _RECORD_FIELDS if (value := getattr(record, name, None))}
 
 
 def get(process: str, **fields: Any) -> Logger:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 _M_ARENA_MAX = -8  # malloc.h of glibc
 
 
-def one_arena() -> None:
+def limit_malloc_arenas() -> None:
     """Limit glibc to one malloc arena; each gRPC and /proc thread would otherwise keep its own. No-op elsewhere."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
@@ -19,7 +19,7 @@ def one_arena() -> None:
 
 
 @contextmanager
-def without(module: str) -> Iterator[None]:
+def hide_module(module: str) -> Iterator[None]:
     """Hide `module`, a large and unused optional dependency, from imports inside the block."""
     if module in sys.modules:  # already loaded
         yield
@@ -37,11 +37,11 @@ def no_authorities() -> Iterator[None]:
 
     They still look up CAs on demand where the system has a hashed directory, as Debian does.
     """
-    given = os.environ.get("SSL_CERT_FILE")
+    previous = os.environ.get("SSL_CERT_FILE")
     os.environ["SSL_CERT_FILE"] = os.devnull
     try:
         yield
     finally:
         del os.environ["SSL_CERT_FILE"]
-        if given is not None:
-            os.environ["SSL_CERT_FILE"] = given
+        if previous is not None:
+            os.environ["SSL_CERT_FILE"] = previous

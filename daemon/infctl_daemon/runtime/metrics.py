@@ -13,7 +13,7 @@ from enum import StrEnum
 from itertools import product
 
 # from one frame to a model reload
-SECONDS = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0)
+DURATION_BUCKETS = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0)
 
 
 class MetricKind(StrEnum):
@@ -45,8 +45,8 @@ class Metric:
 
     def began(self) -> dict[tuple[str, ...], Value]:
         """Return every series that is known in advance, at zero."""
-        histogram = self.kind is MetricKind.HISTOGRAM
-        return {said: Histogram(self.bounds) if histogram else 0 for said in product(*self.words)}
+        is_histogram = self.kind is MetricKind.HISTOGRAM
+        return {values: Histogram(self.bounds) if is_histogram else 0 for values in product(*self.words)}
 
 
 class Histogram:
@@ -83,9 +83,9 @@ class Catalogue:
     def _add(
         self, name: str, kind: MetricKind, meaning: str, labels: Labels, unit: str, bounds: tuple[float, ...] = ()
     ) -> Metric:
-        words = tuple(tuple(map(str, said)) for said in labels.values())
-        metric = Metric(self._prefix + name, kind, meaning, tuple(labels), words, unit, bounds)
-        assert metric.name.endswith(unit) and all(known.name != metric.name for known in self._metrics)
+        label_values = tuple(tuple(map(str, values)) for values in labels.values())
+        metric = Metric(self._prefix + name, kind, meaning, tuple(labels), label_values, unit, bounds)
+        assert metric.name.endswith(unit) and all(other.name != metric.name for other in self._metrics)
         self._metrics.append(metric)
         return metric
 
@@ -98,7 +98,7 @@ class Catalogue:
 
     def seconds(self, name: str, meaning: str, /, **labels: Iterable[str]) -> Metric:
         """Define a histogram of durations."""
-        return self._add(name, MetricKind.HISTOGRAM, meaning, labels, "seconds", SECONDS)
+        return self._add(name, MetricKind.HISTOGRAM, meaning, labels, "seconds", DURATION_BUCKETS)
 
 
 class MetricStore:
@@ -106,7 +106,7 @@ class MetricStore:
 
     def __init__(self) -> None:
         self._counts: dict[Metric, dict[tuple[str, ...], float]] = {}
-        self._spread: dict[Metric, dict[tuple[str, ...], Histogram]] = {}
+        self._histograms: dict[Metric, dict[tuple[str, ...], Histogram]] = {}
 
     def count(self, metric: Metric, *labels: str, by: float = 1) -> None:
         rows = self._counts.setdefault(metric, {})
@@ -114,14 +114,14 @@ class MetricStore:
 
     def add(self, metric: Metric, value: float, *labels: str) -> None:
         """Record one histogram observation."""
-        rows = self._spread.setdefault(metric, {})
+        rows = self._histograms.setdefault(metric, {})
         if labels not in rows:
             rows[labels] = Histogram(metric.bounds)
         rows[labels].add(value)
 
     def rows(self, metric: Metric) -> Rows:
         """Return the metric's current series."""
-        known: Rows = (
-            self._spread.get(metric, {}) if metric.kind is MetricKind.HISTOGRAM else self._counts.get(metric, {})
+        recorded: Rows = (
+            self._histograms.get(metric, {}) if metric.kind is MetricKind.HISTOGRAM else self._counts.get(metric, {})
         )
-        return {**metric.began(), **known}
+        return {**metric.began(), **recorded}

@@ -28,8 +28,8 @@ EVERY = 1000.0  # ms
 LAST_WORDS = 2.0  # seconds to flush at shutdown
 _SAMPLED = TraceFlags(TraceFlags.SAMPLED)
 _SCOPE = InstrumentationScope("infctl", __version__)
-_GOOD = Status(StatusCode.UNSET)
-_BAD = StatusCode.ERROR
+_UNSET_STATUS = Status(StatusCode.UNSET)
+_ERROR_CODE = StatusCode.ERROR
 log = structlog.get_logger()
 
 
@@ -56,13 +56,13 @@ class ExportedSpan(Protocol):
     def entry(self) -> bool: ...
 
 
-class _Counting(SpanExporter):
+class _CountingExporter(SpanExporter):
     """Counts exported and lost spans and logs collector outages. Runs in the processor's thread."""
 
     def __init__(self, inner: SpanExporter, endpoint: str) -> None:
         self._inner = inner
         self._endpoint = endpoint
-        self._away = False
+        self._is_failing = False
         self.sent = self.lost = 0
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
@@ -71,14 +71,14 @@ class _Counting(SpanExporter):
         except Exception as error:
             log.error("traces.failed", exc_info=error)
             result = SpanExportResult.FAILURE
-        good = result is SpanExportResult.SUCCESS
-        if good:
+        succeeded = result is SpanExportResult.SUCCESS
+        if succeeded:
             self.sent += len(spans)
         else:
             self.lost += len(spans)
-        if good is self._away:
-            self._away = not good
-            if good:
+        if succeeded is self._is_failing:
+            self._is_failing = not succeeded
+            if succeeded:
                 log.info("traces.sent", endpoint=self._endpoint, lost=self.lost)
             else:
                 log.warning(
@@ -98,13 +98,13 @@ class OtlpExporter:
         # the library logs every failed attempt and dropped span; we log once per outage
         logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)
         self._resource = Resource.create({"service.instance.id": instance, "service.version": __version__}).merge(
-            _service(service)
+            _default_service(service)
         )
-        self._counting = _Counting(OTLPSpanExporter(endpoint=endpoint), endpoint)
+        self._counting = _CountingExporter(OTLPSpanExporter(endpoint=endpoint), endpoint)
         self._processor = BatchSpanProcessor(
             self._counting, max_queue_size=MOST_WAITING, max_export_batch_size=BATCH, schedule_delay_millis=EVERY
         )
-        self._taken = self._refused = 0
+        self._queued = self._dropped = 0
 
     @property
     def sent(self) -> int:
@@ -112,22 +112,22 @@ class OtlpExporter:
 
     @property
     def lost(self) -> int:
-        return self._counting.lost + self._refused
+        return self._counting.lost + self._dropped
 
     def take(self, trace: str, spans: Sequence[ExportedSpan]) -> None:
         """Queue all of the spans, or drop all of them. Call from the event loop."""
         counting = self._counting
-        if self._taken - counting.sent - counting.lost + len(spans) > MOST_WAITING - BATCH:
-            self._refused += len(spans)
+        if self._queued - counting.sent - counting.lost + len(spans) > MOST_WAITING - BATCH:
+            self._dropped += len(spans)
             return
-        self._taken += len(spans)
-        number = int(trace, 16)
+        self._queued += len(spans)
+        trace_id = int(trace, 16)
         for span in spans:
-            self._processor.on_end(self._readable(number, span))
+            self._processor.on_end(self._convert_span(trace_id, span))
 
-    def _readable(self, trace: int, span: ExportedSpan) -> ReadableSpan:
-        def context(named: str, *, remote: bool = False) -> SpanContext:
-            return SpanContext(trace, int(named, 16), is_remote=remote, trace_flags=_SAMPLED)
+    def _convert_span(self, trace: int, span: ExportedSpan) -> ReadableSpan:
+        def context(span_id: str, *, remote: bool = False) -> SpanContext:
+            return SpanContext(trace, int(span_id, 16), is_remote=remote, trace_flags=_SAMPLED)
 
         return ReadableSpan(
             span.name,
@@ -135,9 +135,9 @@ class OtlpExporter:
             context(span.parent, remote=span.entry) if span.parent else None,
             self._resource,
             span.attributes,
-            links=[Link(context(one)) for one in span.links],
+            links=[Link(context(link)) for link in span.links],
             kind=SpanKind.SERVER if span.entry else SpanKind.INTERNAL,
-            status=Status(_BAD, span.failed) if span.failed else _GOOD,
+            status=Status(_ERROR_CODE, span.failed) if span.failed else _UNSET_STATUS,
             start_time=int(span.start * 1e6),
             end_time=int(max(span.start, span.end) * 1e6),
             instrumentation_scope=_SCOPE,
@@ -148,20 +148,24 @@ class OtlpExporter:
         loop = asyncio.get_running_loop()
         done = asyncio.Event()
 
-        def last() -> None:
+        def flush() -> None:
             self._processor.shutdown()  # type: ignore[no-untyped-call]
             if not loop.is_closed():
                 loop.call_soon_threadsafe(done.set)
 
-        threading.Thread(target=last, name="last-traces", daemon=True).start()
+        threading.Thread(target=flush, name="last-traces", daemon=True).start()
         try:
             async with asyncio.timeout(LAST_WORDS):
                 await done.wait()
         except TimeoutError:
-            log.warning("traces.left", spans=self._taken - self.sent - self._counting.lost)
+            log.warning("traces.left", spans=self._queued - self.sent - self._counting.lost)
 
 
-def _service(name: str) -> Resource:
+def _default_service(name: str) -> Resource:
     """Return the default service name, unless OTEL_SERVICE_NAME or OTEL_RESOURCE_ATTRIBUTES sets one."""
-    given = Resource.create({}).attributes.get("service.name", "")
-    return Resource({}) if given and not str(given).startswith("unknown_service") else Resource({"service.name": name})
+    configured = Resource.create({}).attributes.get("service.name", "")
+    return (
+        Resource({})
+        if configured and not str(configured).startswith("unknown_service")
+        else Resource({"service.name": name})
+    )

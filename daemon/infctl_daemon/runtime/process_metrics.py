@@ -17,12 +17,12 @@ STARTED = PROCESS.gauge("started_seconds", "Process start time, in Unix seconds.
 CPU = PROCESS.counter("cpu_seconds", "CPU time used.", unit="seconds")
 MEMORY = PROCESS.gauge("resident_memory_bytes", "Resident memory.", unit="bytes")
 _PAGE = os.sysconf("SC_PAGE_SIZE")
-_began = time.time()
+_started_at = time.time()
 
 
 def process_metrics(process: str, name: str) -> Iterator[Family]:
     yield INFO, {(process, name, __version__): 1}
-    yield STARTED, {(): round(_began, 3)}
+    yield STARTED, {(): round(_started_at, 3)}
     times = os.times()
     yield CPU, {(): round(times.user + times.system, 2)}
     with open("/proc/self/statm") as statm:

@@ -62,7 +62,7 @@ class Recorder:
                 "key": key,
                 "now": now,
                 "event": to_wire(event),
-                "effects": [to_wire(e) for e in effects],
+                "effects": [to_wire(effect) for effect in effects],
             },
         )
 

@@ -22,7 +22,7 @@ C = TypeVar("C")
 
 
 class Reloader(Generic[C]):
-    """`read` returns the current settings; `used` are those the daemon started with.
+    """`read` returns the current settings; `initial` are those the daemon started with.
 
     A rule applies new settings, or raises InfctlError and changes nothing. A rule of None requires a restart.
     """
@@ -30,36 +30,36 @@ class Reloader(Generic[C]):
     def __init__(
         self,
         read: Callable[[], CheckedSettings[C]],
-        used: CheckedSettings[C],
+        initial: CheckedSettings[C],
         rules: Mapping[str, Callable[[C], None] | None],
         log: Logger,
-        notify: Notifier,
+        notifier: Notifier,
         status: str,
     ) -> None:
         self._read = read
         self._rules = rules
         self._log = log
-        self._notify = notify
+        self._notifier = notifier
         self._status = status
-        self._used = used.by_key
-        self._again = asyncio.Event()
+        self._applied = initial.by_key
+        self._requested = asyncio.Event()
 
-    def again(self) -> None:
+    def request_reload(self) -> None:
         """Request a reload. Requests made during a reload are coalesced."""
-        self._again.set()
+        self._requested.set()
 
     async def run(self) -> None:
         """Handle reload requests until cancelled."""
         while True:
-            await self._again.wait()
-            self._again.clear()
-            self._notify.reloading()
+            await self._requested.wait()
+            self._requested.clear()
+            self._notifier.reloading()
             try:
-                said = await self.reload()
+                note = await self.reload()
             except Exception:
                 self._log.exception("reload failed")
-                said = "reload failed, see the log"
-            self._notify.ready(f"{self._status}; {said}" if said else self._status)
+                note = "reload failed, see the log"
+            self._notifier.ready(f"{self._status}; {note}" if note else self._status)
 
     async def reload(self) -> str:
         """Reload once. Return a status note for the operator, or "" if everything was applied."""
@@ -67,11 +67,11 @@ class Reloader(Generic[C]):
         if checked.problems:
             self._log.error("reload refused: nothing was changed", file=checked.file, problems=checked.problems)
             return "reload refused, see the log"
-        new = checked.by_key
-        changed = [key for key in new if key not in self._used or self._used[key] != new[key]]
+        values = checked.by_key
+        changed = [key for key in values if key not in self._applied or self._applied[key] != values[key]]
         by_rule: dict[str, list[str]] = {}
         for key in changed:
-            by_rule.setdefault(self._rule(key), []).append(key)
+            by_rule.setdefault(self._find_rule(key), []).append(key)
         needs_restart = by_rule.pop("", [])
         applied: list[str] = []
         for rule, keys in by_rule.items():
@@ -86,15 +86,15 @@ class Reloader(Generic[C]):
                 needs_restart += keys
                 continue
             applied += keys
-            self._used.update((key, new[key]) for key in keys)
-        told = {key: new[key] for key in applied}
-        self._log.info("reloaded", file=checked.file, applied=told, needs_restart=sorted(needs_restart))
+            self._applied.update((key, values[key]) for key in keys)
+        applied_values = {key: values[key] for key in applied}
+        self._log.info("reloaded", file=checked.file, applied=applied_values, needs_restart=sorted(needs_restart))
         return f"needs a restart: {', '.join(sorted(needs_restart))}" if needs_restart else ""
 
-    def _rule(self, key: str) -> str:
+    def _find_rule(self, key: str) -> str:
         """Return the longest matching rule, or ""."""
-        fitting = (rule for rule in self._rules if key == rule or key.startswith(rule + "."))
-        return max(fitting, key=len, default="")
+        matching = (rule for rule in self._rules if key == rule or key.startswith(rule + "."))
+        return max(matching, key=len, default="")
 
 
 def follow_sighup(reloader: Reloader[C] | None, log: Logger) -> asyncio.Task[None]:
@@ -103,5 +103,5 @@ def follow_sighup(reloader: Reloader[C] | None, log: Logger) -> asyncio.Task[Non
     if reloader is None:
         loop.add_signal_handler(signal.SIGHUP, lambda: log.warning("nothing to reload: started without --config"))
         return loop.create_task(asyncio.sleep(0), name="reload")
-    loop.add_signal_handler(signal.SIGHUP, reloader.again)
+    loop.add_signal_handler(signal.SIGHUP, reloader.request_reload)
     return loop.create_task(reloader.run(), name="reload")

@@ -25,7 +25,7 @@ class ReloadingTls:
         self._log = log
         self._what = what
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        self._marks = self._now()
+        self._stamps = self._read_stamps()
         try:
             self._load()
         except (OSError, ValueError) as error:
@@ -38,15 +38,15 @@ class ReloadingTls:
         if files.ca is not None:
             self.context.load_verify_locations(files.ca)
 
-    def _now(self) -> list[tuple[int, int, int]]:
+    def _read_stamps(self) -> list[tuple[int, int, int]]:
         return [file_stamp(path) for path in self._files.paths]
 
     def refresh(self) -> None:
         """Reload the files if they have changed."""
-        marks = self._now()
-        if marks == self._marks or (0, 0, 0) in marks:  # a missing file is probably being replaced
+        stamps = self._read_stamps()
+        if stamps == self._stamps or (0, 0, 0) in stamps:  # a missing file is probably being replaced
             return
-        self._marks = marks
+        self._stamps = stamps
         try:
             check_files(self._files, "renewed", f"TLS of {self._what}")
             self._load()

@@ -27,8 +27,8 @@ class Notifier:
         address = environ.pop("NOTIFY_SOCKET", "")
         usec = environ.pop("WATCHDOG_USEC", "")
         pid = environ.pop("WATCHDOG_PID", "")
-        ours = not pid or pid == str(os.getpid())
-        return cls(address, int(usec) / 1e6 if usec.isdecimal() and ours else 0.0)
+        is_for_this_process = not pid or pid == str(os.getpid())
+        return cls(address, int(usec) / 1e6 if usec.isdecimal() and is_for_this_process else 0.0)
 
     def ready(self, status: str) -> None:
         self._send(f"READY=1\nSTATUS={status}")
@@ -69,10 +69,10 @@ def feed_watchdog(notifier: Notifier, *, alarm: bool = False) -> None:
         return
     loop = asyncio.get_running_loop()
 
-    def beat() -> None:
+    def ping() -> None:
         notifier.alive()
         if alarm:
             signal.setitimer(signal.ITIMER_REAL, 1.5 * notifier.watchdog)
-        loop.call_later(notifier.watchdog / 3, beat)
+        loop.call_later(notifier.watchdog / 3, ping)
 
-    beat()
+    ping()

@@ -52,35 +52,37 @@ def check_settings(
     problems: list[str] = []
     if file:
         try:
-            config, document, wrong = examine(kind, Path(file))
-            problems += [str(one) for one in sorted(wrong, key=lambda p: p.line)]
+            config, document, file_problems = examine(kind, Path(file))
+            problems += [str(problem) for problem in sorted(file_problems, key=lambda problem: problem.line)]
         except ConfigError as error:
             config = None
             problems = [error.message]
-    sound = config is not None
-    base = config if config is not None else _endpoints_only(kind, document)
+    is_valid = config is not None
+    base = config if config is not None else _salvage_endpoints(kind, document)
     for check in checks:
         try:
             check(base)
         except InfctlError as error:
-            said = error.message + (f" ({error.hint})" if error.hint else "")
-            if said not in problems:
-                problems.append(said)
-    flagged: list[Value] = [
-        Value(key, word, f"--{name.replace('_', '-')}")
+            message = error.message + (f" ({error.hint})" if error.hint else "")
+            if message not in problems:
+                problems.append(message)
+    flag_values: list[Value] = [
+        Value(key, argument, f"--{name.replace('_', '-')}")
         for key, name in flags.items()
-        if (word := getattr(arguments, name)) is not None
+        if (argument := getattr(arguments, name)) is not None
     ]
-    values = overlaid(of_part(base, document if sound else None), [*flagged, *etcd_values(arguments), *variables])
+    values = overlaid(
+        of_part(base, document if is_valid else None), [*flag_values, *etcd_values(arguments), *variables]
+    )
     return CheckedSettings(file, base, values, problems)
 
 
-def _endpoints_only(kind: type[C], document: Document | None) -> C:
+def _salvage_endpoints(kind: type[C], document: Document | None) -> C:
     """Salvage the endpoints from an invalid file, to avoid a spurious "no endpoint" error."""
     data = document.data if document is not None and isinstance(document.data, dict) else {}
     listed = data.get("endpoints")
-    words = [one for one in listed if isinstance(one, str)] if isinstance(listed, list) else []
-    return kind.model_validate({"endpoints": words or (["unknown"] if document is None else [])})
+    endpoints = [endpoint for endpoint in listed if isinstance(endpoint, str)] if isinstance(listed, list) else []
+    return kind.model_validate({"endpoints": endpoints or (["unknown"] if document is None else [])})
 
 
 def report(checked: CheckedSettings[C]) -> int:

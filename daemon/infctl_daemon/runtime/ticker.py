@@ -10,13 +10,13 @@ import asyncio
 _TOO_SOON = 0.001  # a timer may fire slightly early; do not return the same tick twice
 
 
-def last_tick(by: float, every: float) -> float:
-    """Return the last multiple of `every` at or before `by`, on the loop's clock."""
-    return by - by % every
+def last_tick(moment: float, interval: float) -> float:
+    """Return the last multiple of `interval` at or before `moment`, on the loop's clock."""
+    return moment - moment % interval
 
 
-async def next_tick(every: float) -> None:
-    """Sleep until the next multiple of `every` seconds."""
+async def next_tick(interval: float) -> None:
+    """Sleep until the next multiple of `interval` seconds."""
     now = asyncio.get_running_loop().time()
-    left = last_tick(now + every, every) - now
-    await asyncio.sleep(left if left > _TOO_SOON else left + every)
+    delay = last_tick(now + interval, interval) - now
+    await asyncio.sleep(delay if delay > _TOO_SOON else delay + interval)

@@ -12,8 +12,8 @@ def prepare() -> None:
     With thousands of streams a full collection pauses the process for seconds. Finished streams are freed by reference
     counting, and objects created at start-up are frozen.
     """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 5, 5)

@@ -18,38 +18,38 @@ from infctl_daemon.node.api.node_status import NodeReporter
 
 WRITE_DEADLINE = 30.0
 MAX_SEND_TIME = 300.0
-MAX_SENDERS = 4
-_PIECE = 128 * 1024
+MAX_DOWNLOADS = 4
+_CHUNK_BYTES = 128 * 1024
 
 
 class IncidentRoutes:
     """Serves incidents and limits concurrent downloads."""
 
-    def __init__(self, facts: NodeReporter) -> None:
-        self._facts = facts
-        self._sending = 0
+    def __init__(self, reporter: NodeReporter) -> None:
+        self._reporter = reporter
+        self._downloads = 0
 
-    async def listed(self, request: web.Request) -> web.Response:
-        found = await self._facts.in_thread(incident.load_index, self._facts.state_dir)
-        return json_response({"node": self._facts.node, "incidents": found})
+    async def index(self, request: web.Request) -> web.Response:
+        incidents = await self._reporter.in_thread(incident.load_index, self._reporter.state_dir)
+        return json_response({"node": self._reporter.node, "incidents": incidents})
 
-    async def one(self, request: web.Request) -> web.Response:
-        return json_response(await self._known(incident.load_one, request))
+    async def details(self, request: web.Request) -> web.Response:
+        return json_response(await self._read_incident(incident.load_one, request))
 
     async def bundle(self, request: web.Request) -> web.StreamResponse:
-        if self._sending >= MAX_SENDERS:
-            raise ApiError(503, "overloaded", f"{MAX_SENDERS} bundle downloads are already running; try again later")
-        self._sending += 1
+        if self._downloads >= MAX_DOWNLOADS:
+            raise ApiError(503, "overloaded", f"{MAX_DOWNLOADS} bundle downloads are already running; try again later")
+        self._downloads += 1
         file = None
         try:
-            file = await self._known(incident.open_bundle, request)
+            file = await self._read_incident(incident.open_bundle, request)
             response = web.StreamResponse()
             response.content_type = "application/gzip"
             async with asyncio.timeout(MAX_SEND_TIME):
                 await response.prepare(request)
-                while piece := await self._facts.in_thread(file.read, _PIECE):
+                while chunk := await self._reporter.in_thread(file.read, _CHUNK_BYTES):
                     async with asyncio.timeout(WRITE_DEADLINE):
-                        await response.write(piece)
+                        await response.write(chunk)
                 await response.write_eof()
             return response
         except (TimeoutError, ConnectionError):
@@ -57,14 +57,14 @@ class IncidentRoutes:
                 request.transport.abort()
             raise ConnectionResetError("bundle download aborted") from None
         finally:
-            self._sending -= 1
+            self._downloads -= 1
             if file is not None:
                 with contextlib.suppress(OSError):
                     file.close()
 
-    async def _known(self, read: Any, request: web.Request) -> Any:
+    async def _read_incident(self, read: Any, request: web.Request) -> Any:
         """Raises ApiError (404)."""
         try:
-            return await self._facts.in_thread(read, self._facts.state_dir, request.match_info["incident"])
+            return await self._reporter.in_thread(read, self._reporter.state_dir, request.match_info["incident"])
         except NotFound as error:
             raise not_found(error.message) from None

@@ -20,35 +20,37 @@ from infctl_daemon.node.api.incidents import IncidentRoutes
 from infctl_daemon.node.api.logs import LogRoutes
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.launch.exit_record import digest as digest_of
-from infctl_daemon.runtime.bearer import BearerTokens, bearer, same
+from infctl_daemon.runtime.bearer import BearerTokens, bearer, matches_digest
 from infctl_daemon.runtime.exposition import metrics_response
 from infctl_daemon.runtime.log import Logger
 
 DEADLINE = 10.0
 MAX_KV_POLLS = 64  # that may wait at once; they must leave connections for the other routes
-LAUNCH = "/v1/groups/{group}/launches/{launch}"
+LAUNCH_PATH = "/v1/groups/{group}/launches/{launch}"
 
 
 class ReadApiRoutes:
-    """`seen` is called with each connection that sends a request."""
+    """`on_request` is called with each connection that sends a request."""
 
-    def __init__(self, facts: NodeReporter, token: BearerTokens, log: Logger, seen: Callable[[Any], None]) -> None:
-        self._facts = facts
+    def __init__(
+        self, reporter: NodeReporter, token: BearerTokens, log: Logger, on_request: Callable[[Any], None]
+    ) -> None:
+        self._reporter = reporter
         self._token = token
         self._log = log
-        self._logs = LogRoutes(facts)
-        self._incidents = IncidentRoutes(facts)
-        self._seen = seen
+        self._logs = LogRoutes(reporter)
+        self._incidents = IncidentRoutes(reporter)
+        self._on_request = on_request
         self._kv_polls = 0
 
     def gateway_app(self) -> web.Application:
         """Build an application with only the routes that take a launch's engine key."""
-        app = web.Application(middlewares=[self._guarded], client_max_size=1024)
-        app.router.add_get(f"{LAUNCH}/serving", self.serving)
-        app.router.add_get(f"{LAUNCH}/kv", self.kv)
-        app.router.add_get(f"{LAUNCH}/published", self.published)
+        app = web.Application(middlewares=[self._guard], client_max_size=1024)
+        app.router.add_get(f"{LAUNCH_PATH}/serving", self.serving)
+        app.router.add_get(f"{LAUNCH_PATH}/kv", self.kv)
+        app.router.add_get(f"{LAUNCH_PATH}/published", self.published)
         app.router.add_get("/v1/tokenizers/{digest}", self.tokenizer)
-        app.on_response_prepare.append(self._signed)
+        app.on_response_prepare.append(self._add_node_header)
         return app
 
     def app(self) -> web.Application:
@@ -60,29 +62,33 @@ class ReadApiRoutes:
             ("/v1/status", self.status), ("/v1/groups/{group}/launches", self.launches), ("/metrics", self.metrics)
         ):  # fmt: skip
             app.router.add_get(path, self._with_token(closed))
-        one = "/v1/incidents/{incident}"
-        saved = self._incidents
-        told_of = (("/v1/incidents", saved.listed), (one, saved.one), (f"{one}/bundle", saved.bundle))
+        incident = "/v1/incidents/{incident}"
+        incidents = self._incidents
+        told_of = (
+            ("/v1/incidents", incidents.index),
+            (incident, incidents.details),
+            (f"{incident}/bundle", incidents.bundle),
+        )
         for path, told in (("/v1/gpus", self.gpus), *told_of):
             app.router.add_get(path, self._with_token(told))
-        app.router.add_get(f"{LAUNCH}/log", self._with_token(self.log))
+        app.router.add_get(f"{LAUNCH_PATH}/log", self._with_token(self.log))
         return app
 
-    async def _signed(self, request: web.Request, response: web.StreamResponse) -> None:
+    async def _add_node_header(self, request: web.Request, response: web.StreamResponse) -> None:
         """Name this node in the response, in case a client reached the wrong host's loopback."""
-        response.headers["x-infctl-node"] = self._facts.node
+        response.headers["x-infctl-node"] = self._reporter.node
 
     def _with_token(self, handler: Handler) -> Handler:
-        async def checked(request: web.Request) -> web.StreamResponse:
-            if why := self._token.refusal(request.headers):
-                raise unauthorized(why)
+        async def check_token(request: web.Request) -> web.StreamResponse:
+            if refusal := self._token.refusal(request.headers):
+                raise unauthorized(refusal)
             return await handler(request)
 
-        return checked
+        return check_token
 
     @web.middleware
-    async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        self._seen(request.protocol)
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        self._on_request(request.protocol)
         try:
             if request.can_read_body:
                 raise ApiError(413, "invalid_request", "this API takes no body")
@@ -92,8 +98,8 @@ class ReadApiRoutes:
         except ApiError as error:
             return error.response()
         except web.HTTPException as error:
-            kind = ApiError(error.status, "invalid_request", error.reason, code=_code(error.status))
-            response = kind.response()
+            api_error = ApiError(error.status, "invalid_request", error.reason, code=_error_code(error.status))
+            response = api_error.response()
             if error.status == 405:
                 response.headers["allow"] = "GET, HEAD"
             return response
@@ -111,32 +117,39 @@ class ReadApiRoutes:
 
     async def ready(self, request: web.Request) -> web.Response:
         """Return 200 once the store has been read, as long as GPU monitoring works. A later store outage is ignored."""
-        missing = [] if self._facts.listed() else ["the store has not been read yet"]
-        if self._facts.gpus is not None and (trouble := self._facts.gpus.trouble):
+        missing = [] if self._reporter.listed() else ["the store has not been read yet"]
+        if self._reporter.gpus is not None and (trouble := self._reporter.gpus.trouble):
             missing.append(trouble)
         if missing:
             return json_response({"status": "waiting", "missing": missing}, 503)
         return json_response({"status": "ok"})
 
     async def status(self, request: web.Request) -> web.Response:
-        return json_response(self._facts.status())
+        return json_response(self._reporter.status())
 
     async def metrics(self, request: web.Request) -> web.Response:
-        return await metrics_response(request, self._facts.numbers())
+        return await metrics_response(request, self._reporter.collect_metrics())
 
     async def gpus(self, request: web.Request) -> web.Response:
         """Return the latest sample and the workers on each GPU. `gpus` is empty without a sample."""
-        watch = self._facts.gpus
+        watch = self._reporter.gpus
         sample = watch.sample if watch is not None else None
         if watch is None or sample is None:
-            return json_response({"node": self._facts.node, "driver": "", "sampled_at": "", "age_s": None, "gpus": []})
+            return json_response(
+                {"node": self._reporter.node, "driver": "", "sampled_at": "", "age_s": None, "gpus": []}
+            )
         workers: dict[str, list[dict[str, Any]]] = {}
-        for use in watch.uses():
-            told = {"group": use.group, "launch": use.launch, "rank": use.rank, "pid": use.pid}
-            workers.setdefault(use.pci, []).append(told)
+        for assignment in watch.uses():
+            worker = {
+                "group": assignment.group,
+                "launch": assignment.launch,
+                "rank": assignment.rank,
+                "pid": assignment.pid,
+            }
+            workers.setdefault(assignment.pci, []).append(worker)
         return json_response(
             {
-                "node": self._facts.node,
+                "node": self._reporter.node,
                 "driver": sample.driver,
                 "sampled_at": text_of(sample.at * 1000.0),
                 "age_s": round(watch.sample_age, 3),
@@ -148,65 +161,71 @@ class ReadApiRoutes:
 
     async def launches(self, request: web.Request) -> web.Response:
         group = request.match_info["group"]
-        return json_response({"group": group, "launches": await self._facts.launches(group)})
+        return json_response({"group": group, "launches": await self._reporter.launches(group)})
 
     async def log(self, request: web.Request) -> web.StreamResponse:
         group, launch = self._launch_of(request)
-        if launch not in {known["launch"] for known in await self._facts.launches(group)}:
+        if launch not in {record["launch"] for record in await self._reporter.launches(group)}:
             raise not_found(f"launch {launch} not found; only the last ten of a group are kept")
-        return await self._logs.answer(request, group, launch)
+        return await self._logs.respond(request, group, launch)
 
     async def serving(self, request: web.Request) -> web.Response:
         """Report whether a launch is serving here. Requires that launch's engine key."""
-        return json_response(await self._facts.serving(*await self._with_key(request)))
+        return json_response(await self._reporter.serving(*await self._authenticate(request)))
 
     async def kv(self, request: web.Request) -> web.Response:
         """Send a launch's block hashes, waiting for a change if there is none. Requires that launch's engine key."""
-        _, launch = await self._with_key(request)
-        feed = next((one.kv_feed for one in self._facts.current() if one.name == launch and not one.ending), None)
+        _, launch = await self._authenticate(request)
+        feed = next(
+            (owned.kv_feed for owned in self._reporter.current_launches() if owned.name == launch and not owned.ending),
+            None,
+        )
         if feed is None:
             raise not_found(f"launch {launch} has ended, or publishes no KV events to this daemon")
         try:
             after = int(request.query.get("after", "0"))
         except ValueError:
             raise invalid("after must be a sequence number", "after") from None
-        wait = self._kv_polls < MAX_KV_POLLS
+        may_wait = self._kv_polls < MAX_KV_POLLS
         self._kv_polls += 1
         try:
-            response = json_response(await feed.read(request.query.get("feed", ""), after, wait=wait))
+            response = json_response(await feed.read(request.query.get("feed", ""), after, wait=may_wait))
         finally:
             self._kv_polls -= 1
-        if not wait:
+        if not may_wait:
             response.force_close()
         return response
 
     async def published(self, request: web.Request) -> web.Response:
         """Report how long a launch took to publish its newest prompts. Requires that launch's engine key."""
-        _, launch = await self._with_key(request)
-        return json_response(await self._facts.published(launch))
+        _, launch = await self._authenticate(request)
+        return json_response(await self._reporter.published(launch))
 
-    async def _with_key(self, request: web.Request) -> tuple[str, str]:
+    async def _authenticate(self, request: web.Request) -> tuple[str, str]:
         """Return the request's group and launch, if it has that launch's key. Raises ApiError."""
         group, launch = self._launch_of(request)
-        digest = await self._facts.key_digest(group, launch)
+        digest = await self._reporter.key_digest(group, launch)
         if not digest:
             raise not_found(f"launch {launch} not found on this node")
-        if not same(bearer(request.headers), digest):
+        if not matches_digest(bearer(request.headers), digest):
             raise unauthorized("invalid key for this launch")
         return group, launch
 
     async def tokenizer(self, request: web.Request) -> web.StreamResponse:
         """Send the tokenizer.json of the launch whose engine key is presented."""
         key = bearer(request.headers)
-        launch = next((one for one in self._facts.current() if same(key, digest_of(one.api_key))), None)
+        launch = next(
+            (owned for owned in self._reporter.current_launches() if matches_digest(key, digest_of(owned.api_key))),
+            None,
+        )
         if launch is None:
             raise unauthorized("the key matches no launch on this node")
         model = launch.model
-        wanted = request.match_info["digest"]
-        if model is None or model.tokenizer_digest != wanted:
+        digest = request.match_info["digest"]
+        if model is None or model.tokenizer_digest != digest:
             raise not_found(f"launch {launch.name} uses a different tokenizer")
         with contextlib.suppress(OSError):
-            if await self._facts.in_thread(file_digest, Path(model.tokenizer)) == wanted:
+            if await self._reporter.in_thread(file_digest, Path(model.tokenizer)) == digest:
                 return web.FileResponse(model.tokenizer, headers={"content-type": "application/json"})
         raise not_found(f"{model.tokenizer} was changed or removed after the launch started")
 
@@ -219,5 +238,5 @@ class ReadApiRoutes:
         return group, launch
 
 
-def _code(status: int) -> str:
+def _error_code(status: int) -> str:
     return {404: "not_found", 405: "method_not_allowed"}.get(status, "invalid_request")

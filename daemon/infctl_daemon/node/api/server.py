@@ -28,22 +28,22 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 MAX_CONNECTIONS = 256
 REQUEST_TIMEOUT = 10.0  # seconds for a new connection to send a request
-KEEP_ALIVE = 15.0
-RETRY = 5.0
+KEEP_ALIVE_SECONDS = 15.0
+RETRY_SECONDS = 5.0
 
 
 class _Listener:
     """One listening socket. `url` is "" until it listens."""
 
-    def __init__(self, app: Callable[[ConnectionLimiter], web.Application], tls: ServerTls | None) -> None:
+    def __init__(self, build_app: Callable[[ConnectionLimiter], web.Application], tls: ServerTls | None) -> None:
         self._tls = tls
-        self._door = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls)
+        self._limiter = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls)
         self._runner = web.AppRunner(
-            app(self._door),
+            build_app(self._limiter),
             access_log=None,
             handler_cancellation=True,
             shutdown_timeout=0.5,
-            keepalive_timeout=KEEP_ALIVE,
+            keepalive_timeout=KEEP_ALIVE_SECONDS,
             lingering_time=1.0,
         )
         self._server: asyncio.Server | None = None
@@ -55,7 +55,7 @@ class _Listener:
         if self._runner.server is None:
             await self._runner.setup()
         self._server = await asyncio.get_running_loop().create_server(
-            self._door.opened(self._runner.server),
+            self._limiter.opened(self._runner.server),
             host,
             port,
             ssl=self._tls.context if self._tls else None,
@@ -74,33 +74,33 @@ class _Listener:
 
 
 class ReadApiServer:
-    """Calls `reached(url, url for gateways)` whenever a listener opens."""
+    """Calls `on_listening(url, url for gateways)` whenever a listener opens."""
 
     def __init__(
         self,
         api: ReadApi,
-        facts: NodeReporter,
+        reporter: NodeReporter,
         log: Logger,
-        reached: Callable[[str, str], None],
+        on_listening: Callable[[str, str], None],
         engines_at: str = LOOPBACK,
         engine_tls: TlsFiles | None = None,
     ) -> None:
         """Raises ConfigError."""
         self._api = api
-        self._facts = facts
+        self._reporter = reporter
         self._log = log
-        self._reached = reached
+        self._on_listening = on_listening
         self._engines_at = engines_at
         token = BearerTokens(api.token_file, log)
         tls = ServerTls(api.tls, log, "the read API") if api.tls else None
         self._main = self._gateways = _Listener(
-            lambda door: ReadApiRoutes(facts, token, log, door.request_received).app(), tls
+            lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).app(), tls
         )
         if api.loopback and not api.advertise and not is_loopback(engines_at):
-            own = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
-            tls = ServerTls(own, log, "the read API for gateways") if own else None
+            files = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
+            tls = ServerTls(files, log, "the read API for gateways") if files else None
             self._gateways = _Listener(
-                lambda door: ReadApiRoutes(facts, token, log, door.request_received).gateway_app(), tls
+                lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).gateway_app(), tls
             )
 
     async def open(self) -> bool:
@@ -116,19 +116,19 @@ class ReadApiServer:
                 if api.tls is None and not api.loopback:
                     hint = "tokens and engine output are sent unencrypted; set readApi.tls"
                     self._log.warning("the read API serves plain HTTP to other hosts", url=main.url, hint=hint)
-                self._reached(main.url, main.url)
+                self._on_listening(main.url, main.url)
             if not gateways.url:
                 host = self._engines_at
                 await gateways.open(host, main.port)
                 self._log.info("gateway routes listening", url=gateways.url)
-                self._reached(main.url, gateways.url)
+                self._on_listening(main.url, gateways.url)
         except OSError as error:
-            taken = error.errno == errno.EADDRINUSE
+            is_port_taken = error.errno == errno.EADDRINUSE
             self._log.error(
                 "the read API cannot listen; supervision continues, retrying",
                 listen=f"{host}:{main.port or api.port}",
                 why=str(error),
-                reason="PortTaken" if taken else "ReadApiUnavailable",
+                reason="PortTaken" if is_port_taken else "ReadApiUnavailable",
                 hint="choose another readApi.listen; port 0 picks a free one",
             )
             return False
@@ -137,7 +137,7 @@ class ReadApiServer:
     async def run(self) -> None:
         """Retry until all listeners are open, then wait until cancelled. Failures are only logged."""
         while not self._gateways.url:
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_SECONDS)
             try:
                 await self.open()
             except Exception:
@@ -147,4 +147,4 @@ class ReadApiServer:
     async def close(self) -> None:
         for listener in {self._main, self._gateways}:
             await listener.close()
-        self._facts.close()
+        self._reporter.close()

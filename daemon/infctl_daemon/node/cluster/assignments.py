@@ -45,9 +45,11 @@ class Assignments:
             case ("intents", name) if value is None:
                 self.intents.pop(name, None)
                 self._closed_by.pop(name, None)
-            case ("intents", name) if (intent := _read(Intent, value)) and intent.kind in FOR_DAEMONS:
+            case ("intents", name) if (intent := _try_decode(Intent, value)) and intent.kind in FOR_DAEMONS:
                 self.intents[name] = intent
-            case ("intents", name, "status", node) if (status := _read(IntentStatus, value)) and status.state in CLOSED:
+            case ("intents", name, "status", node) if (
+                status := _try_decode(IntentStatus, value)
+            ) and status.state in CLOSED:
                 if name in self.intents:
                     self._closed_by.setdefault(name, set()).add(node)
 
@@ -56,39 +58,39 @@ class Assignments:
         values = self.groups.get(group, {})
         nodes = set[str]()
         for parts, value in values.items():
-            launch = _read(LaunchRecord, values.get(parts[:-1]))
+            launch = _try_decode(LaunchRecord, values.get(parts[:-1]))
             if (spec := spec_in(parts, value)) is not None and not (launch and launch.ended_at):
                 nodes.update(host.node for host in spec.placement)
-        if (hold := _read(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
+        if (hold := _try_decode(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
             nodes.add(hold.by.removeprefix("node/"))
         return nodes
 
     def concerns(self, group: str, node: str) -> bool:
         """Check that the node is one of the group's hosts, or that it is unknown whose group or hold this is (R5)."""
         values = self.groups.get(group, {})
-        spec, hold = (("groups", group, name) for name in ("spec", "hold"))
-        unknown = self._spec(group) is None and (spec in values or hold in values)
-        return unknown or node in self.hosts(group)
+        spec_key, hold_key = (("groups", group, name) for name in ("spec", "hold"))
+        is_unknown = self._spec_of(group) is None and (spec_key in values or hold_key in values)
+        return is_unknown or node in self.hosts(group)
 
     def executors(self, name: str) -> set[str]:
         """Return the nodes that have yet to finish the intent."""
         if (intent := self.intents.get(name)) is None:
             return set()
         kind, _, target = intent.target.partition("/")
-        owner = spec.node if kind == "group" and (spec := self._spec(target)) else ""
+        owner = spec.node if kind == "group" and (spec := self._spec_of(target)) else ""
         nodes = {*intent.executors, target if kind == "node" else owner} - {""}
         return {node for node in nodes if self.is_open(name, node)}
 
     def is_open(self, name: str, node: str) -> bool:
         """Check that the intent exists and is not over for this node. One without `executors` is run only once."""
-        closed = self._closed_by.get(name, set())
-        return name in self.intents and (node not in closed if self.intents[name].executors else not closed)
+        closed_by = self._closed_by.get(name, set())
+        return name in self.intents and (node not in closed_by if self.intents[name].executors else not closed_by)
 
-    def _spec(self, group: str) -> GroupSpec | None:
-        return _read(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))
+    def _spec_of(self, group: str) -> GroupSpec | None:
+        return _try_decode(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))
 
 
-def _read(kind: type[R], value: bytes | None) -> R | None:
+def _try_decode(kind: type[R], value: bytes | None) -> R | None:
     try:
         return decode(kind, value) if value is not None else None
     except BadRecord:

@@ -19,8 +19,8 @@ from infctl.store.records import EventRecord
 from infctl.store.stamp import event_id, now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
 
-MAX_WAITING = 1000
-REPEAT_AFTER = 30.0
+MAX_QUEUED_EVENTS = 1000
+DUPLICATE_WINDOW_SECONDS = 30.0
 
 
 class EventWriter:
@@ -29,9 +29,9 @@ class EventWriter:
         self._keys = keys
         self._actor = f"node/{node}"
         self._lease = RotatingLease(store)
-        self._waiting: deque[tuple[str, EventRecord]] = deque(maxlen=MAX_WAITING)
-        self._said: dict[tuple[str, ...], float] = {}
-        self._work = asyncio.Event()
+        self._queue: deque[tuple[str, EventRecord]] = deque(maxlen=MAX_QUEUED_EVENTS)
+        self._emitted_at: dict[tuple[str, ...], float] = {}
+        self._has_work = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -40,11 +40,11 @@ class EventWriter:
     ) -> None:
         """Queue one event. Never waits."""
         now = asyncio.get_running_loop().time()
-        word = (kind, subject, message, str(fields.get("launch", "")))
-        if now - self._said.get(word, -REPEAT_AFTER) < REPEAT_AFTER:
+        identity = (kind, subject, message, str(fields.get("launch", "")))
+        if now - self._emitted_at.get(identity, -DUPLICATE_WINDOW_SECONDS) < DUPLICATE_WINDOW_SECONDS:
             return
-        self._said = {w: t for w, t in self._said.items() if now - t < REPEAT_AFTER}
-        self._said[word] = now
+        self._emitted_at = {other: at for other, at in self._emitted_at.items() if now - at < DUPLICATE_WINDOW_SECONDS}
+        self._emitted_at[identity] = now
         record = EventRecord(
             at=now_text(),
             kind=kind,
@@ -55,22 +55,22 @@ class EventWriter:
             message=message,
             fields=fields,
         )
-        self._waiting.append((event_id(), record))
+        self._queue.append((event_id(), record))
         self._idle.clear()
-        self._work.set()
+        self._has_work.set()
 
     async def run(self) -> None:
         """Write until cancelled."""
         while True:
-            await self._work.wait()
-            self._work.clear()
-            while self._waiting:
-                if not await self._write_one():
+            await self._has_work.wait()
+            self._has_work.clear()
+            while self._queue:
+                if not await self._write_oldest():
                     await asyncio.sleep(1.0)
             self._idle.set()
 
-    async def _write_one(self) -> bool:
-        name, record = self._waiting[0]
+    async def _write_oldest(self) -> bool:
+        name, record = self._queue[0]
         try:
             # the key is fixed when the event is queued, so a retry is idempotent
             await self._store.put(self._keys.event(name), encode(record), lease=await self._lease.get())
@@ -79,8 +79,8 @@ class EventWriter:
             return True
         except StoreError:
             return False
-        if self._waiting and self._waiting[0][0] == name:
-            self._waiting.popleft()
+        if self._queue and self._queue[0][0] == name:
+            self._queue.popleft()
         return True
 
     async def flush(self, timeout: float) -> None:

@@ -28,11 +28,11 @@ class FaultNotices:
 
         A better explanation replaces the reason and evidence but never the id, under which streams have migrated.
         """
-        known = self.of(launch)
-        if known is not None:
-            if explains(reason, known.reason):
-                self._last = known = msgspec.structs.replace(known, reason=reason, evidence=evidence, caused_by=fault)
-            return known
+        notice = self.of(launch)
+        if notice is not None:
+            if explains(reason, notice.reason):
+                self._last = notice = msgspec.structs.replace(notice, reason=reason, evidence=evidence, caused_by=fault)
+            return notice
         self._last = FaultNotice(
             fault_id=fault or fault_id(),
             group=self._group,

@@ -12,58 +12,60 @@ from collections.abc import Callable
 from infctl.domain.errors import StoreError
 from infctl.domain.model import Limits
 from infctl.ports.store import Store
-from infctl_daemon.node.cluster.watcher import Put
+from infctl_daemon.node.cluster.watcher import OnChange
 from infctl_daemon.runtime.log import Logger
 
 MAX_INTERVAL = 5.0
 MIN_INTERVAL = 0.1
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 
 
-def every(limits: Limits) -> float:
+def poll_interval(limits: Limits) -> float:
     """Return the poll interval, short enough to notice a lost gateway well before its stream records expire."""
     return min(MAX_INTERVAL, max(MIN_INTERVAL, (limits.resume_window - limits.lease_ttl) / 10))
 
 
 class GatewayPoller:
-    """Calls `changed(key, value or None, revision)` when a gateway under `prefix` appears, restarts or disappears."""
+    """Calls `on_change(key, value or None, revision)` when a gateway under `prefix` appears, restarts or disappears."""
 
-    def __init__(self, store: Store, prefix: str, log: Logger, changed: Put, pause: float = MAX_INTERVAL) -> None:
+    def __init__(
+        self, store: Store, prefix: str, log: Logger, on_change: OnChange, interval: float = MAX_INTERVAL
+    ) -> None:
         self._store = store
         self._prefix = prefix
         self._log = log
-        self._changed = changed
-        self._pause = pause
+        self._on_change = on_change
+        self._interval = interval
         self._leases: dict[str, int] = {}
 
-    async def run(self, listed: Callable[[], None]) -> None:
-        """Poll until cancelled. Call `listed` after the first successful poll."""
-        first = True
+    async def run(self, on_listed: Callable[[], None]) -> None:
+        """Poll until cancelled. Call `on_listed` after the first successful poll."""
+        is_first = True
         while True:
             try:
                 await self.refresh()
             except StoreError:
-                await asyncio.sleep(RETRY if first else self._pause)
+                await asyncio.sleep(RETRY_SECONDS if is_first else self._interval)
                 continue
-            if first:
-                listed()
-            first = False
-            await asyncio.sleep(self._pause)
+            if is_first:
+                on_listed()
+            is_first = False
+            await asyncio.sleep(self._interval)
 
     async def refresh(self) -> None:
         """Raises StoreError."""
-        found = await self._store.range(self._prefix, keys_only=True)
-        here = {kv.key: kv.lease for kv in found.kvs}
-        for key in self._leases.keys() - here.keys():
+        listing = await self._store.range(self._prefix, keys_only=True)
+        leases = {kv.key: kv.lease for kv in listing.kvs}
+        for key in self._leases.keys() - leases.keys():
             del self._leases[key]
-            self._notify(key, None, found.revision)
-        for key, lease in here.items():
+            self._notify(key, None, listing.revision)
+        for key, lease in leases.items():
             if self._leases.get(key) != lease and (kv := await self._store.get(key)) is not None:
                 self._leases[key] = kv.lease
                 self._notify(key, kv.value, kv.mod_revision)
 
     def _notify(self, key: str, value: bytes | None, revision: int) -> None:
         try:
-            self._changed(key, value, revision)
+            self._on_change(key, value, revision)
         except Exception:
             self._log.exception("a change could not be handled", key=key)

@@ -14,28 +14,28 @@ from infctl.ports.store import Store
 
 EVENT_TTL = 900.0
 EVENT_ROTATION = 300.0
-EVENT_KEYS = 128  # with roles on, newer servers check every key of a lease on each put
+MAX_KEYS_PER_LEASE = 128  # with roles on, newer servers check every key of a lease on each put
 FAULT_TTL = 600.0
 FAULT_REFRESH = 120.0
 
 
 class RotatingLease:
-    """A lease for short-lived keys, replaced after `rotation` seconds or EVENT_KEYS uses. The old one just expires."""
+    """A lease for short-lived keys, replaced after `rotation` seconds or `MAX_KEYS_PER_LEASE` uses."""
 
     def __init__(self, store: Store, ttl: float = EVENT_TTL, rotation: float = EVENT_ROTATION) -> None:
         self._store = store
         self._ttl = ttl
         self._rotation = rotation
         self._lease = 0
-        self._until = 0.0
+        self._rotate_at = 0.0
         self._uses = 0
 
     async def get(self) -> int:
         """Return the current lease, granting a new one if it is due. Raises StoreError."""
         now = asyncio.get_running_loop().time()
-        if not self._lease or now >= self._until or self._uses >= EVENT_KEYS:
+        if not self._lease or now >= self._rotate_at or self._uses >= MAX_KEYS_PER_LEASE:
             self._lease = (await self._store.grant(self._ttl)).id
-            self._until = now + self._rotation
+            self._rotate_at = now + self._rotation
             self._uses = 0
         self._uses += 1
         return self._lease
@@ -52,22 +52,22 @@ class SpareLease:
         self._store = store
         self._ttl = ttl
         self._lease = 0
-        self._wanted = asyncio.Event()
-        self._wanted.set()
+        self._needs_grant = asyncio.Event()
+        self._needs_grant.set()
 
     async def take(self) -> int:
         """Return a lease for one notice, granting one if there is no spare. Raises StoreError."""
         lease = self._lease
         self._lease = 0
-        self._wanted.set()
+        self._needs_grant.set()
         return lease or (await self._store.grant(self._ttl)).id
 
     async def maintain(self) -> None:
         """Maintain the spare until cancelled. Errors are ignored here and surface in `take`."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), FAULT_REFRESH)
-            self._wanted.clear()
+                await asyncio.wait_for(self._needs_grant.wait(), FAULT_REFRESH)
+            self._needs_grant.clear()
             try:
                 if self._lease:
                     await self._store.keep_alive(self._lease)
@@ -75,8 +75,8 @@ class SpareLease:
                     self._lease = (await self._store.grant(self._ttl)).id
             except LeaseLost:
                 self._lease = 0
-                self._wanted.set()
+                self._needs_grant.set()
             except StoreError:
                 await asyncio.sleep(1.0)
                 if not self._lease:
-                    self._wanted.set()
+                    self._needs_grant.set()

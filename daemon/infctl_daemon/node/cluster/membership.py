@@ -1,8 +1,8 @@
 """Maintains the node's lease and its key, `nodes/<node>/lease`.
 
-Invariants: `held` is called only after the key is written under the lease; a lease counts as lost only when the store
-says so (R5), and is then replaced; a previous run's lease is resumed if it is still valid; a key under another lease is
-never overwritten, so of two daemons with the same name only the first acts.
+Invariants: `on_held` is called only after the key is written under the lease; a lease counts as lost only when the
+store says so (R5), and is then replaced; a previous run's lease is resumed if it is still valid; a key under another
+lease is never overwritten, so of two daemons with the same name only the first acts.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from infctl.store.stamp import now_text
 from infctl_daemon.proc.procfs import boot_id
 from infctl_daemon.runtime.log import Logger, error_fields
 
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 
 
 class Membership:
-    """Runs until cancelled. `held(lease)` and `ended()` are called in the loop."""
+    """Runs until cancelled. `on_held(lease)` and `on_ended()` are called in the loop."""
 
     def __init__(
         self,
@@ -39,24 +39,24 @@ class Membership:
         node: str,
         ttl: float,
         log: Logger,
-        held: Callable[[int], None],
-        ended: Callable[[], None],
-        earlier: int = 0,
-        keep: Callable[[int], None] = lambda lease: None,
+        on_held: Callable[[int], None],
+        on_ended: Callable[[], None],
+        previous_lease: int = 0,
+        save_lease: Callable[[int], None] = lambda lease: None,
         engines_at: str = "",
     ) -> None:
-        """`earlier` is the previous run's lease; `keep` saves the current one for the next run, and may block."""
+        """`save_lease` stores the lease that the next run gets as `previous_lease`. It may block."""
         self._store = store
         self._keys = keys
         self._ttl = ttl
         self._log = log
-        self._held = held
-        self._ended = ended
-        self._earlier = earlier
-        self._keep = keep
+        self._on_held = on_held
+        self._on_ended = on_ended
+        self._previous_lease = previous_lease
+        self._save_lease = save_lease
         self._keeper: LeaseKeeper | None = None
         self._stopping = False
-        self._moved = asyncio.Event()
+        self._address_changed = asyncio.Event()
         self.lease = 0
         self.lost = 0  # leases lost so far
         self.record = NodeLease(
@@ -74,62 +74,62 @@ class Membership:
         )
 
     async def run(self) -> None:
-        said = ""
+        logged_reason = ""
         while not self._stopping:
-            keeper = LeaseKeeper(self._store, self._ttl, on_change=self._changed)
+            keeper = LeaseKeeper(self._store, self._ttl, on_change=self._log_lease_state)
             try:
-                lease = await keeper.start(resume=self._earlier)
+                lease = await keeper.start(resume=self._previous_lease)
                 self._keeper = keeper
-                await asyncio.to_thread(self._keep, lease)
+                await asyncio.to_thread(self._save_lease, lease)
                 await self._write_key(keeper, lease)
             except StoreError as error:
                 await keeper.stop(revoke=False)
-                if self._earlier and isinstance(error, LeaseLost):
-                    self._log.info("the previous run's lease has expired", lease=f"{self._earlier:x}")
-                    self._earlier = 0
+                if self._previous_lease and isinstance(error, LeaseLost):
+                    self._log.info("the previous run's lease has expired", lease=f"{self._previous_lease:x}")
+                    self._previous_lease = 0
                     continue
-                if error.reason != said:
+                if error.reason != logged_reason:
                     self._log.warning("cannot get a lease; retrying", **error_fields(error))
-                said = error.reason
-                await asyncio.sleep(RETRY)
+                logged_reason = error.reason
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
-            said = ""
+            logged_reason = ""
             self.lease = lease
-            self._log.info("lease held", lease=f"{lease:x}", ttl_s=keeper.ttl_s, resumed=bool(self._earlier))
-            self._earlier = 0
-            self._held(lease)
-            await self._until_lost(keeper, lease)
+            self._log.info("lease held", lease=f"{lease:x}", ttl_s=keeper.ttl_s, resumed=bool(self._previous_lease))
+            self._previous_lease = 0
+            self._on_held(lease)
+            await self._wait_until_lost(keeper, lease)
             self.lease = 0
             self.lost += 1
             self._log.warning("lease lost: expired or revoked", lease=f"{lease:x}")
-            self._ended()
+            self._on_ended()
             await keeper.stop(revoke=False)
 
     async def _write_key(self, keeper: LeaseKeeper, lease: int) -> None:
         """Write the node's key, waiting while another lease holds it. Raises LeaseLost."""
         key = self._keys.node_lease(self.record.node)
-        said = False
+        has_logged_conflict = False
         while True:
-            self._moved.clear()
+            self._address_changed.clear()
             value = encode(self.record)
             try:
-                done = await self._store.txn([Compare.absent(key)], [Put(key, value, lease)], [Get(key)])
-                there = None if done.succeeded or not done.gets[0] else done.gets[0][0]
-                if done.succeeded:
+                txn = await self._store.txn([Compare.absent(key)], [Put(key, value, lease)], [Get(key)])
+                existing = None if txn.succeeded or not txn.gets[0] else txn.gets[0][0]
+                if txn.succeeded:
                     return
-                if there is not None and there.lease == lease:
+                if existing is not None and existing.lease == lease:
                     if (await self._store.txn([Compare.held_by(key, lease)], [Put(key, value, lease)])).succeeded:
                         return
-                elif there is not None and not said:
-                    said = True
-                    self._log_name_conflict(there.value)
+                elif existing is not None and not has_logged_conflict:
+                    has_logged_conflict = True
+                    self._log_name_conflict(existing.value)
             except LeaseLost:
                 raise
             except StoreError:
                 pass
             if keeper.lost.is_set():
                 raise LeaseLost("the lease expired before it was used")
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_SECONDS)
 
     def _log_name_conflict(self, value: bytes) -> None:
         try:
@@ -144,25 +144,25 @@ class Membership:
             hint="node names must be unique; check node: in node.yaml",
         )
 
-    async def _until_lost(self, keeper: LeaseKeeper, lease: int) -> None:
+    async def _wait_until_lost(self, keeper: LeaseKeeper, lease: int) -> None:
         """Wait until the lease is lost, rewriting the key whenever the API address changes."""
         lost = asyncio.ensure_future(keeper.lost.wait())
         try:
             while not lost.done():
-                moved = asyncio.ensure_future(self._moved.wait())
-                await asyncio.wait({lost, moved}, return_when=asyncio.FIRST_COMPLETED)
-                moved.cancel()
-                if self._moved.is_set() and not lost.done():
+                address_changed = asyncio.ensure_future(self._address_changed.wait())
+                await asyncio.wait({lost, address_changed}, return_when=asyncio.FIRST_COMPLETED)
+                address_changed.cancel()
+                if self._address_changed.is_set() and not lost.done():
                     with contextlib.suppress(LeaseLost):
                         await self._write_key(keeper, lease)
         finally:
             lost.cancel()
 
-    def reached_at(self, address: str) -> None:
+    def publish_address(self, address: str) -> None:
         """Publish the read API's address in the node's key."""
         if address != self.record.address:
             self.record = msgspec.structs.replace(self.record, address=address)
-            self._moved.set()
+            self._address_changed.set()
 
     @property
     def holding(self) -> str:
@@ -170,10 +170,10 @@ class Membership:
         keeper = self._keeper
         return str(keeper.holding) if keeper is not None else "none"
 
-    def _changed(self, holding: LeaseState) -> None:
-        if holding is LeaseState.UNCERTAIN:
+    def _log_lease_state(self, state: LeaseState) -> None:
+        if state is LeaseState.UNCERTAIN:
             self._log.warning("lease uncertain: nothing new is published, nothing is stopped")
-        elif holding is LeaseState.HELD:
+        elif state is LeaseState.HELD:
             self._log.info("lease renewed again")
 
     async def stop(self, *, revoke: bool = True) -> None:

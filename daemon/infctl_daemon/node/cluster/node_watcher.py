@@ -21,24 +21,30 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.notifications import Notification
 from infctl_daemon.node.cluster.assignments import Assignments, spec_in
-from infctl_daemon.node.cluster.watcher import Change, Listing, Put, StoreWatcher
+from infctl_daemon.node.cluster.watcher import Change, Listing, OnChange, StoreWatcher
 from infctl_daemon.runtime.log import Logger
 
 PRUNE_INTERVAL = 5.0
-_ORDER = ("nodes", "pools", "groups", "faults", "suspicions", "intents", "policy")
+_DELIVERY_ORDER = ("nodes", "pools", "groups", "faults", "suspicions", "intents", "policy")
 
 
 class NodeWatcher(StoreWatcher):
     """`running` returns the groups that have a launch on this node. `groups` maps each watched one to its prefixes."""
 
     def __init__(
-        self, store: Store, keys: Keys, node: str, log: Logger, changed: Put, running: Callable[[], set[str]] = set
+        self,
+        store: Store,
+        keys: Keys,
+        node: str,
+        log: Logger,
+        on_change: OnChange,
+        running: Callable[[], set[str]] = set,
     ) -> None:
-        super().__init__(store, (keys.node(node), keys.policy), log, changed)
+        super().__init__(store, (keys.node(node), keys.policy), log, on_change)
         self._keys = keys
         self._node = node
         self._running = running
-        self._seen = Assignments()
+        self._watched_assignments = Assignments()
         self._intents: set[str] = set()
         self._lock = asyncio.Lock()  # a notification must not be dismissed for a group that is about to be pruned
         self._tasks: asyncio.TaskGroup | None = None
@@ -46,7 +52,7 @@ class NodeWatcher(StoreWatcher):
         self.groups: dict[str, set[str]] = {}
 
     async def list(self) -> int:
-        return await self._add(search=True)
+        return await self._add_watches(search=True)
 
     async def follow(self, revision: int) -> None:
         async with asyncio.TaskGroup() as self._tasks:
@@ -69,10 +75,10 @@ class NodeWatcher(StoreWatcher):
         search = gap and prefix == self._keys.node(self._node)
         for key, value, revision in changes:
             parts = self._keys.parts(key)
-            if needed := self._needs(key, value):
+            if needed := self._needed_prefixes(key, value):
                 self.groups[parts[1]] |= needed
                 if not needed <= self._present.keys():
-                    await self._add()
+                    await self._add_watches()
             self._notify(prefix, key, value, revision)
             if key == self._keys.node_notification(self._node) and value is not None:
                 try:
@@ -83,15 +89,15 @@ class NodeWatcher(StoreWatcher):
                     groups.update(notification.groups)
                     intents.update(notification.intents)
         if groups or intents or search:
-            await self._add(groups, intents, search=search)
+            await self._add_watches(groups, intents, search=search)
 
     def _notify(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
         if not prefix.endswith("/") and key != prefix and not key.startswith(f"{prefix}/"):
             return  # another intent, whose name begins with this one's
-        self._seen.changed(self._keys.parts(key), value)
+        self._watched_assignments.changed(self._keys.parts(key), value)
         super()._notify(prefix, key, value, revision)
 
-    def _needs(self, key: str, value: bytes | None) -> set[str]:
+    def _needed_prefixes(self, key: str, value: bytes | None) -> set[str]:
         """Return the prefixes that must be known before acting on a specification or plan."""
         if (spec := spec_in(self._keys.parts(key), value)) is None:
             return set()
@@ -101,68 +107,78 @@ class NodeWatcher(StoreWatcher):
             return {self._keys.node(spec.node), *pools}
         return {self._keys.pool_spec(spec.pool), *(self._keys.node(host.node) for host in spec.placement)}
 
-    def _wanted(self, groups: dict[str, set[str]], intents: set[str]) -> set[str]:
+    def _wanted_prefixes(self, groups: dict[str, set[str]], intents: set[str]) -> set[str]:
         return {*self._prefixes, *map(self._keys.intent, intents)}.union(*groups.values())
 
-    async def _add(self, groups: Collection[str] = (), intents: Collection[str] = (), *, search: bool = False) -> int:
+    async def _add_watches(
+        self, groups: Collection[str] = (), intents: Collection[str] = (), *, search: bool = False
+    ) -> int:
         """Start watching these and whatever else is missing; `search` looks for more. Return the list's revision."""
         async with self._lock:
-            listing, found, open_ = await self._retried(partial(self._read, set(groups), set(intents), search))
-            self.groups.update(found)
-            self._intents |= open_
-            new = self._wanted(self.groups, self._intents) - self._present.keys()
-            for prefix in sorted(new & listing.kvs.keys(), key=self._rank):
+            listing, new_groups, open_intents = await self._read_with_retries(
+                partial(self._list_unwatched, set(groups), set(intents), search)
+            )
+            self.groups.update(new_groups)
+            self._intents |= open_intents
+            new_prefixes = self._wanted_prefixes(self.groups, self._intents) - self._present.keys()
+            for prefix in sorted(new_prefixes & listing.kvs.keys(), key=self._delivery_order):
                 self._notify_listed(prefix, listing)
             self._watch(listing.revision)
             return listing.revision
 
-    async def _read(
+    async def _list_unwatched(
         self, groups: set[str], intents: set[str], search: bool
     ) -> tuple[Listing, dict[str, set[str]], set[str]]:
         """List what is not watched yet; return it with the new groups and intents. Raises StoreError."""
         keys = self._keys
         listing = Listing(self._store)
         if search:
-            everything = await self._assignments(listing, [keys.groups, keys.intents])
-            groups = groups | self._running() | {g for g in everything.groups if everything.concerns(g, self._node)}
+            everything = await self._read_assignments(listing, [keys.groups, keys.intents])
+            groups = (
+                groups | self._running() | {name for name in everything.groups if everything.concerns(name, self._node)}
+            )
             intents = intents | {name for name in everything.intents if self._node in everything.executors(name)}
-        found: dict[str, set[str]] = {}
+        new_groups: dict[str, set[str]] = {}
         for group in groups - self.groups.keys():
-            found[group] = {keys.group(group), keys.group_faults(group), keys.group_suspicions(group)}
+            new_groups[group] = {keys.group(group), keys.group_faults(group), keys.group_suspicions(group)}
             for kv in await listing.read(keys.group(group)):
-                found[group] |= self._needs(kv.key, kv.value)
-        named = await self._assignments(listing, [keys.intent(name) for name in intents - self._intents])
-        intents = {name for name in intents if named.is_open(name, self._node)}
-        for prefix in self._wanted(self.groups | found, intents) - self._present.keys():
+                new_groups[group] |= self._needed_prefixes(kv.key, kv.value)
+        intent_assignments = await self._read_assignments(
+            listing, [keys.intent(name) for name in intents - self._intents]
+        )
+        intents = {name for name in intents if intent_assignments.is_open(name, self._node)}
+        for prefix in self._wanted_prefixes(self.groups | new_groups, intents) - self._present.keys():
             await listing.read(prefix)
-        return listing, found, intents
+        return listing, new_groups, intents
 
-    async def _assignments(self, listing: Listing, prefixes: Sequence[str]) -> Assignments:
+    async def _read_assignments(self, listing: Listing, prefixes: Sequence[str]) -> Assignments:
         assignments = Assignments()
         for prefix in prefixes:
             for kv in await listing.read(prefix):
                 assignments.changed(self._keys.parts(kv.key), kv.value)
         return assignments
 
-    def _unused(self) -> set[str]:
-        unused = {group for group in self.groups if not self._seen.concerns(group, self._node)}
+    def _unused_groups(self) -> set[str]:
+        unused = {group for group in self.groups if not self._watched_assignments.concerns(group, self._node)}
         return unused - self._running() if unused else unused
 
     async def _prune(self) -> None:
         """Stop watching what no longer concerns this node. Raises StoreError."""
         async with self._lock:
-            unused = self._unused()
-            now = await self._assignments(Listing(self._store), [self._keys.group(group) for group in unused])
-            for group in unused & self._unused():
-                if not now.concerns(group, self._node):
+            unused = self._unused_groups()
+            latest = await self._read_assignments(Listing(self._store), [self._keys.group(group) for group in unused])
+            for group in unused & self._unused_groups():
+                if not latest.concerns(group, self._node):
                     del self.groups[group]
-            self._intents = {name for name in self._intents if self._seen.is_open(name, self._node)}
-            for prefix in sorted(self._present.keys() - self._wanted(self.groups, self._intents), key=self._rank):
+            self._intents = {name for name in self._intents if self._watched_assignments.is_open(name, self._node)}
+            for prefix in sorted(
+                self._present.keys() - self._wanted_prefixes(self.groups, self._intents), key=self._delivery_order
+            ):
                 self._watches.pop(prefix).cancel()
                 for key in sorted(self._present[prefix]):
                     self._notify(prefix, key, None, 0)
                 del self._present[prefix]
-                self._away.discard(prefix)
+                self._interrupted.discard(prefix)
 
-    def _rank(self, prefix: str) -> tuple[int, str]:
-        return _ORDER.index(self._keys.parts(prefix)[0]), prefix
+    def _delivery_order(self, prefix: str) -> tuple[int, str]:
+        return _DELIVERY_ORDER.index(self._keys.parts(prefix)[0]), prefix

@@ -18,7 +18,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import RankPart
 from infctl.store.stamp import now_text
 
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 TIMEOUT = 5.0
 
 
@@ -30,15 +30,15 @@ class RankKeys:
         self._keys = keys
         self._lease = lease
         self._wanted: dict[str, RankPart] = {}  # by key
-        self._gone: set[str] = set()
+        self._to_delete: set[str] = set()
         self._written: dict[str, tuple[RankPart, int]] = {}
-        self._work = asyncio.Event()
+        self._has_work = asyncio.Event()
 
     def publish(self, part: RankPart) -> None:
         key = self._key(part.group, part.launch, part.node)
         self._wanted[key] = part
-        self._gone.discard(key)
-        self._work.set()
+        self._to_delete.discard(key)
+        self._has_work.set()
 
     def report_progress(self, group: str, launch: str, node: str) -> None:
         """Tell the launch's other hosts, if it has any, that its load has advanced here."""
@@ -49,12 +49,12 @@ class RankKeys:
         key = self._key(group, launch, node)
         self._wanted.pop(key, None)
         self._written.pop(key, None)
-        self._gone.add(key)
-        self._work.set()
+        self._to_delete.add(key)
+        self._has_work.set()
 
     def leased(self) -> None:
         """Rewrite the keys under a new lease."""
-        self._work.set()
+        self._has_work.set()
 
     def _key(self, group: str, launch: str, node: str) -> str:
         return self._keys.group_rank(group, launch, node)
@@ -62,23 +62,23 @@ class RankKeys:
     async def run(self) -> None:
         """Write changes until cancelled."""
         while True:
-            await self._work.wait()
-            self._work.clear()
-            if not await self._all():
-                self._work.set()
-                await asyncio.sleep(RETRY)
+            await self._has_work.wait()
+            self._has_work.clear()
+            if not await self._write_pending():
+                self._has_work.set()
+                await asyncio.sleep(RETRY_SECONDS)
 
-    async def _all(self) -> bool:
+    async def _write_pending(self) -> bool:
         """Write pending changes. Return False if any failed."""
-        took = True
-        for key in list(self._gone):
-            if key not in self._gone:
+        succeeded = True
+        for key in list(self._to_delete):
+            if key not in self._to_delete:
                 continue
             try:
                 await self._store.txn([], [Delete(key)], timeout=TIMEOUT)
-                self._gone.discard(key)
+                self._to_delete.discard(key)
             except StoreError:
-                took = False
+                succeeded = False
         lease = self._lease()
         for key, part in list(self._wanted.items()) if lease else ():
             if self._wanted.get(key) is not part or self._written.get(key) == (part, lease):
@@ -88,11 +88,11 @@ class RankKeys:
             except LeaseLost:
                 continue  # the next lease triggers a rewrite
             except StoreError:
-                took = False
+                succeeded = False
             else:
                 if key in self._wanted:
                     self._written[key] = (part, lease)
-        return took
+        return succeeded
 
     async def _write(self, key: str, part: RankPart, lease: int) -> None:
         """Write one key. For an ended launch this is a no-op; the watch notifies its loop."""

@@ -41,7 +41,7 @@ from infctl_daemon.node.cluster.assignments import spec_in
 from infctl_daemon.node.cluster.leases import SpareLease
 
 TXN_TIMEOUT = 5.0
-_TRIES = 4
+_MAX_TRIES = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +61,11 @@ class ClaimRejected:
     why: str
 
 
-def _first(result: TxnResult, index: int) -> KeyValue | None:
-    return result.gets[index][0] if index < len(result.gets) and result.gets[index] else None
+def _first_kv(txn: TxnResult, index: int) -> KeyValue | None:
+    return txn.gets[index][0] if index < len(txn.gets) and txn.gets[index] else None
 
 
-def _counted(last: Generation | None, spec: GroupSpec) -> Generation:
+def _count_launch(last: Generation | None, spec: GroupSpec) -> Generation:
     """Count one more launch of the group. The count starts again for a new group of the same name."""
     if last is None or spec.created_at not in ("", last.created_at):
         return Generation(generation=0, launch="", created_at=spec.created_at or now_text())
@@ -86,25 +86,25 @@ class GroupTransactions:
         store: Store,
         keys: Keys,
         node: str,
-        spare: SpareLease,
+        spare_lease: SpareLease,
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self._store = store
         self._keys = keys
         self._node = node
-        self._spare = spare
+        self._spare_lease = spare_lease
         self._entropy = entropy
-        self._known: dict[str, Registration] = {}
+        self._registrations: dict[str, Registration] = {}
         self._launches: dict[str, LaunchRecord] = {}
 
-    def _held(self, lease: int) -> Compare:
+    def _compare_lease(self, lease: int) -> Compare:
         return Compare.held_by(self._keys.node_lease(self._node), lease)
 
-    def _unended(self, group: str, launch: str) -> Compare:
+    def _compare_not_ended(self, group: str, launch: str) -> Compare:
         """Compare that the launch has not ended. Ending it writes the second version of its record."""
         return Compare(self._keys.group_launch(group, launch), Target.VERSION, Relation.EQUAL, 1)
 
-    def _record(self, before: Generation, launch: str, generation: int) -> bytes:
+    def _encode_generation(self, before: Generation, launch: str, generation: int) -> bytes:
         changed = {"generation": generation, "launch": launch, "owner": self._node, "at": now_text(), "fenced": False}
         return encode(msgspec.structs.replace(before, **changed))
 
@@ -119,32 +119,32 @@ class GroupTransactions:
         keys = self._keys
         key = keys.group_generation(group)
         reads = [Get(key), Get(f"{keys.group(group)}launches/", prefix=True), Get(keys.group_spec(group))]
-        before = await self._store.txn([], reads)
+        read = await self._store.txn([], reads)
         # the watch may lag, and a claim deletes the endpoint of whoever owns the group now
-        stored = _first(before, 2)
+        stored = _first_kv(read, 2)
         if stored and (latest := spec_in(keys.parts(stored.key), stored.value)) and latest.node != self._node:
             return ClaimRejected(f"the group now belongs to node/{latest.node}")
-        kv = _first(before, 0)
+        kv = _first_kv(read, 0)
         last = decode(Generation, kv.value) if kv else None
         current = last.generation if last else 0
         generation = 1 + max(current, above)
         is_unused = standby and (last is None or last.launch != standby)
         launch = standby if is_unused else launch_id(group, self._entropy(5))
         record = LaunchRecord(launch=launch, group=group, node=self._node, tp=spec.tp, started_at=now_text())
-        ops: list[Op] = [Delete(old.key) for old in (before.gets[1] if len(before.gets) > 1 else ())]
+        ops: list[Op] = [Delete(old.key) for old in (read.gets[1] if len(read.gets) > 1 else ())]
         # an endpoint from a previous run may still be attached to that run's lease
         ops += [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
-        registered = self._record(_counted(last, spec), launch, generation)
+        registered = self._encode_generation(_count_launch(last, spec), launch, generation)
         ops += [Put(key, registered), Put(keys.group_launch(group, launch), encode(record))]
-        compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), self._held(lease)]
-        done = await self._store.txn(compares, ops, [Get(key)], timeout=TXN_TIMEOUT)
-        if done.succeeded:
-            self._known[group] = Registration(launch, generation, done.revision, current)
+        compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), self._compare_lease(lease)]
+        txn = await self._store.txn(compares, ops, [Get(key)], timeout=TXN_TIMEOUT)
+        if txn.succeeded:
+            self._registrations[group] = Registration(launch, generation, txn.revision, current)
             self._launches[group] = record
-            return self._known[group]
-        now = _first(done, 0)
-        if now is not None and (kv is None or now.mod_revision != kv.mod_revision):
-            other = decode(Generation, now.value)
+            return self._registrations[group]
+        latest_kv = _first_kv(txn, 0)
+        if latest_kv is not None and (kv is None or latest_kv.mod_revision != kv.mod_revision):
+            other = decode(Generation, latest_kv.value)
             return ClaimRejected(f"generation {other.generation} was taken by {other.owner} for {other.launch}")
         raise StoreUnavailable("this daemon does not currently hold the node's lease key")
 
@@ -156,21 +156,21 @@ class GroupTransactions:
         if kv is None or current is None or current.launch != launch:
             return ClaimRejected(f"the registered launch is {current.launch if current else 'none'}")
         generation = 1 + max(current.generation, above)
-        done = await self._store.txn(
-            [Compare.unchanged(key, kv.mod_revision), *self._alive(group, launch), self._held(lease)],
-            [Put(key, self._record(current, launch, generation))],
-            self._reads(group, launch),
+        txn = await self._store.txn(
+            [Compare.unchanged(key, kv.mod_revision), *self._compare_alive(group, launch), self._compare_lease(lease)],
+            [Put(key, self._encode_generation(current, launch, generation))],
+            self._read_back_ops(group, launch),
             timeout=TXN_TIMEOUT,
         )
-        if done.succeeded:
-            self._known[group] = Registration(launch, generation, done.revision)
-            return self._known[group]
-        return self._why_not(done, launch, current.generation)
+        if txn.succeeded:
+            self._registrations[group] = Registration(launch, generation, txn.revision)
+            return self._registrations[group]
+        return self._prove_rejection(txn, launch, current.generation)
 
-    def _alive(self, group: str, launch: str) -> list[Compare]:
-        return [self._unended(group, launch), Compare.absent(self._keys.fault(group, launch))]
+    def _compare_alive(self, group: str, launch: str) -> list[Compare]:
+        return [self._compare_not_ended(group, launch), Compare.absent(self._keys.fault(group, launch))]
 
-    def _reads(self, group: str, launch: str) -> list[Op]:
+    def _read_back_ops(self, group: str, launch: str) -> list[Op]:
         keys = self._keys
         return [
             Get(keys.group_generation(group)),
@@ -178,19 +178,19 @@ class GroupTransactions:
             Get(keys.fault(group, launch)),
         ]
 
-    def _why_not(self, done: TxnResult, launch: str, generation: int) -> ClaimRejected:
+    def _prove_rejection(self, txn: TxnResult, launch: str, generation: int) -> ClaimRejected:
         """Return the rejection that the read-back proves, or raise StoreUnavailable."""
-        registered, record, fault = (_first(done, i) for i in range(3))
+        registered, record, fault = (_first_kv(txn, i) for i in range(3))
         if fault is not None:
             return ClaimRejected("there is a fault notice for this launch")
         if record is None or record.version != 1:
             return ClaimRejected("the launch has ended or its record was deleted")
-        now = decode(Generation, registered.value) if registered else None
-        if now is None or now.launch != launch:
-            return ClaimRejected(f"the registered launch is {now.launch if now else 'none'}")
-        if now.generation > generation:
+        latest = decode(Generation, registered.value) if registered else None
+        if latest is None or latest.launch != launch:
+            return ClaimRejected(f"the registered launch is {latest.launch if latest else 'none'}")
+        if latest.generation > generation:
             # still our launch; the caller must retry with the current generation
-            raise StoreUnavailable(f"generation {now.generation} of {launch} was claimed concurrently")
+            raise StoreUnavailable(f"generation {latest.generation} of {launch} was claimed concurrently")
         raise StoreUnavailable("this daemon does not currently hold the node's lease key")
 
     async def recall(self, group: str, launch: str) -> Registration | None:
@@ -198,42 +198,42 @@ class GroupTransactions:
 
         Returns None if it is already known or does not exist. If another launch is registered, `publish` rejects.
         """
-        if (known := self._known.get(group)) is not None and known.launch == launch:
+        if (registration := self._registrations.get(group)) is not None and registration.launch == launch:
             return None
         generation_key = self._keys.group_generation(group)
         record_key = self._keys.group_launch(group, launch)
-        found = await self._store.txn([], [Get(generation_key), Get(record_key)], timeout=TXN_TIMEOUT)
-        kv = _first(found, 0)
-        begun = _first(found, 1)
+        read = await self._store.txn([], [Get(generation_key), Get(record_key)], timeout=TXN_TIMEOUT)
+        kv = _first_kv(read, 0)
+        launch_kv = _first_kv(read, 1)
         registered = decode(Generation, kv.value) if kv else None
         if kv is None or registered is None or registered.launch != launch:
             return None
-        if begun is not None:
-            self._launches[group] = decode(LaunchRecord, begun.value)
-        self._known[group] = Registration(launch, registered.generation, kv.mod_revision)
-        return self._known[group]
+        if launch_kv is not None:
+            self._launches[group] = decode(LaunchRecord, launch_kv.value)
+        self._registrations[group] = Registration(launch, registered.generation, kv.mod_revision)
+        return self._registrations[group]
 
     async def publish(self, endpoint: EndpointRecord, secret: Secret, lease: int) -> ClaimRejected | None:
         """Write the endpoint and its key under the node's lease. Raises StoreError."""
         group = endpoint.group
         launch = endpoint.launch
         keys = self._keys
-        known = self._known.get(group)
-        if known is None or known.launch != launch:
+        registration = self._registrations.get(group)
+        if registration is None or registration.launch != launch:
             return ClaimRejected("this daemon did not claim the launch")
-        if known.generation != endpoint.generation:
-            raise StoreUnavailable(f"generation {known.generation} of {launch} was claimed concurrently")
-        done = await self._store.txn(
+        if registration.generation != endpoint.generation:
+            raise StoreUnavailable(f"generation {registration.generation} of {launch} was claimed concurrently")
+        txn = await self._store.txn(
             [
-                Compare.unchanged(keys.group_generation(group), known.mod_revision),
-                *self._alive(group, launch),
-                self._held(lease),
+                Compare.unchanged(keys.group_generation(group), registration.mod_revision),
+                *self._compare_alive(group, launch),
+                self._compare_lease(lease),
             ],
             [Put(keys.endpoint(group), encode(endpoint), lease), Put(keys.secret(group), encode(secret), lease)],
-            self._reads(group, launch),
+            self._read_back_ops(group, launch),
             timeout=TXN_TIMEOUT,
         )
-        return None if done.succeeded else self._why_not(done, launch, endpoint.generation)
+        return None if txn.succeeded else self._prove_rejection(txn, launch, endpoint.generation)
 
     async def restate(self, group: str, launch: str, state: str, hand_over_at: str = "") -> int:
         """Change only the endpoint's state. Return its revision, or 0 if the launch has no endpoint. Raises StoreError.
@@ -250,12 +250,12 @@ class GroupTransactions:
         if stored.record.state == state and (not hand_over_at or stored.record.hand_over_at):
             return kv.mod_revision
         value = stored.encode(msgspec.structs.replace(stored.record, state=state, hand_over_at=hand_over_at))
-        done = await self._store.txn(
+        txn = await self._store.txn(
             [Compare.unchanged(key, kv.mod_revision)], [Put(key, value, keep_lease=True)], timeout=TXN_TIMEOUT
         )
-        if not done.succeeded:
+        if not txn.succeeded:
             raise StoreUnavailable("the endpoint was modified concurrently")
-        return done.revision
+        return txn.revision
 
     async def write_fault(self, notice: FaultNotice) -> bool:
         """End a launch: delete its endpoint and key, and write the notice unless one exists. Raises StoreError.
@@ -265,78 +265,87 @@ class GroupTransactions:
         group = notice.group
         launch = notice.launch
         keys = self._keys
-        known = self._known.get(group)
-        for _ in range(_TRIES):
-            if known is None or known.launch != launch or not self._begun(group, launch):
-                found = await self._store.txn([], self._reads(group, launch), timeout=TXN_TIMEOUT)
-                kv, begun, told = (_first(found, i) for i in range(3))
+        registration = self._registrations.get(group)
+        for _ in range(_MAX_TRIES):
+            if registration is None or registration.launch != launch or not self._has_launch_record(group, launch):
+                read = await self._store.txn([], self._read_back_ops(group, launch), timeout=TXN_TIMEOUT)
+                kv, launch_kv, notice_kv = (_first_kv(read, i) for i in range(3))
                 registered = decode(Generation, kv.value) if kv else None
                 if kv is None or registered is None or registered.launch != launch:
                     return False
-                if told is not None:
-                    await self._explain(told, begun, notice)
+                if notice_kv is not None:
+                    await self._explain(notice_kv, launch_kv, notice)
                     return True
-                if begun is not None:
-                    self._launches[group] = record = decode(LaunchRecord, begun.value)
+                if launch_kv is not None:
+                    self._launches[group] = record = decode(LaunchRecord, launch_kv.value)
                     if record.ended_at:
                         return True  # it ended so long ago that its notice has expired
-                known = Registration(launch, registered.generation, kv.mod_revision)
-                notice = msgspec.structs.replace(notice, generation=known.generation)
+                registration = Registration(launch, registered.generation, kv.mod_revision)
+                notice = msgspec.structs.replace(notice, generation=registration.generation)
             ops = withdrawn(keys, group)
             try:
                 ops += await self._notice_ops(notice)
-                first = [
-                    Compare.unchanged(keys.group_generation(group), known.mod_revision),
+                compares = [
+                    Compare.unchanged(keys.group_generation(group), registration.mod_revision),
                     Compare.absent(keys.fault(group, launch)),
                 ]
-                done = await self._store.txn(first, ops, timeout=TXN_TIMEOUT)
+                txn = await self._store.txn(compares, ops, timeout=TXN_TIMEOUT)
             except StoreFull:
                 return await self._withdraw_when_full(group, launch)
             except LeaseLost:
                 continue  # the spare lease had expired; the next one is fresh
-            if done.succeeded:
+            if txn.succeeded:
                 return True
-            known = None  # the generation was raised or the fault was reported: read again
+            registration = None  # the generation was raised or the fault was reported: read again
         raise StoreUnavailable("too many concurrent changes to the generation")
 
-    async def _explain(self, told: KeyValue, begun: KeyValue | None, notice: FaultNotice) -> None:
+    async def _explain(self, notice_kv: KeyValue, launch_kv: KeyValue | None, notice: FaultNotice) -> None:
         """Replace the first notice's cause if `notice` explains it: a secondary failure can be reported first."""
-        first = decode(FaultNotice, told.value)
+        first_notice = decode(FaultNotice, notice_kv.value)
         keys = self._keys
-        earlier = traits(first.reason).unexplained and 0 < first.precedence < notice.precedence
-        if not (earlier or explains(notice.reason, first.reason)) or begun is None:
+        died_earlier = traits(first_notice.reason).unexplained and 0 < first_notice.precedence < notice.precedence
+        if not (died_earlier or explains(notice.reason, first_notice.reason)) or launch_kv is None:
             return
-        evidence = f"{notice.evidence}; first reported by {first.by}: {first.reason}: {first.evidence}"
-        known = explains(notice.reason, first.reason) and notice.fault_id != first.fault_id
-        cause = notice.caused_by or (notice.fault_id if known else "")
-        better = msgspec.structs.replace(notice, fault_id=first.fault_id, generation=first.generation, at=first.at,
-                                         at_ms=first.at_ms, evidence=evidence, caused_by=cause)  # fmt: skip
+        evidence = (
+            f"{notice.evidence}; first reported by {first_notice.by}: {first_notice.reason}: {first_notice.evidence}"
+        )
+        has_own_cause = explains(notice.reason, first_notice.reason) and notice.fault_id != first_notice.fault_id
+        cause = notice.caused_by or (notice.fault_id if has_own_cause else "")
+        explained = msgspec.structs.replace(
+            notice,
+            fault_id=first_notice.fault_id,
+            generation=first_notice.generation,
+            at=first_notice.at,
+            at_ms=first_notice.at_ms,
+            evidence=evidence,
+            caused_by=cause,
+        )
         event = EventRecord(
             at=now_text(),
             kind="fault.explained",
             subject=f"group/{notice.group}",
             actor=notice.by,
             reason=notice.reason,
-            fault_id=first.fault_id,
+            fault_id=first_notice.fault_id,
             message=notice.evidence,
             fields={"launch": notice.launch, "caused_by": cause},
         )
-        record = msgspec.structs.replace(decode(LaunchRecord, begun.value), ended_why=notice.reason)
+        record = msgspec.structs.replace(decode(LaunchRecord, launch_kv.value), ended_why=notice.reason)
         key = keys.fault(notice.group, notice.launch)
         launch_key = keys.group_launch(notice.group, notice.launch)
-        done = await self._store.txn(
-            [Compare.unchanged(key, told.mod_revision), Compare.unchanged(launch_key, begun.mod_revision)],
+        txn = await self._store.txn(
+            [Compare.unchanged(key, notice_kv.mod_revision), Compare.unchanged(launch_key, launch_kv.mod_revision)],
             [
-                Put(key, encode(better), keep_lease=True),
+                Put(key, encode(explained), keep_lease=True),
                 Put(launch_key, encode(record)),
-                Put(keys.event(f"{event_of(first)}-why"), encode(event), await self._spare.take()),
+                Put(keys.event(f"{event_of(first_notice)}-why"), encode(event), await self._spare_lease.take()),
             ],
             timeout=TXN_TIMEOUT,
         )
-        if not done.succeeded:
+        if not txn.succeeded:
             raise StoreUnavailable("another host changed the fault notice concurrently")
 
-    def _begun(self, group: str, launch: str) -> bool:
+    def _has_launch_record(self, group: str, launch: str) -> bool:
         """Check whether the launch's record is cached; ending the launch preserves its fields."""
         return group in self._launches and self._launches[group].launch == launch
 
@@ -353,36 +362,41 @@ class GroupTransactions:
         return True
 
     async def _notice_ops(self, notice: FaultNotice) -> list[Op]:
-        begun = self._launches.get(notice.group)
-        if begun is None or begun.launch != notice.launch:
-            begun = LaunchRecord(launch=notice.launch, group=notice.group, node=self._node)
-        return ended(self._keys, notice, begun, await self._spare.take())
+        record = self._launches.get(notice.group)
+        if record is None or record.launch != notice.launch:
+            record = LaunchRecord(launch=notice.launch, group=notice.group, node=self._node)
+        return ended(self._keys, notice, record, await self._spare_lease.take())
 
 
 async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejected | None:
     """Write the plan of a multi-host launch that is registered and has not ended. Idempotent. Raises StoreError."""
     group = plan.group
     launch = plan.launch
-    key = keys.launch_plan(group, launch)
-    generation = keys.group_generation(group)
-    fault = keys.fault(group, launch)
-    record = keys.group_launch(group, launch)
-    unended = Compare(record, Target.VERSION, Relation.EQUAL, 1)  # ending it writes the second version
-    for _ in range(_TRIES):
-        kv = await store.get(generation)
+    plan_key = keys.launch_plan(group, launch)
+    generation_key = keys.group_generation(group)
+    fault_key = keys.fault(group, launch)
+    launch_key = keys.group_launch(group, launch)
+    unended = Compare(launch_key, Target.VERSION, Relation.EQUAL, 1)  # ending it writes the second version
+    for _ in range(_MAX_TRIES):
+        kv = await store.get(generation_key)
         registered = decode(Generation, kv.value) if kv else None
         if kv is None or registered is None or registered.launch != launch:
             return ClaimRejected(f"the registered launch is {registered.launch if registered else 'none'}")
-        done = await store.txn(
-            [Compare.unchanged(generation, kv.mod_revision), unended, Compare.absent(fault), Compare.absent(key)],
-            [Put(key, encode(plan)), *notify_hosts(keys, plan.spec)],
-            [Get(key), Get(fault), Get(record)],
+        txn = await store.txn(
+            [
+                Compare.unchanged(generation_key, kv.mod_revision),
+                unended,
+                Compare.absent(fault_key),
+                Compare.absent(plan_key),
+            ],
+            [Put(plan_key, encode(plan)), *notify_hosts(keys, plan.spec)],
+            [Get(plan_key), Get(fault_key), Get(launch_key)],
             timeout=TXN_TIMEOUT,
         )
-        if done.succeeded or done.gets[0]:
+        if txn.succeeded or txn.gets[0]:
             return None
-        if done.gets[1]:
+        if txn.gets[1]:
             return ClaimRejected("there is a fault notice for this launch")
-        if not done.gets[2] or done.gets[2][0].version != 1:
+        if not txn.gets[2] or txn.gets[2][0].version != 1:
             return ClaimRejected("the launch has ended or its record was deleted")
     raise StoreUnavailable("too many concurrent changes to the generation")

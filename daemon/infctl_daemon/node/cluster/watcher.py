@@ -14,9 +14,9 @@ from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
 from infctl_daemon.runtime.log import Logger, error_fields
 
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 
-Put = Callable[[str, bytes | None, int], None]
+OnChange = Callable[[str, bytes | None, int], None]
 Change = tuple[str, bytes | None, int]
 T = TypeVar("T")
 
@@ -32,22 +32,22 @@ class Listing:
     async def read(self, prefix: str) -> tuple[KeyValue, ...]:
         """Raises StoreError."""
         if prefix not in self.kvs:
-            found = await self._store.range(prefix, revision=self.revision)
-            self.revision = self.revision or found.revision
-            self.kvs[prefix] = found.kvs
+            response = await self._store.range(prefix, revision=self.revision)
+            self.revision = self.revision or response.revision
+            self.kvs[prefix] = response.kvs
         return self.kvs[prefix]
 
 
 class StoreWatcher:
-    """Calls `changed(key, value or None, revision)` for each listed or changed key."""
+    """Calls `on_change(key, value or None, revision)` for each listed or changed key."""
 
-    def __init__(self, store: Store, prefixes: tuple[str, ...], log: Logger, changed: Put) -> None:
+    def __init__(self, store: Store, prefixes: tuple[str, ...], log: Logger, on_change: OnChange) -> None:
         self._store = store
         self._prefixes = prefixes
         self._log = log
-        self._changed = changed
+        self._on_change = on_change
         self._present: dict[str, set[str]] = {}  # the keys of each listed prefix
-        self._away: set[str] = set()
+        self._interrupted: set[str] = set()
 
     async def list(self) -> int:
         """List every prefix at one revision, retrying through store outages, and return that revision."""
@@ -58,7 +58,7 @@ class StoreWatcher:
                 await listing.read(prefix)
             return listing
 
-        listing = await self._retried(read)
+        listing = await self._read_with_retries(read)
         for prefix in self._prefixes:
             self._notify_listed(prefix, listing)
         return listing.revision
@@ -69,44 +69,46 @@ class StoreWatcher:
             for prefix in self._prefixes:
                 tasks.create_task(self._follow(prefix, revision + 1), name=f"watch {prefix}")
 
-    async def _retried(self, read: Callable[[], Awaitable[T]]) -> T:
-        said = ""
+    async def _read_with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+        logged_reason = ""
         while True:
             try:
                 result = await read()
                 break
             except StoreError as error:
-                if error.reason != said:
+                if error.reason != logged_reason:
                     self._log.warning("etcd is unreachable; retrying", **error_fields(error))
-                said = error.reason
-                await asyncio.sleep(RETRY)
-        if said:
+                logged_reason = error.reason
+                await asyncio.sleep(RETRY_SECONDS)
+        if logged_reason:
             self._log.info("connected to etcd")
         return result
 
     async def _follow(self, prefix: str, start: int) -> None:
         watch = self._store.watch(prefix, start_revision=start, quiet=prefix != self._prefixes[0])
         try:
-            async for item in watch:
-                self._log_outage(prefix, item)
-                if isinstance(item, Relist):
-                    gone = self._present[prefix] - {kv.key for kv in item.kvs}
-                    changes: list[Change] = [(key, None, item.revision) for key in gone]
-                    changes += [(kv.key, kv.value, kv.mod_revision) for kv in item.kvs]
+            async for update in watch:
+                self._log_outage(prefix, update)
+                if isinstance(update, Relist):
+                    deleted = self._present[prefix] - {kv.key for kv in update.kvs}
+                    changes: list[Change] = [(key, None, update.revision) for key in deleted]
+                    changes += [(kv.key, kv.value, kv.mod_revision) for kv in update.kvs]
                     await self._deliver(prefix, changes, gap=True)
-                elif isinstance(item, Events):
-                    await self._deliver(prefix, [(e.key, e.value, e.mod_revision) for e in item.events], gap=False)
+                elif isinstance(update, Events):
+                    await self._deliver(
+                        prefix, [(event.key, event.value, event.mod_revision) for event in update.events], gap=False
+                    )
         finally:
             await watch.aclose()  # type: ignore[attr-defined]
 
-    def _log_outage(self, prefix: str, item: WatchItem) -> None:
-        if isinstance(item, Interrupted):
-            if not self._away:
-                self._log.warning("etcd is unreachable; using the last known state", why=item.reason)
-            self._away.add(prefix)
-        elif prefix in self._away:
-            self._away.discard(prefix)
-            if not self._away:
+    def _log_outage(self, prefix: str, update: WatchItem) -> None:
+        if isinstance(update, Interrupted):
+            if not self._interrupted:
+                self._log.warning("etcd is unreachable; using the last known state", why=update.reason)
+            self._interrupted.add(prefix)
+        elif prefix in self._interrupted:
+            self._interrupted.discard(prefix)
+            if not self._interrupted:
                 self._log.info("reconnected to etcd")
 
     async def _deliver(self, prefix: str, changes: Sequence[Change], *, gap: bool) -> None:
@@ -125,6 +127,6 @@ class StoreWatcher:
         else:
             self._present[prefix].add(key)
         try:
-            self._changed(key, value, revision)
+            self._on_change(key, value, revision)
         except Exception:
             self._log.exception("a change could not be handled", key=key)

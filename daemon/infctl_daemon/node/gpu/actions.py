@@ -24,193 +24,193 @@ from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.member_loop import MemberLoop
 
-Key = tuple[str, str]  # group and launch
+LaunchKey = tuple[str, str]  # group and launch
 
 
 @dataclass(slots=True)
 class LaunchSuspicions:
     """This host's suspicions about a launch: messages by finding. `ends` are the findings that require a stop."""
 
-    here: dict[str, str] = field(default_factory=dict)
+    messages: dict[str, str] = field(default_factory=dict)
     ends: set[str] = field(default_factory=set)
 
 
 class GpuActions:
-    """`uses` returns the GPU assignments; `loops` are this node's groups, `parts` its members of other groups."""
+    """`uses` returns the GPU assignments; `loops` are this node's groups, `members` its members of other groups."""
 
     def __init__(
         self,
         context: NodeContext,
         loops: Mapping[str, GroupLoop],
-        parts: Mapping[str, MemberLoop],
+        members: Mapping[str, MemberLoop],
         uses: Callable[[], tuple[GpuAssignment, ...]],
     ) -> None:
         self._context = context
         self._loops = loops
-        self._parts = parts
+        self._members = members
         self._uses = uses
-        self._doubts: dict[Key, LaunchSuspicions] = {}
-        self._failed: set[tuple[Key, str]] = set()  # launches already killed, with the finding
-        self._told: dict[Key, str] = {}  # the suspicion last posted to each loop
-        self._drains: dict[Key, asyncio.Task[None]] = {}  # one per launch, including finished ones
+        self._suspicions: dict[LaunchKey, LaunchSuspicions] = {}
+        self._failed: set[tuple[LaunchKey, str]] = set()  # launches already killed, with the finding
+        self._posted: dict[LaunchKey, str] = {}  # the suspicion last posted to each loop
+        self._drains: dict[LaunchKey, asyncio.Task[None]] = {}  # one per launch, including finished ones
 
-    def stop_routing(self, order: StopRouting) -> list[str]:
+    def stop_routing(self, effect: StopRouting) -> list[str]:
         """Stop routing to the launches on the GPU, and return their groups."""
-        return self._each(order.pci, (), lambda use: self._suspect(use, order.finding, order.why))
+        return self._for_each_launch(effect.pci, (), lambda use: self._suspect(use, effect.finding, effect.why))
 
-    def judge(self, order: Judge) -> list[str]:
+    def judge(self, verdict: Judge) -> list[str]:
         """Apply a verdict to the launches on the GPU (on all GPUs if `pci` is ""), and return their groups."""
-        if order.fault_class.kills:
-            return self._each(order.pci, (), lambda use: self._fail(use, Cause.DEVICE, order))
-        if order.fault_class.holds:
-            return self._each(order.pci, (), lambda use: self._drain(use, order))
-        touched = self._settled(order.finding)
-        if order.fault_class is FaultClass.APP and (order.pids or self._alone(order.pci)):
-            return self._each(order.pci, order.pids, lambda use: self._fail(use, Cause.XID, order))
-        return touched
+        if verdict.fault_class.kills:
+            return self._for_each_launch(verdict.pci, (), lambda use: self._fail(use, Cause.DEVICE, verdict))
+        if verdict.fault_class.holds:
+            return self._for_each_launch(verdict.pci, (), lambda use: self._drain(use, verdict))
+        groups = self._withdraw_suspicions(verdict.finding)
+        if verdict.fault_class is FaultClass.APP and (verdict.pids or self._has_single_launch(verdict.pci)):
+            return self._for_each_launch(verdict.pci, verdict.pids, lambda use: self._fail(use, Cause.XID, verdict))
+        return groups
 
-    def _alone(self, pci: str) -> bool:
+    def _has_single_launch(self, pci: str) -> bool:
         """Check that only one launch uses the GPU, so that a fault without a pid must be its own."""
         return bool(pci) and len({(use.group, use.launch) for use in self._uses() if use.pci == pci}) == 1
 
-    def _each(self, pci: str, pids: tuple[int, ...], act: Callable[[GpuAssignment], None]) -> list[str]:
+    def _for_each_launch(self, pci: str, pids: tuple[int, ...], act: Callable[[GpuAssignment], None]) -> list[str]:
         """Call `act` once for each launch on the GPU or, if `pids` is given, for each that owns one of them."""
-        touched: dict[Key, GpuAssignment] = {}
+        by_launch: dict[LaunchKey, GpuAssignment] = {}
         for use in self._uses():
-            if pids and not self._has(use, pids):
+            if pids and not self._owns_any(use, pids):
                 continue
             if pids or not pci or use.pci == pci:
-                touched.setdefault((use.group, use.launch), use)
-        for use in touched.values():
+                by_launch.setdefault((use.group, use.launch), use)
+        for use in by_launch.values():
             act(use)
-        return sorted({group for group, _ in touched})
+        return sorted({group for group, _ in by_launch})
 
-    def _has(self, use: GpuAssignment, pids: tuple[int, ...]) -> bool:
-        launch = self._loops[use.group].executor.launch if use.ours else self._parts[use.group].work.launch
+    def _owns_any(self, use: GpuAssignment, pids: tuple[int, ...]) -> bool:
+        launch = self._loops[use.group].executor.launch if use.is_owner else self._members[use.group].executor.launch
         tree = launch.tree if launch is not None and launch.name == use.launch else None
-        return tree is not None and any(one.ident.pid in pids for one in tree.watched.values())
+        return tree is not None and any(process.ident.pid in pids for process in tree.watched.values())
 
     # suspicions
     def _suspect(self, use: GpuAssignment, finding: str, why: str, *, ends: bool = False) -> None:
         key = (use.group, use.launch)
-        doubts = self._doubts.setdefault(key, LaunchSuspicions())
-        doubts.here.setdefault(finding, why)
+        suspicions = self._suspicions.setdefault(key, LaunchSuspicions())
+        suspicions.messages.setdefault(finding, why)
         if ends:
-            doubts.ends.add(finding)
+            suspicions.ends.add(finding)
         self._notify_group(key, finding)
 
-    def _settled(self, finding: str) -> list[str]:
+    def _withdraw_suspicions(self, finding: str) -> list[str]:
         """Withdraw every suspicion that is based on this finding."""
-        touched = []
-        for key, doubts in list(self._doubts.items()):
-            if doubts.here.pop(finding, None) is not None:
-                doubts.ends.discard(finding)
-                touched.append(key[0])
+        groups = []
+        for key, suspicions in list(self._suspicions.items()):
+            if suspicions.messages.pop(finding, None) is not None:
+                suspicions.ends.discard(finding)
+                groups.append(key[0])
                 self._notify_group(key)
-        return touched
+        return groups
 
-    def cleared(self, finding: str) -> None:
+    def on_finding_closed(self, finding: str) -> None:
         """Handle a closed finding: a launch that was draining only because of it resumes."""
-        self._settled(finding)
+        self._withdraw_suspicions(finding)
 
     def hosts_changed(self, group: str, launch: str) -> None:
         """Handle a change in another host's rank key."""
         if group in self._loops:
             self._notify_group((group, launch))
 
-    def _notify_group(self, key: Key, finding: str = "") -> None:
+    def _notify_group(self, key: LaunchKey, finding: str = "") -> None:
         group, launch = key
-        doubts = self._doubts.get(key, LaunchSuspicions())
+        suspicions = self._suspicions.get(key, LaunchSuspicions())
         if group in self._loops and self._loops[group].state.launch == launch:
-            self._notify_loop(key, doubts, finding)
-        elif group in self._parts:
-            why = "; ".join(doubts.here.values())
-            ends = bool(doubts.ends)
-            said = GpuSuspicion(why, ends, next(iter(doubts.ends or doubts.here), ""))
-            if said != self._context.gpu_doubts.get(launch, GpuSuspicion()):
-                self._context.gpu_doubts[launch] = said
-                self._parts[group].republish()
-        if not doubts.here:
-            self._doubts.pop(key, None)
+            self._notify_loop(key, suspicions, finding)
+        elif group in self._members:
+            why = "; ".join(suspicions.messages.values())
+            ends = bool(suspicions.ends)
+            suspicion = GpuSuspicion(why, ends, next(iter(suspicions.ends or suspicions.messages), ""))
+            if suspicion != self._context.gpu_doubts.get(launch, GpuSuspicion()):
+                self._context.gpu_doubts[launch] = suspicion
+                self._members[group].republish()
+        if not suspicions.messages:
+            self._suspicions.pop(key, None)
             self._context.gpu_doubts.pop(launch, None)
 
-    def _notify_loop(self, key: Key, doubts: LaunchSuspicions, finding: str) -> None:
+    def _notify_loop(self, key: LaunchKey, suspicions: LaunchSuspicions, finding: str) -> None:
         group, launch = key
-        remote = self._remote(launch)
-        words = [*doubts.here.values(), *(f"node/{node}: {part.doubt}" for node, part in remote.items())]
-        why = "; ".join(words)
+        remote = self._remote_suspicions(launch)
+        messages = [*suspicions.messages.values(), *(f"node/{node}: {part.doubt}" for node, part in remote.items())]
+        why = "; ".join(messages)
         ending = [part for part in remote.values() if part.drain]
         finding = finding or next((part.finding for part in (*ending, *remote.values()) if part.finding), "")
-        if why != self._told.get(key, ""):
+        if why != self._posted.get(key, ""):
             self._loops[group].post(gev.DeviceDoubted(launch, why, finding) if why else gev.DeviceTrusted(launch))
             if why:
-                self._told[key] = why
+                self._posted[key] = why
             else:
-                self._told.pop(key, None)
-        if doubts.ends or ending:
+                self._posted.pop(key, None)
+        if suspicions.ends or ending:
             self._begin_drain(key, why, finding)
         else:
             self._end_drain(key)
 
-    def _remote(self, launch: str) -> dict[str, RankPart]:
+    def _remote_suspicions(self, launch: str) -> dict[str, RankPart]:
         """Return the rank keys of other hosts that report a GPU suspicion."""
-        parts = self._context.world.parts.get(launch, {})
-        return {node: part for node, part in sorted(parts.items()) if part.doubt and node != self._context.node}
+        rank_keys = self._context.world.parts.get(launch, {})
+        return {node: part for node, part in sorted(rank_keys.items()) if part.doubt and node != self._context.node}
 
     # stopping launches
-    def _fail(self, use: GpuAssignment, cause: Cause, order: Judge) -> None:
-        self._failed.add(((use.group, use.launch), order.finding))
-        if use.ours:
-            self._loops[use.group].post(gev.DeviceFailed(use.launch, cause, order.why, 0.0, order.finding))
+    def _fail(self, use: GpuAssignment, cause: Cause, verdict: Judge) -> None:
+        self._failed.add(((use.group, use.launch), verdict.finding))
+        if use.is_owner:
+            self._loops[use.group].post(gev.DeviceFailed(use.launch, cause, verdict.why, 0.0, verdict.finding))
         else:
-            self._parts[use.group].post(mev.PartRefused(use.launch, order.why, cause, order.finding))
+            self._members[use.group].post(mev.PartRefused(use.launch, verdict.why, cause, verdict.finding))
 
-    def _drain(self, use: GpuAssignment, order: Judge) -> None:
-        self._suspect(use, order.finding, order.why, ends=True)
+    def _drain(self, use: GpuAssignment, verdict: Judge) -> None:
+        self._suspect(use, verdict.finding, verdict.why, ends=True)
 
-    def _begin_drain(self, key: Key, why: str, finding: str) -> None:
+    def _begin_drain(self, key: LaunchKey, why: str, finding: str) -> None:
         if key in self._drains:
             return
         work = drain.finish(self._context, self._loops[key[0]], key[1], why, finding)
         self._drains[key] = asyncio.get_running_loop().create_task(work, name=f"device drain {key[0]}")
 
-    def _end_drain(self, key: Key) -> None:
+    def _end_drain(self, key: LaunchKey) -> None:
         if (task := self._drains.pop(key, None)) is not None:
             task.cancel()
 
     # launches that appeared after a verdict
     def apply_findings(self, findings: Iterable[Finding]) -> None:
         """Apply every open finding to the launches now on its GPU, and forget launches that are gone."""
-        self._forget()
-        for one in findings:
-            if not (one.settled and one.fault_class.holds):
+        self._forget_ended_launches()
+        for finding in findings:
+            if not (finding.settled and finding.fault_class.holds):
                 continue
             for use in self._uses():
-                if one.pci in ("", use.pci) and not self._knows((use.group, use.launch), one):
-                    order = Judge(use.pci, one.id, one.fault_class, one.evidence, (), one.lost)
-                    if one.fault_class.kills:
-                        self._fail(use, Cause.DEVICE, order)
+                if finding.pci in ("", use.pci) and not self._is_applied((use.group, use.launch), finding):
+                    verdict = Judge(use.pci, finding.id, finding.fault_class, finding.evidence, (), finding.lost)
+                    if finding.fault_class.kills:
+                        self._fail(use, Cause.DEVICE, verdict)
                     else:
-                        self._drain(use, order)
+                        self._drain(use, verdict)
         for group, loop in self._loops.items():
-            if (key := (group, loop.state.launch)) in self._told or self._remote(key[1]):
+            if (key := (group, loop.state.launch)) in self._posted or self._remote_suspicions(key[1]):
                 self._notify_group(key)
 
-    def _knows(self, key: Key, one: Finding) -> bool:
-        if one.fault_class.kills:
-            return (key, one.id) in self._failed
-        return key in self._doubts and one.id in self._doubts[key].ends
+    def _is_applied(self, key: LaunchKey, finding: Finding) -> bool:
+        if finding.fault_class.kills:
+            return (key, finding.id) in self._failed
+        return key in self._suspicions and finding.id in self._suspicions[key].ends
 
-    def _forget(self) -> None:
-        there = {(group, loop.state.launch) for group, loop in self._loops.items()}
-        there |= {(group, part.state.launch) for group, part in self._parts.items()}
-        for key in [key for key in self._doubts if key not in there]:
-            del self._doubts[key]
+    def _forget_ended_launches(self) -> None:
+        current_launches = {(group, loop.state.launch) for group, loop in self._loops.items()}
+        current_launches |= {(group, member.state.launch) for group, member in self._members.items()}
+        for key in [key for key in self._suspicions if key not in current_launches]:
+            del self._suspicions[key]
             self._context.gpu_doubts.pop(key[1], None)
-        for key in [key for key in self._drains if key not in there]:
+        for key in [key for key in self._drains if key not in current_launches]:
             self._end_drain(key)
-        self._told = {key: why for key, why in self._told.items() if key in there}
-        self._failed = {one for one in self._failed if one[0] in there}
+        self._posted = {key: why for key, why in self._posted.items() if key in current_launches}
+        self._failed = {failure for failure in self._failed if failure[0] in current_launches}
 
     async def close(self) -> None:
         tasks = list(self._drains.values())

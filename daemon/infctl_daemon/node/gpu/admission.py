@@ -24,8 +24,8 @@ from infctl_daemon.node.gpu.canaries import GpuCanaries
 from infctl_daemon.node.gpu.sources import GpuSources
 from infctl_daemon.node.groups.member_loop import MemberLoop
 
-OLD = 0.9  # seconds after which a sample may list a process that has exited
-FIRST_SAMPLE = 40.0  # seconds that even a daemon that does not require NVML waits for it
+STALE_SAMPLE_SECONDS = 0.9  # seconds after which a sample may list a process that has exited
+FIRST_SAMPLE_SECONDS = 40.0  # seconds that even a daemon that does not require NVML waits for it
 
 
 class GpuAdmission:
@@ -35,7 +35,7 @@ class GpuAdmission:
         self,
         context: NodeContext,
         sources: GpuSources,
-        parts: Mapping[str, MemberLoop],
+        members: Mapping[str, MemberLoop],
         state: Callable[[], Findings],
         uses: Callable[[], tuple[GpuAssignment, ...]],
         notify: Callable[[ev.CanaryEnded], None],
@@ -46,53 +46,55 @@ class GpuAdmission:
     ) -> None:
         self._context = context
         self._sources = sources
-        self._parts = parts
+        self._members = members
         self._state = state
         self._uses = uses
         self._notify = notify
         self._canaries = canaries
-        self._check = check
+        self._checks_enabled = check
         self._rules = rules
         self._began = time.monotonic()
 
     def refuse(self, spec: GroupSpec, standby_pids: frozenset[int]) -> str:
         """Return why the group cannot start now, or "". Starts any checks that it needs."""
-        here = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
-        if not uses_gpus(spec, here):
+        node_rank = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
+        if not uses_gpus(spec, node_rank):
             return ""
         state = self._state()
         now = time.time()
         sample = self._sources.last
-        wanted = self._named(spec)
+        gpu_names = self._gpu_names(spec)
         uses = self._uses()
         # use the age of the whole sample, so that one lost GPU does not block the others
-        young = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
+        is_fresh = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
         # a pending check is started below and is no reason to refuse
-        seen = tuple(replace(view, needs_canary=0) for view in views(state, now))
-        ours = frozenset(use.pid for use in uses if use.pid) | standby_pids
+        gpu_views = tuple(replace(view, needs_canary=0) for view in views(state, now))
+        own_pids = frozenset(use.pid for use in uses if use.pid) | standby_pids
         if sample is not None and weight_cache.is_client(spec.engine_args):
-            ours |= weight_cache.find_daemons(sample)
+            own_pids |= weight_cache.find_daemons(sample)
         rules = self._rules
         ranks = spec.ranks_per_host
-        if sample is None and time.monotonic() - self._began < FIRST_SAMPLE:
+        if sample is None and time.monotonic() - self._began < FIRST_SAMPLE_SECONDS:
             rules = replace(rules, require_nvml=True)
-        gpus = self._gpus(spec)
+        gpus = self._choose_gpus(spec)
         pcis = tuple(gpus)
-        if why := refuse(seen, sample, wanted, ranks=ranks, ours=ours, several=ranks > 1, fresh=young, rules=rules):
-            self._refresh(pcis)
-            return f"waiting for node/{self._context.node}: {why}"
-        if not self._check or sample is None or unmonitored(sample, rules, fresh=young):
+        if refusal := refuse(
+            gpu_views, sample, gpu_names, ranks=ranks, ours=own_pids, several=ranks > 1, fresh=is_fresh, rules=rules
+        ):
+            self._resample(pcis)
+            return f"waiting for node/{self._context.node}: {refusal}"
+        if not self._checks_enabled or sample is None or unmonitored(sample, rules, fresh=is_fresh):
             return ""
-        if not self._canaries.busy(pcis):
+        if not self._canaries.is_checking(pcis):
             if any(use.pci in pcis and use.started for use in uses):
                 return ""  # never run a check beside a worker
-            owed = {pci: level for pci, level in state.needs_canary.items() if pci in pcis}
-            if owed and not (spec.python or spec.image):  # no interpreter to run the check with
-                self._notify(ev.CanaryEnded(max(owed.values()), tuple(owed), tried=False))
-            level = self._canaries.due(spec, pcis, owed)
+            due_levels = {pci: level for pci, level in state.needs_canary.items() if pci in pcis}
+            if due_levels and not (spec.python or spec.image):  # no interpreter to run the check with
+                self._notify(ev.CanaryEnded(max(due_levels.values()), tuple(due_levels), tried=False))
+            level = self._canaries.due_level(spec, pcis, due_levels)
             if not level:
                 return ""
-            self._canaries.begin(spec, gpus, level, incident=bool(owed))
+            self._canaries.begin(spec, gpus, level, incident=bool(due_levels))
         if spec.image and (progress := self._context.images.describe_pull(spec)):
             return progress
         indexes = ", ".join(str(gpu.index) for gpu in sample.gpus if gpu.pci in pcis)
@@ -105,50 +107,56 @@ class GpuAdmission:
         now = time.time()
         if not state.canary_asked or sample is None or sample.error:
             return
-        self._refresh(state.canary_asked)
+        self._resample(state.canary_asked)
         used = {use.pci for use in self._uses()}
-        used |= {one.gpu.pci for one in devices.every(sample.gpus) if one.gpu.left_alone or occupied(one, self._rules)}
+        used |= {
+            device.gpu.pci
+            for device in devices.every(sample.gpus)
+            if device.gpu.left_alone or occupied(device, self._rules)
+        }
         for pci, level in state.canary_asked.items():
-            if not self._check:
+            if not self._checks_enabled:
                 self._notify(ev.CanaryEnded(level, (pci,), tried=False))
                 continue
             spec = self._group_for(pci)
             device = devices.named(sample.gpus, pci)
             if spec is None or device is None:
                 continue
-            peers = self._gpus(spec)
+            peers = self._choose_gpus(spec)
             gpus = peers if level > 2 and pci in peers else {pci: peers.get(pci, device.name)}
-            if all(one not in used and fresh(state, one, now) for one in gpus):
+            if all(peer not in used and fresh(state, peer, now) for peer in gpus):
                 self._canaries.begin(spec, gpus, level, incident=True)
 
-    def _refresh(self, pcis: Collection[str]) -> None:
+    def _resample(self, pcis: Collection[str]) -> None:
         """Resample these GPUs (default: all) if they were skipped and are no longer held.
 
         If none is held, also refresh an old sample, which may list a process that has exited.
         """
         sample = self._sources.last
-        open_ = self._state().open.values()
-        held = {one.pci for one in open_ if one.fault_class.holds or not one.settled}
+        open_findings = self._state().open.values()
+        held = {finding.pci for finding in open_findings if finding.fault_class.holds or not finding.settled}
         gpus = {gpu.pci: gpu for gpu in sample.gpus if not pcis or gpu.pci in pcis} if sample is not None else {}
-        if alone := tuple(pci for pci, gpu in gpus.items() if gpu.left_alone and pci not in held):
-            self._sources.resume_sampling(alone)
-        elif not held & {"", *gpus} and self._sources.age > OLD:
+        if skipped := tuple(pci for pci, gpu in gpus.items() if gpu.left_alone and pci not in held):
+            self._sources.resume_sampling(skipped)
+        elif not held & {"", *gpus} and self._sources.age > STALE_SAMPLE_SECONDS:
             self._sources.request_sample(())
 
-    def _named(self, spec: GroupSpec) -> tuple[str, ...]:
+    def _gpu_names(self, spec: GroupSpec) -> tuple[str, ...]:
         return next((tuple(host.gpus) for host in spec.placement if host.node == self._context.node), ())
 
-    def _gpus(self, spec: GroupSpec) -> dict[str, str]:
+    def _choose_gpus(self, spec: GroupSpec) -> dict[str, str]:
         """Return the names of the devices that the group will use here, by PCI address."""
         sample = self._sources.last
-        used = chosen(sample, self._named(spec), spec.ranks_per_host, self._rules) if sample is not None else []
+        used = chosen(sample, self._gpu_names(spec), spec.ranks_per_host, self._rules) if sample is not None else []
         return {device.gpu.pci: device.name for device in used}
 
     def _group_for(self, pci: str) -> GroupSpec | None:
         """Return a group whose interpreter can check this GPU, preferably one that is assigned to it."""
         specs = [spec for spec, _ in self._context.world.specs.values()]
-        specs += [part.work.launch.spec for part in self._parts.values() if part.work.launch is not None]
+        specs += [
+            member.executor.launch.spec for member in self._members.values() if member.executor.launch is not None
+        ]
         specs = [spec for spec in specs if spec.python or spec.image]
-        here = [spec for spec in specs if any(h.node == self._context.node for h in spec.placement)]
-        assigned = [spec for spec in here if pci in self._gpus(spec)]
-        return next(iter(assigned + [spec for spec in here if not self._named(spec)]), None)
+        local_specs = [spec for spec in specs if any(host.node == self._context.node for host in spec.placement)]
+        assigned = [spec for spec in local_specs if pci in self._choose_gpus(spec)]
+        return next(iter(assigned + [spec for spec in local_specs if not self._gpu_names(spec)]), None)

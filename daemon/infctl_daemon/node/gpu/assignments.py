@@ -22,39 +22,39 @@ _NUMBERS = re.compile(r"\d+")
 
 @dataclass(frozen=True, slots=True)
 class GpuAssignment:
-    """`rank` is local to this host; `pid` is 0 until its process exists. `ours`: this node owns the group."""
+    """`rank` is local to this host; `pid` is 0 until its process exists. `is_owner`: this node owns the group."""
 
     pci: str
     group: str
     launch: str
     rank: int
     pid: int = 0
-    ours: bool = True
+    is_owner: bool = True
     started: bool = True
 
 
-def pcis_of(named: Iterable[str], sample: NodeSample | None) -> tuple[str, ...]:
+def pcis_of(gpu_names: Iterable[str], sample: NodeSample | None) -> tuple[str, ...]:
     """Resolve indexes, UUIDs or addresses to PCI addresses, with "" for an unknown GPU."""
     gpus = sample.gpus if sample is not None else ()
-    found = (devices.named(gpus, name) for name in named)
-    return tuple(one.gpu.pci if one else "" for one in found)
+    matches = (devices.named(gpus, name) for name in gpu_names)
+    return tuple(device.gpu.pci if device else "" for device in matches)
 
 
-def mapped(sample: NodeSample | None, known: Iterable[GpuSample]) -> NodeSample | None:
+def complete_sample(sample: NodeSample | None, known: Iterable[GpuSample]) -> NodeSample | None:
     """Complete the sample with known GPUs that are missing from it or no longer report an address."""
     earlier = {gpu.index: gpu for gpu in known if gpu.index >= 0}
     if not earlier:
         return sample
-    looked = sample if sample is not None else NodeSample(0.0)
-    pcis = {gpu.pci for gpu in looked.gpus}
+    latest = sample if sample is not None else NodeSample(0.0)
+    pcis = {gpu.pci for gpu in latest.gpus}
     lacking = {index: gpu for index, gpu in earlier.items() if gpu.pci not in pcis}
     gpus = []
-    for gpu in looked.gpus:
+    for gpu in latest.gpus:
         before = lacking.pop(gpu.index, None)
         if before is not None and not gpu.pci:
             gpu = replace(gpu, pci=before.pci, uuid=gpu.uuid or before.uuid)
         gpus.append(gpu)
-    return replace(looked, gpus=(*gpus, *(lacking[index] for index in sorted(lacking))))
+    return replace(latest, gpus=(*gpus, *(lacking[index] for index in sorted(lacking))))
 
 
 class GpuAssignments:
@@ -62,59 +62,68 @@ class GpuAssignments:
 
     def __init__(self, visible: str | None = None) -> None:
         self._visible = visible
-        self._seen: dict[str, tuple[str, ...]] = {}
+        self._resolved: dict[str, tuple[str, ...]] = {}
         self._guessed: dict[str, tuple[str, ...]] = {}
 
-    def of(self, here: Iterable[LocalLaunch], sample: NodeSample | None) -> tuple[GpuAssignment, ...]:
+    def of(self, launches: Iterable[LocalLaunch], sample: NodeSample | None) -> tuple[GpuAssignment, ...]:
         """Return the assignments of every launch that still has processes here."""
-        running = [one.running for one in here if one.running is not None and not one.gone]
+        running = [local.running for local in launches if local.running is not None and not local.gone]
         names = {launch.name for launch in running}
-        self._seen = {name: seat for name, seat in self._seen.items() if name in names}
-        self._guessed = {name: seat for name, seat in self._guessed.items() if name in names}
-        return tuple(use for launch in running for use in self._of(launch, sample))
+        self._resolved = {name: pcis for name, pcis in self._resolved.items() if name in names}
+        self._guessed = {name: pcis for name, pcis in self._guessed.items() if name in names}
+        return tuple(use for launch in running for use in self._assign(launch, sample))
 
-    def _of(self, launch: Launch, sample: NodeSample | None) -> Iterable[GpuAssignment]:
+    def _assign(self, launch: Launch, sample: NodeSample | None) -> Iterable[GpuAssignment]:
         spec = launch.spec
-        ours = launch.node_rank == 0
+        is_owner = launch.node_rank == 0
         ranks = _rank_pids(launch)
-        named = spec.placement[launch.node_rank].gpus
+        gpu_names = spec.placement[launch.node_rank].gpus
         gpus: tuple[str, ...] = ()
-        if named:
-            gpus = self._named(launch.name, named, sample)
+        if gpu_names:
+            gpus = self._resolve_named(launch.name, gpu_names, sample)
         elif uses_gpus(spec, launch.node_rank):
-            gpus = self._unnamed(launch, sample)
+            gpus = self._find_unnamed(launch, sample)
         for rank, pci in enumerate(gpus):
             if pci:
                 pid = ranks[rank] if rank < len(ranks) else 0
-                yield GpuAssignment(pci, spec.name, launch.name, rank, pid, ours, launch.tree is not None)
+                yield GpuAssignment(pci, spec.name, launch.name, rank, pid, is_owner, launch.tree is not None)
 
-    def _named(self, launch: str, named: Sequence[str], sample: NodeSample | None) -> tuple[str, ...]:
-        now = pcis_of(named, sample)
-        before = self._seen.get(launch, ("",) * len(now))
-        seat = tuple(old or new for old, new in zip(before, now, strict=True)) if len(before) == len(now) else now
-        self._seen[launch] = seat
-        return seat
+    def _resolve_named(self, launch: str, gpu_names: Sequence[str], sample: NodeSample | None) -> tuple[str, ...]:
+        resolved = pcis_of(gpu_names, sample)
+        before = self._resolved.get(launch, ("",) * len(resolved))
+        pcis = (
+            tuple(old or new for old, new in zip(before, resolved, strict=True))
+            if len(before) == len(resolved)
+            else resolved
+        )
+        self._resolved[launch] = pcis
+        return pcis
 
-    def _unnamed(self, launch: Launch, sample: NodeSample | None) -> tuple[str, ...]:
+    def _find_unnamed(self, launch: Launch, sample: NodeSample | None) -> tuple[str, ...]:
         gpus = sample.gpus if sample is not None else ()
-        pids = {one.ident.pid for one in launch.tree.living} if launch.tree else set()
-        owned = {gpu.pci for gpu in gpus if _owners(gpu) & pids} | set(self._seen.get(launch.name, ()))
+        pids = {process.ident.pid for process in launch.tree.living} if launch.tree else set()
+        owned = {gpu.pci for gpu in gpus if _owner_pids(gpu) & pids} | set(self._resolved.get(launch.name, ()))
         if owned:
-            self._seen[launch.name] = tuple(sorted(owned))
-            return self._seen[launch.name]
+            self._resolved[launch.name] = tuple(sorted(owned))
+            return self._resolved[launch.name]
         if gpus:
             first = devices.by_default(gpus, self._visible)[: launch.spec.ranks_per_host]
-            self._guessed[launch.name] = tuple(one.gpu.pci for one in first)
+            self._guessed[launch.name] = tuple(device.gpu.pci for device in first)
         return self._guessed.get(launch.name, ())
 
 
 def _rank_pids(launch: Launch) -> list[int]:
     """Return the pids of the local ranks, in rank order."""
     living = launch.tree.living if launch.tree else []
-    ranks = [one for one in living if roles.serves(one.title, one.parent) and roles.ranks([one.title])]
-    return [one.ident.pid for one in sorted(ranks, key=lambda one: [int(n) for n in _NUMBERS.findall(one.title)])]
+    ranks = [
+        process for process in living if roles.serves(process.title, process.parent) and roles.ranks([process.title])
+    ]
+    return [
+        process.ident.pid
+        for process in sorted(ranks, key=lambda process: [int(n) for n in _NUMBERS.findall(process.title)])
+    ]
 
 
-def _owners(gpu: GpuSample) -> set[int]:
-    mig = [owner for part in gpu.mig_instances or () for owner in part.owners or ()]
+def _owner_pids(gpu: GpuSample) -> set[int]:
+    mig = [owner for instance in gpu.mig_instances or () for owner in instance.owners or ()]
     return {owner.pid for owner in (*(gpu.owners or ()), *mig)}

@@ -19,7 +19,7 @@ from infctl_daemon.engine.argv import group_env, python_of
 from infctl_daemon.gpu import canary
 from infctl_daemon.node.context import NodeContext
 
-SECONDS = 60.0  # for level 2; level 3 gets twice as long
+CANARY_SECONDS = 60.0  # for level 2; level 3 gets twice as long
 
 
 class GpuCanaries:
@@ -35,21 +35,21 @@ class GpuCanaries:
         self._running: dict[str, asyncio.Task[None]] = {}  # by PCI address
         self._untried: dict[str, dict[str, object]] = {}  # by PCI address and group: the set-up that could not run it
 
-    def due(self, spec: GroupSpec, pcis: tuple[str, ...], owed: dict[str, int]) -> int:
+    def due_level(self, spec: GroupSpec, pcis: tuple[str, ...], due_levels: dict[str, int]) -> int:
         """Return the level these GPUs must pass before a launch of this group, or 0."""
         if not (spec.python or spec.image) or not pcis:
             return 0
-        wanted = max(2 if len(pcis) == 1 else 3, *(owed.get(pci, 0) for pci in pcis))
-        new = [pci for pci in pcis if self._untried.get(pci, {}).get(spec.name) != _setup(spec, pcis)]
-        return wanted if any(owed.values()) or any(self.passed.get(pci, 0) < wanted for pci in new) else 0
+        level = max(2 if len(pcis) == 1 else 3, *(due_levels.get(pci, 0) for pci in pcis))
+        checkable = [pci for pci in pcis if self._untried.get(pci, {}).get(spec.name) != _setup_of(spec, pcis)]
+        return level if any(due_levels.values()) or any(self.passed.get(pci, 0) < level for pci in checkable) else 0
 
-    def busy(self, pcis: Iterable[str]) -> bool:
+    def is_checking(self, pcis: Iterable[str]) -> bool:
         """Whether one of these GPUs is being checked."""
         return any(pci in self._running for pci in pcis)
 
     def begin(self, spec: GroupSpec, gpus: dict[str, str], level: int, *, incident: bool) -> None:
         """Start a check unless one runs. `gpus`: names by PCI address, in rank order. `incident`: a fault led to it."""
-        if not self.busy(gpus):
+        if not self.is_checking(gpus):
             work = self._run(spec, gpus, level, incident)
             task = asyncio.get_running_loop().create_task(work, name=f"canary {spec.name}")
             self._running.update(dict.fromkeys(gpus, task))
@@ -86,7 +86,7 @@ class GpuCanaries:
 
     def _skip(self, spec: GroupSpec, pcis: tuple[str, ...], level: int, why: str) -> None:
         for pci in pcis:
-            self._untried.setdefault(pci, {})[spec.name] = _setup(spec, pcis)
+            self._untried.setdefault(pci, {})[spec.name] = _setup_of(spec, pcis)
         message = f"the GPUs are not tested; check the group's python and env: {why}"
         self._context.log.warning(message, group=spec.name, interpreter=spec.python)
         self._context.events.emit("gpu.canary-skipped", f"group/{spec.name}", message=message[:1024])
@@ -104,5 +104,5 @@ class GpuCanaries:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _setup(spec: GroupSpec, pcis: tuple[str, ...]) -> object:
+def _setup_of(spec: GroupSpec, pcis: tuple[str, ...]) -> object:
     return spec.python, spec.image, spec.env, pcis

@@ -17,22 +17,22 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 
 POLL_INTERVAL = 1.0
-SETTLE = 2.0  # seconds for requests that were in flight when routing stopped to reach the engine
-EMPTY = 2  # consecutive idle polls: a scheduler's count is only as recent as its last batch
+SETTLE_SECONDS = 2.0  # seconds for requests that were in flight when routing stopped to reach the engine
+MIN_IDLE_POLLS = 2  # consecutive idle polls: a scheduler's count is only as recent as its last batch
 
 
 async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, finding: str) -> None:
     """Wait until the launch is idle or the deadline passes, then post its end."""
-    spec = _spec(loop, launch)
+    spec = _spec_of(loop, launch)
     if spec is None:
         return
     clock = asyncio.get_running_loop().time
     began = clock()
-    empty = 0
-    until = began + spec.drain.sigterm
-    served = loop.state.phase in (Phase.READY, Phase.PUBLISHING)
+    idle_polls = 0
+    deadline = began + spec.drain.sigterm
+    was_serving = loop.state.phase in (Phase.READY, Phase.PUBLISHING)
     context.events.emit("gpu.drain", f"group/{loop.name}", message=why, fault_id=finding, launch=launch)
-    while served and clock() < until and loop.state.launch == launch and loop.state.phase in ALIVE:
+    while was_serving and clock() < deadline and loop.state.launch == launch and loop.state.phase in ALIVE:
         await asyncio.sleep(POLL_INTERVAL)
         current = loop.executor.launch
         if current is None or current.name != launch or current.engine is None:
@@ -41,12 +41,12 @@ async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, f
             running, _ = await current.engine.in_flight()
         except NotReady:
             running = 1  # an engine that does not respond is not known to be idle
-        empty = empty + 1 if running == 0 and clock() >= began + SETTLE else 0
-        if empty >= EMPTY:
+        idle_polls = idle_polls + 1 if running == 0 and clock() >= began + SETTLE_SECONDS else 0
+        if idle_polls >= MIN_IDLE_POLLS:
             break
     loop.post(gev.DeviceFailed(launch, Cause.DEVICE, why, spec.drain.kill_grace, finding))
 
 
-def _spec(loop: GroupLoop, launch: str) -> GroupSpec | None:
+def _spec_of(loop: GroupLoop, launch: str) -> GroupSpec | None:
     current = loop.executor.launch
     return current.spec if current is not None and current.name == launch else None

@@ -21,7 +21,7 @@ from infctl.store.stamp import text_of
 from infctl_daemon.proc.state_file import write_durably
 from infctl_daemon.runtime.log import Logger
 
-EVIDENCE = 256  # characters in the status
+MAX_EVIDENCE_CHARS = 256  # characters in the status
 
 
 class KnownGpu(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,13 +56,13 @@ def read(folder: Path, log: Logger) -> StoredFindings:
         return StoredFindings()
 
 
-def known(kept: StoredFindings, boot_id: str) -> dict[str, GpuSample]:
+def restore_gpus(stored: StoredFindings, boot_id: str) -> dict[str, GpuSample]:
     """Return the GPUs known from earlier in this boot, by PCI address."""
-    gpus = kept.gpus if kept.boot_id == boot_id else ()
+    gpus = stored.gpus if stored.boot_id == boot_id else ()
     return {gpu.pci: GpuSample(gpu.index, gpu.pci, gpu.uuid, gpu.name) for gpu in gpus if gpu.pci}
 
 
-def known_of(findings: Findings) -> tuple[KnownGpu, ...]:
+def identify_gpus(findings: Findings) -> tuple[KnownGpu, ...]:
     gpus = findings.gpus.values()
     return tuple(KnownGpu(pci=gpu.pci, index=gpu.index, uuid=gpu.uuid, name=gpu.name) for gpu in gpus)
 
@@ -73,29 +73,29 @@ class FindingsStore:
     def __init__(self, folder: Path, log: Logger) -> None:
         self._folder = folder
         self._log = log
-        self._wanted: StoredFindings | None = None
+        self._pending: StoredFindings | None = None
         self._written = StoredFindings()
         self._task: asyncio.Task[None] | None = None
-        self._failed = ""
+        self._logged_error = ""
 
-    def save(self, kept: StoredFindings) -> None:
-        if kept == self._written and self._wanted is None:
+    def save(self, stored: StoredFindings) -> None:
+        if stored == self._written and self._pending is None:
             return
-        self._wanted = kept
+        self._pending = stored
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._write(), name="findings")
 
     async def _write(self) -> None:
-        while (kept := self._wanted) is not None:
-            self._wanted = None
+        while (stored := self._pending) is not None:
+            self._pending = None
             try:
-                await asyncio.to_thread(write_durably, self._folder / "findings.json", msgspec.json.encode(kept))
-                self._written = kept
-                self._failed = ""
+                await asyncio.to_thread(write_durably, self._folder / "findings.json", msgspec.json.encode(stored))
+                self._written = stored
+                self._logged_error = ""
             except OSError as error:
-                if str(error) != self._failed:
-                    self._failed = str(error)
-                    self._log.error("cannot write GPU findings", why=self._failed)
+                if str(error) != self._logged_error:
+                    self._logged_error = str(error)
+                    self._log.error("cannot write GPU findings", why=self._logged_error)
 
     async def close(self) -> None:
         if self._task is not None:
@@ -106,35 +106,41 @@ class StateTimes:
     """Tracks when each GPU entered its state: the time of its worst finding, or when the state was first seen."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, tuple[str, str]] = {}
+        self._entered: dict[str, tuple[str, str]] = {}
 
     def of(self, view: GpuView, now: float) -> str:
-        worst = next((one for one in view.findings if one.key == view.reason), None)
-        state, at = self._seen.get(view.pci, ("", ""))
+        worst = next((finding for finding in view.findings if finding.key == view.reason), None)
+        state, at = self._entered.get(view.pci, ("", ""))
         if state != view.state:
             at = text_of(1000.0 * now)
-            self._seen[view.pci] = (str(view.state), at)
+            self._entered[view.pci] = (str(view.state), at)
         return text_of(1000.0 * worst.first_at) if worst is not None else at
 
 
-def shape(findings: Findings) -> tuple[object, ...]:
+def actionable_parts(findings: Findings) -> tuple[object, ...]:
     """Return the parts of the findings that others act on, without counts and times."""
-    open_ = [(one.id, one.fault_class, one.settled, one.lost, one.cause) for one in findings.open.values()]
-    return open_, findings.needs_canary, findings.monitor_up, findings.silent
+    open_findings = [
+        (finding.id, finding.fault_class, finding.settled, finding.lost, finding.cause)
+        for finding in findings.open.values()
+    ]
+    return open_findings, findings.needs_canary, findings.monitor_up, findings.silent
 
 
 def records(
     findings: Findings, groups: dict[str, list[str]], since: StateTimes, now: float
 ) -> tuple[list[GpuRecord], list[FindingRecord]]:
     """Return the status records of each GPU and of node-wide findings. `groups` is keyed by PCI address."""
-    told = [
-        _record(view, findings.node, groups.get(view.pci, []), since.of(view, now)) for view in views(findings, now)
+    gpu_records = [
+        _build_gpu_record(view, findings.node, groups.get(view.pci, []), since.of(view, now))
+        for view in views(findings, now)
     ]
-    whole = [one for one in findings.open.values() if not one.pci]
-    return told, [_finding(one) for one in sorted(whole, key=lambda one: one.first_at)]
+    node_wide = [finding for finding in findings.open.values() if not finding.pci]
+    return gpu_records, [
+        _build_finding_record(finding) for finding in sorted(node_wide, key=lambda finding: finding.first_at)
+    ]
 
 
-def _record(view: GpuView, node: str, groups: list[str], since: str) -> GpuRecord:
+def _build_gpu_record(view: GpuView, node: str, groups: list[str], since: str) -> GpuRecord:
     return GpuRecord(
         name=gpu_name(node, view.uuid, view.pci),
         pci=view.pci,
@@ -144,27 +150,27 @@ def _record(view: GpuView, node: str, groups: list[str], since: str) -> GpuRecor
         memory_total=view.memory_total,
         state=str(view.state),
         reason=view.reason,
-        message=view.message[:EVIDENCE],
+        message=view.message[:MAX_EVIDENCE_CHARS],
         action=view.action,
         held=view.held,
         check_due=view.check_due,
         recovery_action=view.recovery_action,
         groups=groups,
-        findings=[_finding(one) for one in view.findings if one.pci],
+        findings=[_build_finding_record(finding) for finding in view.findings if finding.pci],
         since=since,
     )
 
 
-def _finding(one: Finding) -> FindingRecord:
+def _build_finding_record(finding: Finding) -> FindingRecord:
     return FindingRecord(
-        id=one.id,
-        key=one.key,
-        fault_class=str(one.fault_class),
-        source=str(one.source),
-        evidence=one.evidence[:EVIDENCE],
-        count=one.count,
-        cause=one.cause,
-        settled=one.settled,
-        first_at=text_of(one.first_at * 1000.0),
-        last_at=text_of(one.last_at * 1000.0),
+        id=finding.id,
+        key=finding.key,
+        fault_class=str(finding.fault_class),
+        source=str(finding.source),
+        evidence=finding.evidence[:MAX_EVIDENCE_CHARS],
+        count=finding.count,
+        cause=finding.cause,
+        settled=finding.settled,
+        first_at=text_of(finding.first_at * 1000.0),
+        last_at=text_of(finding.last_at * 1000.0),
     )

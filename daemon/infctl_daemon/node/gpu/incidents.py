@@ -24,8 +24,8 @@ from infctl_daemon.node.groups.member_loop import MemberLoop
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.exit_records import log_path
 
-AFTER = 3.0  # seconds until the second sample
-MOST_WAITING = 64
+SECOND_SAMPLE_DELAY = 3.0  # seconds until the second sample
+MAX_PENDING_INCIDENTS = 64
 
 
 class IncidentRecorder:
@@ -36,29 +36,29 @@ class IncidentRecorder:
         context: NodeContext,
         sources: GpuSources,
         loops: Mapping[str, GroupLoop],
-        parts: Mapping[str, MemberLoop],
+        members: Mapping[str, MemberLoop],
     ) -> None:
         self._context = context
         self._sources = sources
         self._loops = loops
-        self._parts = parts
-        self._turn = asyncio.Lock()
+        self._members = members
+        self._write_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
         self.uses: Callable[[], tuple[GpuAssignment, ...]] = tuple
         self.records: Callable[[], list[GpuRecord]] = list
 
-    def opened(self, finding: Finding) -> None:
+    def on_finding_opened(self, finding: Finding) -> None:
         """Save a bundle for a finding that is more than informational."""
         if finding.fault_class.weight <= FaultClass.INFO.weight:
             return
-        if len(self._tasks) >= MOST_WAITING:
+        if len(self._tasks) >= MAX_PENDING_INCIDENTS:
             self._context.log.warning("too many incidents at once; dropping one", fault_id=finding.id)
             return
-        task = asyncio.get_running_loop().create_task(self._save(self._seen(finding)), name=f"incident {finding.id}")
+        task = asyncio.get_running_loop().create_task(self._save(self._capture(finding)), name=f"incident {finding.id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _seen(self, finding: Finding) -> Incident:
+    def _capture(self, finding: Finding) -> Incident:
         """Capture the current state, before any process is killed for the finding."""
         uses = [use for use in self.uses() if not finding.pci or use.pci == finding.pci]
         groups = sorted({use.group for use in uses})
@@ -67,14 +67,14 @@ class IncidentRecorder:
         secrets = []
         for group in groups:
             loop = self._loops.get(group)
-            part = self._parts.get(group)
-            launch = (loop.executor.launch if loop else None) or (part.work.launch if part else None)
+            member = self._members.get(group)
+            launch = (loop.executor.launch if loop else None) or (member.executor.launch if member else None)
             if launch is None:
                 continue
             secrets.append(launch.api_key)
-            for one in launch.tree.living if launch.tree else []:
-                seen = procfs.stat(one.ident.pid)
-                processes.append(ProcessSnapshot(one.ident.pid, seen.state if seen else "?", one.title))
+            for process in launch.tree.living if launch.tree else []:
+                stat = procfs.stat(process.ident.pid)
+                processes.append(ProcessSnapshot(process.ident.pid, stat.state if stat else "?", process.title))
         return Incident(
             finding=finding,
             node=self._context.node,
@@ -89,19 +89,19 @@ class IncidentRecorder:
             secrets=tuple(filter(None, secrets)),
         )
 
-    async def _save(self, seen: Incident) -> None:
+    async def _save(self, captured: Incident) -> None:
         """Write the bundle now, and again with a second sample."""
-        await self._write(seen)
-        await asyncio.sleep(AFTER)
+        await self._write(captured)
+        await asyncio.sleep(SECOND_SAMPLE_DELAY)
         lines = tuple(self._sources.lines)
-        await self._write(replace(seen, after=self._sources.last, kernel_lines=lines, saved_at=now_text()))
+        await self._write(replace(captured, after=self._sources.last, kernel_lines=lines, saved_at=now_text()))
 
-    async def _write(self, seen: Incident) -> None:
-        async with self._turn:
+    async def _write(self, captured: Incident) -> None:
+        async with self._write_lock:
             try:
-                await asyncio.to_thread(incident.save, self._context.state_dir, seen)
+                await asyncio.to_thread(incident.save, self._context.state_dir, captured)
             except (OSError, InfctlError) as error:
-                self._context.log.error("an incident could not be saved", fault_id=seen.finding.id, why=str(error))
+                self._context.log.error("an incident could not be saved", fault_id=captured.finding.id, why=str(error))
 
     async def close(self) -> None:
         """Cancel pending writes; the first version of each bundle is normally on disk by now."""

@@ -24,9 +24,9 @@ from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.gpu.sources import GpuSources
 from infctl_daemon.proc.state_file import write_durably
 
-DAY = 86400.0
-LEAVE = 15.0  # seconds
-SETTLE = 2.0  # seconds for a stopped process to leave the driver's list
+DAY_SECONDS = 86400.0
+SHUTDOWN_WAIT_SECONDS = 15.0  # seconds
+SETTLE_SECONDS = 2.0  # seconds for a stopped process to leave the driver's list
 
 
 class _ResetHistory(msgspec.Struct, frozen=True):
@@ -37,7 +37,7 @@ class _ResetHistory(msgspec.Struct, frozen=True):
 
 
 class GpuResetter:
-    """`notify` receives completed resets; `say(kind, pci, message, finding)` emits an event."""
+    """`notify` receives completed resets; `on_progress(kind, pci, message, finding)` emits an event."""
 
     def __init__(
         self,
@@ -53,10 +53,10 @@ class GpuResetter:
         self._notify = notify
         self._on_progress = on_progress
         self._file = context.state_dir / "gpu" / "resets.json"
-        self._tried = _read(self._file)
+        self._history = _read_history(self._file)
         self._task: asyncio.Task[None] | None = None
-        self._said: dict[str, str] = {}
-        self._virtual = reset.is_virtual()
+        self._logged_obstacles: dict[str, str] = {}
+        self._is_virtual = reset.is_virtual()
 
     def start_if_needed(self, views: tuple[GpuView, ...]) -> None:
         """Start a reset if one is needed and allowed."""
@@ -64,38 +64,38 @@ class GpuResetter:
             return
         for view in views:
             finding = wanted(view)
-            if not finding or finding in self._tried.failed:
+            if not finding or finding in self._history.failed:
                 continue
-            why = self._why_not(view)
-            if not why:
+            obstacle = self._find_obstacle(view)
+            if not obstacle:
                 self._task = asyncio.get_running_loop().create_task(self._reset(view, finding), name="gpu reset")
                 return
-            self._log_postponed(view.pci, why)
+            self._log_postponed(view.pci, obstacle)
 
-    def _log_postponed(self, pci: str, why: str) -> None:
+    def _log_postponed(self, pci: str, obstacle: str) -> None:
         """Log why a reset is postponed, once per reason."""
-        if self._said.get(pci) != why:
-            self._said[pci] = why
-            self._context.log.info("GPU reset postponed", gpu=pci, why=why)
+        if self._logged_obstacles.get(pci) != obstacle:
+            self._logged_obstacles[pci] = obstacle
+            self._context.log.info("GPU reset postponed", gpu=pci, why=obstacle)
 
-    def _seen(self, pci: str) -> GpuSample | None:
+    def _latest_sample(self, pci: str) -> GpuSample | None:
         """Return the GPU's latest sample."""
         sample = self._sources.last
-        return next((one for one in sample.gpus if one.pci == pci), None) if sample is not None else None
+        return next((gpu for gpu in sample.gpus if gpu.pci == pci), None) if sample is not None else None
 
-    def _why_not(self, view: GpuView) -> str:
+    def _find_obstacle(self, view: GpuView) -> str:
         policy = self._context.world.policy.gpu_reset
         uses = self._uses()
         now = time.time()
         return refuse(
-            self._seen(view.pci) if self._sources.age < SETTLE + self._sources.period else None,
+            self._latest_sample(view.pci) if self._sources.age < SETTLE_SECONDS + self._sources.period else None,
             ResetConditions(
                 enabled=policy.enabled,
                 per_day=policy.per_day,
-                done=sum(now - at < DAY for at in self._tried.at.get(view.pci, [])),
+                done=sum(now - at < DAY_SECONDS for at in self._history.at.get(view.pci, [])),
                 used=sorted({use.group for use in uses if use.pci == view.pci}),
                 idle=not uses,
-                virtual=self._virtual,
+                virtual=self._is_virtual,
                 switches=bool(nvswitches()),
                 tool=bool(reset.tool()),
             ),
@@ -104,49 +104,49 @@ class GpuResetter:
     async def _reset(self, view: GpuView, finding: str) -> None:
         name = view.uuid or view.pci
         now = time.time()
-        seen = self._seen(view.pci)
-        persistent = seen is not None and seen.persistence is True
-        times = [*(at for at in self._tried.at.get(view.pci, []) if now - at < DAY), now]
+        sample = self._latest_sample(view.pci)
+        persistent = sample is not None and sample.persistence is True
+        times = [*(at for at in self._history.at.get(view.pci, []) if now - at < DAY_SECONDS), now]
         try:
-            await self._save(_ResetHistory({**self._tried.at, view.pci: times}, self._tried.failed))
+            await self._save(_ResetHistory({**self._history.at, view.pci: times}, self._history.failed))
         except OSError as error:
             self._log_postponed(view.pci, f"cannot record the attempt: {error}")
             return
-        self._said.pop(view.pci, None)
+        self._logged_obstacles.pop(view.pci, None)
         self._on_progress("gpu.reset", view.pci, f"resetting {name}, as the policy allows", finding)
         try:
-            await self._sources.let_go(reset.LONGEST)
-            why = await reset.reset(name, persistent=persistent)
+            await self._sources.pause(reset.LONGEST)
+            failure = await reset.reset(name, persistent=persistent)
         finally:
             self._sources.resume()
-        if why:
-            self._on_progress("gpu.reset-failed", view.pci, f"{why}: reboot the node", finding)
-            self._context.log.error("a GPU could not be reset", gpu=name, why=why)
-            await self._failed(finding)
+        if failure:
+            self._on_progress("gpu.reset-failed", view.pci, f"{failure}: reboot the node", finding)
+            self._context.log.error("a GPU could not be reset", gpu=name, why=failure)
+            await self._record_failure(finding)
             return
         self._notify(GpuReset(view.pci, "by this daemon, as the policy allows"))
 
-    async def _failed(self, finding: str) -> None:
+    async def _record_failure(self, finding: str) -> None:
         """Record the failure, so that the reset is never retried."""
-        self._tried = _ResetHistory(self._tried.at, [*self._tried.failed[-63:], finding])
+        self._history = _ResetHistory(self._history.at, [*self._history.failed[-63:], finding])
         try:
-            await self._save(self._tried)
+            await self._save(self._history)
         except OSError as error:
             self._context.log.error("cannot record a failed GPU reset", why=str(error))
 
-    async def _save(self, tried: _ResetHistory) -> None:
-        await asyncio.to_thread(write_durably, self._file, msgspec.json.encode(tried))
-        self._tried = tried
+    async def _save(self, history: _ResetHistory) -> None:
+        await asyncio.to_thread(write_durably, self._file, msgspec.json.encode(history))
+        self._history = history
 
     async def close(self) -> None:
         """Give a running reset time to finish; interrupting it leaves the GPU in an undefined state."""
         if self._task is not None and not self._task.done():
-            await asyncio.wait([self._task], timeout=LEAVE)
+            await asyncio.wait([self._task], timeout=SHUTDOWN_WAIT_SECONDS)
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
 
-def _read(file: Path) -> _ResetHistory:
+def _read_history(file: Path) -> _ResetHistory:
     try:
         return msgspec.json.decode(file.read_bytes(), type=_ResetHistory)
     except (OSError, msgspec.MsgspecError):

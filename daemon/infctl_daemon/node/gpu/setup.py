@@ -35,27 +35,27 @@ class GpuSettings:
     require_fabric: bool = True
 
     @classmethod
-    def of(cls, part: GpuPart) -> GpuSettings:
-        given = part.model_dump()
-        given["canary"] = part.canary != "off"
-        return cls(library=given.pop("nvml_library"), period=given.pop("sample_seconds"), **given)
+    def of(cls, section: GpuPart) -> GpuSettings:
+        fields = section.model_dump()
+        fields["canary"] = section.canary != "off"
+        return cls(library=fields.pop("nvml_library"), period=fields.pop("sample_seconds"), **fields)
 
 
 @functools.cache
-def _others() -> int:
+def _count_other_accelerators() -> int:
     return len(other_accelerators())
 
 
 def conditions(settings: GpuSettings, watch: GpuWatch | None) -> list[dict[str, str]]:
     """Return the node's GpuHealth condition if its groups may use accelerators that nothing monitors."""
-    if watch is not None and not watch.blind:
+    if watch is not None and not watch.is_blind:
         return []
     if settings.watch == "off":
         reason = "Disabled"
         why = "gpu.watch is off"
-    elif _others():
+    elif _count_other_accelerators():
         reason = "NotNvidia"
-        why = f"NVML does not see this host's {_others()} non-NVIDIA accelerators"
+        why = f"NVML does not see this host's {_count_other_accelerators()} non-NVIDIA accelerators"
     elif watch is not None:
         reason = "NoNvml"
         why = "NVML shows no GPU and gpu.requireNvml is false"
@@ -64,16 +64,16 @@ def conditions(settings: GpuSettings, watch: GpuWatch | None) -> list[dict[str, 
     return [{"type": "GpuHealth", "status": "False", "reason": reason, "message": f"{why}; serving without GPU health"}]
 
 
-def make(
+def create_watch(
     settings: GpuSettings,
     context: NodeContext,
     loops: Mapping[str, GroupLoop],
     members: MemberRegistry,
-    changed: Callable[[], None],
+    on_change: Callable[[], None],
 ) -> GpuWatch | None:
     """Create the watch and register it in the context. Return None if there is nothing to watch."""
-    there = settings.watch == "on" or (settings.watch == "auto" and bool(nvidia_gpus()))
-    if not there and not settings.simulated:
+    has_gpus = settings.watch == "on" or (settings.watch == "auto" and bool(nvidia_gpus()))
+    if not has_gpus and not settings.simulated:
         for condition in conditions(settings, None):
             context.log.info(condition["message"])
         return None
@@ -95,10 +95,10 @@ def make(
         settings.require_nvml,
         settings.require_fabric,
         None if settings.simulated else os.environ.get("CUDA_VISIBLE_DEVICES"),
-        bool(_others()),
+        bool(_count_other_accelerators()),
     )
     watch = GpuWatch(
-        context, sources, loops, members.loops, changed, incidents.opened,
+        context, sources, loops, members.loops, on_change, incidents.on_finding_opened,
         canaries=settings.canary and not settings.simulated, canary_seconds=settings.canary_seconds, rules=rules,
     )  # fmt: skip
     incidents.uses = watch.uses

@@ -20,7 +20,7 @@ from infctl_daemon.gpu.nvml.simulated import SimulatedGpus
 from infctl_daemon.runtime.log import Logger
 
 MAX_LINES = 2000
-QUIET = {79: 300.0, 119: 60.0, 120: 60.0}  # seconds to leave a GPU alone after these Xids, since calls may hang
+QUIET_SECONDS = {79: 300.0, 119: 60.0, 120: 60.0}  # seconds to leave a GPU alone after these Xids, since calls may hang
 
 
 class GpuSources:
@@ -75,7 +75,7 @@ class GpuSources:
                 self._monitor.quiet(pci, 0.0)
             self._monitor.request_sample(pcis)
 
-    async def let_go(self, seconds: float) -> None:
+    async def pause(self, seconds: float) -> None:
         """Pause NVML for a reset. Return once its process has exited or is found to be stuck."""
         if self._monitor is not None:
             await self._monitor.let_go(seconds)
@@ -94,13 +94,13 @@ class GpuSources:
                     self._note_line(event)
             notify_all(events)
 
-        silent = os.pipe2(os.O_DIRECT | os.O_CLOEXEC | os.O_NONBLOCK) if self._simulated else ()
-        if silent:
+        empty_pipe = os.pipe2(os.O_DIRECT | os.O_CLOEXEC | os.O_NONBLOCK) if self._simulated else ()
+        if empty_pipe:
             self._monitor = SimulatedGpus(notify, self._simulated, self.period)
         else:
             self._monitor = NvmlMonitor(notify, self._log, library=self._library, interval=self.period)
         self._kernel = KernelLog(
-            silent[0] if silent else self._path, self._folder, on_events, self._log,
+            empty_pipe[0] if empty_pipe else self._path, self._folder, on_events, self._log,
             split=split_record, parse=parse_message, concerns=concerns_gpu,
         )  # fmt: skip
         try:
@@ -108,21 +108,21 @@ class GpuSources:
                 tasks.create_task(self._monitor.run(), name="nvml monitor")
                 tasks.create_task(self._kernel.run(), name="kernel log")
         finally:
-            for end in silent:
-                os.close(end)
+            for fd in empty_pipe:
+                os.close(fd)
 
     def _note_line(self, event: LineSeen) -> None:
-        self.lines.append(_text(event))
+        self.lines.append(_format_line(event))
         line = event.line
-        if not event.replayed and line.xid in QUIET and line.pci and self._monitor is not None:
-            self._monitor.quiet(line.pci, QUIET[line.xid])
+        if not event.replayed and line.xid in QUIET_SECONDS and line.pci and self._monitor is not None:
+            self._monitor.quiet(line.pci, QUIET_SECONDS[line.xid])
 
 
-def _text(event: LineSeen) -> str:
+def _format_line(event: LineSeen) -> str:
     """Format a parsed kernel line as text."""
     line: KernelLine = event.line
-    where = f" ({line.pci})" if line.pci else ""
+    gpu = f" ({line.pci})" if line.pci else ""
     number = f" {line.xid}" if line.xid is not None else ""
-    who = f" pid={line.pid} name={line.process}" if line.pid is not None else ""
-    times = f" [{event.count} times]" if event.count > 1 else ""
-    return f"{text_of(event.at * 1000.0)} {line.kind}{where}{number}{who}: {line.text}{times}"
+    process = f" pid={line.pid} name={line.process}" if line.pid is not None else ""
+    repeats = f" [{event.count} times]" if event.count > 1 else ""
+    return f"{text_of(event.at * 1000.0)} {line.kind}{gpu}{number}{process}: {line.text}{repeats}"

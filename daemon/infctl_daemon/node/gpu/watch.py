@@ -33,18 +33,21 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu import findings_store
 from infctl_daemon.node.gpu.actions import GpuActions
 from infctl_daemon.node.gpu.admission import GpuAdmission
-from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments, mapped, pcis_of
-from infctl_daemon.node.gpu.canaries import SECONDS, GpuCanaries
+from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments, complete_sample, pcis_of
+from infctl_daemon.node.gpu.canaries import CANARY_SECONDS, GpuCanaries
 from infctl_daemon.node.gpu.resets import GpuResetter
 from infctl_daemon.node.gpu.sources import GpuSources
 from infctl_daemon.node.groups.group_loop import GroupLoop
-from infctl_daemon.node.groups.local_view import of_group, of_part
+from infctl_daemon.node.groups.local_view import of_group, of_member
 from infctl_daemon.node.groups.member_loop import MemberLoop
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import procfs
 
-SOON, COUNTED = 0.05, 2.0  # seconds until a change is saved and published; COUNTED if only counts changed
-DRILLED = "(a drill"
+PUBLISH_DELAY, COUNT_PUBLISH_DELAY = (
+    0.05,
+    2.0,
+)  # seconds until a change is saved and published; the second if only counts changed
+DRILL_MARK = "(a drill"
 XID_79_LINE = (
     "NVRM: Xid (PCI:{pci}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus. {mark} of {actor})"
 )
@@ -52,72 +55,76 @@ XID_WINDOW = 10.0  # seconds within which a process exit is attributed to an Xid
 
 
 class GpuWatch:
-    """Calls `changed` when the node's status may have changed, and `opened` with each new finding."""
+    """Calls `on_change` when the node's status may have changed, and `on_finding` with each new finding."""
 
     def __init__(
         self,
         context: NodeContext,
         sources: GpuSources,
         loops: Mapping[str, GroupLoop],
-        parts: Mapping[str, MemberLoop],
-        changed: Callable[[], None],
-        opened: Callable[[Finding], None],
+        members: Mapping[str, MemberLoop],
+        on_change: Callable[[], None],
+        on_finding: Callable[[Finding], None],
         *,
         canaries: bool = True,
-        canary_seconds: float = SECONDS,
+        canary_seconds: float = CANARY_SECONDS,
         rules: StartRules = DEFAULTS,
     ) -> None:
         self._context = context
         self._sources = sources
         self._loops = loops
-        self._parts = parts
-        self._changed = changed
-        self._opened = opened
-        self._used = GpuAssignments(rules.visible)
+        self._members = members
+        self._on_change = on_change
+        self._on_finding = on_finding
+        self._assignments = GpuAssignments(rules.visible)
         self._rules = rules
-        self._known: set[tuple[str, str]] = set()  # (launch, GPU) pairs already checked against pending findings
+        self._checked_placements: set[tuple[str, str]] = (
+            set()
+        )  # (launch, GPU) pairs already checked against pending findings
         folder = context.state_dir / "gpu"
-        kept = findings_store.read(folder, context.log)
-        self._book = findings_store.FindingsStore(folder, context.log)
-        self._since = findings_store.StateTimes()
+        stored = findings_store.read(folder, context.log)
+        self._findings_store = findings_store.FindingsStore(folder, context.log)
+        self._state_times = findings_store.StateTimes()
         boot = procfs.boot_id()
         self.state = machine.restore(
-            kept.findings, boot, context.node,
-            period=sources.period, serial=kept.serial, needs_canary=kept.needs_canary,
+            stored.findings, boot, context.node,
+            period=sources.period, serial=stored.serial, needs_canary=stored.needs_canary,
         )  # fmt: skip
-        self.state = replace(self.state, gpus=findings_store.known(kept, boot))
-        passed = dict(kept.passed) if kept.boot_id == boot else {}
+        self.state = replace(self.state, gpus=findings_store.restore_gpus(stored, boot))
+        passed = dict(stored.passed) if stored.boot_id == boot else {}
         self.canaries = GpuCanaries(self.feed, context, passed, canary_seconds)
         self._admission = GpuAdmission(
-            context, sources, parts, lambda: self.state, self.uses, self.feed, self.canaries,
+            context, sources, members, lambda: self.state, self.uses, self.feed, self.canaries,
             check=canaries, rules=rules,
         )  # fmt: skip
-        self.orders = GpuActions(context, loops, parts, self.uses)
+        self.actions = GpuActions(context, loops, members, self.uses)
         self.resets = GpuResetter(
             context, sources, lambda: self.uses() + self._standby_uses(), self.feed,
             lambda kind, pci, message, finding: self._emit(kind, pci, message, finding),
         )  # fmt: skip
         self._catalogue = load()
-        self._wake: asyncio.TimerHandle | None = None
-        self._telling: asyncio.TimerHandle | None = None
+        self._wake_timer: asyncio.TimerHandle | None = None
+        self._publish_timer: asyncio.TimerHandle | None = None
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self._occupied: dict[str, str] = {}  # by PCI address: what else holds the memory
         self._in_use: set[str] = set()  # GPUs with a launch or a check, at the last sample
-        self._named: dict[int, tuple[int, float]] = {}  # pid → Xid that named it, and when
+        self._xid_by_pid: dict[int, tuple[int, float]] = {}  # pid → Xid that named it, and when
 
     # queries and commands
     def uses(self) -> tuple[GpuAssignment, ...]:
-        here = [of_group(loop) for loop in self._loops.values()] + [of_part(part) for part in self._parts.values()]
-        return self._used.of(here, self._map())
+        launches = [of_group(loop) for loop in self._loops.values()] + [
+            of_member(member) for member in self._members.values()
+        ]
+        return self._assignments.of(launches, self._complete_sample())
 
-    def _map(self) -> NodeSample | None:
+    def _complete_sample(self) -> NodeSample | None:
         """Return the latest sample, completed with GPUs known from earlier ones."""
-        return mapped(self._sources.last, self.state.gpus.values())
+        return complete_sample(self._sources.last, self.state.gpus.values())
 
     def records(self) -> tuple[list[GpuRecord], list[FindingRecord]]:
-        gpus, findings = findings_store.records(self.state, self._groups(), self._since, time.time())
-        visible = devices.by_default(sample.gpus, self._rules.visible) if (sample := self._map()) else []
-        ranks = {one.gpu.pci: rank for rank, one in enumerate(visible)}
+        gpus, findings = findings_store.records(self.state, self._groups_by_gpu(), self._state_times, time.time())
+        visible = devices.by_default(sample.gpus, self._rules.visible) if (sample := self._complete_sample()) else []
+        ranks = {device.gpu.pci: rank for rank, device in enumerate(visible)}
         gpus = [
             msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1), occupied=self._occupied.get(gpu.pci, ""))
             for gpu in gpus
@@ -127,31 +134,31 @@ class GpuWatch:
     def _find_occupied(self, sample: NodeSample) -> None:
         """Note the GPUs that other programs fill. The text stays, or each sample would change the node's status."""
         in_use = {use.pci for use in self.uses() + self._standby_uses() if use.started}
-        in_use |= {gpu.pci for gpu in sample.gpus if self.canaries.busy((gpu.pci,))}
-        own = in_use | self._in_use  # the sample may still list a process of ours that has just exited
+        in_use |= {gpu.pci for gpu in sample.gpus if self.canaries.is_checking((gpu.pci,))}
+        recently_used = in_use | self._in_use  # the sample may still list a process of ours that has just exited
         self._in_use = in_use
         caches = weight_cache.find_daemons(sample)  # their clients must be placed on these very GPUs
         self._occupied = {
             device.gpu.pci: self._occupied.get(device.gpu.pci, why)
             for device in devices.every(sample.gpus)
-            if not device.mig and device.gpu.pci not in own and (why := occupied(device, self._rules, caches))
+            if not device.mig and device.gpu.pci not in recently_used and (why := occupied(device, self._rules, caches))
         }
 
-    def _groups(self) -> dict[str, list[str]]:
+    def _groups_by_gpu(self) -> dict[str, list[str]]:
         """Return the groups that use or are assigned each GPU, by PCI address.
 
         A held replica only counts while it runs: the controller waits for that before it gives the GPUs to another.
         """
-        found: dict[str, set[str]] = {}
+        by_pci: dict[str, set[str]] = {}
         for use in self.uses():
-            found.setdefault(use.pci, set()).add(use.group)
+            by_pci.setdefault(use.pci, set()).add(use.group)
         for group, (spec, _) in self._context.world.specs.items():
             if group in self._context.world.holds and spec.template_hash:
                 continue
-            here = next((host for host in spec.placement if host.node == self._context.node), None)
-            for pci in pcis_of(here.gpus if here else (), self._map()):
-                found.setdefault(pci, set()).add(group)
-        return {pci: sorted(groups) for pci, groups in found.items()}
+            local_host = next((host for host in spec.placement if host.node == self._context.node), None)
+            for pci in pcis_of(local_host.gpus if local_host else (), self._complete_sample()):
+                by_pci.setdefault(pci, set()).add(group)
+        return {pci: sorted(groups) for pci, groups in by_pci.items()}
 
     @property
     def driver(self) -> str:
@@ -163,7 +170,7 @@ class GpuWatch:
         return self._sources.unhealthy
 
     @property
-    def blind(self) -> bool:
+    def is_blind(self) -> bool:
         """Whether groups start although NVML shows no GPU."""
         return self._sources.last is not None and unmonitored(self._sources.last, self._rules)
 
@@ -176,7 +183,7 @@ class GpuWatch:
         return self._sources.age
 
     def xid_of(self, pid: int) -> int | None:
-        xid, at = self._named.get(pid, (None, 0.0))
+        xid, at = self._xid_by_pid.get(pid, (None, 0.0))
         return xid if time.monotonic() - at <= XID_WINDOW else None
 
     async def refuse(self, spec: GroupSpec) -> str:
@@ -195,7 +202,7 @@ class GpuWatch:
         return [launch for loop in self._loops.values() if (launch := loop.executor.standby.launch)]
 
     def _standby_gpus(self, spec: GroupSpec) -> list[str]:
-        sample = self._map()
+        sample = self._complete_sample()
         if sample is None or not uses_gpus(spec):
             return []
         return [device.gpu.pci for device in chosen(sample, spec.placement[0].gpus, spec.ranks, self._rules)]
@@ -207,32 +214,38 @@ class GpuWatch:
             for rank, pci in enumerate(self._standby_gpus(launch.spec))
         )
 
-    def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
+    def clear(self, pci: str, finding_id: str, actor: str, reason: str) -> str:
         """Close one finding, or all findings of a GPU, for an operator. Return an error message, or ""."""
-        there = self.state.open.values()
-        ours = [one for one in there if one.id == finding or (not finding and one.pci == pci)]
-        if not ours and not (self.state.needs_canary.get(pci) and not finding):
-            return f"{self.subject(pci)} has no open finding" + (f" {finding}" if finding else "")
-        self.feed(ev.FindingCleared(pci, finding, actor, reason))
+        open_findings = self.state.open.values()
+        matching = [
+            finding for finding in open_findings if finding.id == finding_id or (not finding_id and finding.pci == pci)
+        ]
+        if not matching and not (self.state.needs_canary.get(pci) and not finding_id):
+            return f"{self.subject(pci)} has no open finding" + (f" {finding_id}" if finding_id else "")
+        self.feed(ev.FindingCleared(pci, finding_id, actor, reason))
         return ""
 
-    def strike(self, pci: str, actor: str) -> str:
+    def inject_xid(self, pci: str, actor: str) -> str:
         """Inject an Xid 79 kernel line for a drill. Return an error message, or ""."""
         if pci not in self.state.gpus:
             return f"GPU {pci} not found on this node"
-        if any(one.pci in ("", pci) for one in self.state.open.values()):
+        if any(finding.pci in ("", pci) for finding in self.state.open.values()):
             return f"{self.subject(pci)} already has an open finding, which a drill would hide"
-        self._sources.inject(XID_79_LINE.format(pci=pci, mark=DRILLED, actor=actor))
+        self._sources.inject(XID_79_LINE.format(pci=pci, mark=DRILL_MARK, actor=actor))
         return ""
 
-    def mend(self, pci: str) -> None:
+    def clear_injected_xid(self, pci: str) -> None:
         """Close the findings that the drill opened, but no real ones."""
-        for one in tuple(self.state.open.values()):
-            if one.pci == pci and DRILLED in one.evidence and DRILLED in (one.latest or one.evidence):
-                self.feed(ev.FindingCleared(pci, one.id, "infctl drill", "the drill is over"))
+        for finding in tuple(self.state.open.values()):
+            if (
+                finding.pci == pci
+                and DRILL_MARK in finding.evidence
+                and DRILL_MARK in (finding.latest or finding.evidence)
+            ):
+                self.feed(ev.FindingCleared(pci, finding.id, "infctl drill", "the drill is over"))
 
     def remote_suspicion_changed(self, group: str, launch: str) -> None:
-        self.orders.hosts_changed(group, launch)
+        self.actions.hosts_changed(group, launch)
 
     def policy_changed(self) -> None:
         """Apply the cluster's Xid rules over the catalogue. A rule with an unknown class is logged and ignored."""
@@ -256,16 +269,16 @@ class GpuWatch:
         try:
             await self._sources.run(self.feed_all, self.feed)
         finally:
-            for timer in (self._wake, self._telling):
+            for timer in (self._wake_timer, self._publish_timer):
                 if timer is not None:
                     timer.cancel()
             self._save()
-            await self.orders.close()
+            await self.actions.close()
             await self.resets.close()
             await self.canaries.close()
             if self.on_close is not None:
                 await self.on_close()
-            await self._book.close()
+            await self._findings_store.close()
             self._context.log.debug("GPU watch ended")
 
     def feed_all(self, events: list[ev.GpuEvent]) -> None:
@@ -285,32 +298,34 @@ class GpuWatch:
         if isinstance(event, ev.LineSeen) and event.line.pid is not None and not event.replayed:
             xid = ended_for(self.state, event.line, self._catalogue.of_line(event.line))
             if xid is not None:
-                self._name(event.line.pid, xid)
+                self._note_xid(event.line.pid, xid)
         self._step(event)
         if isinstance(event, ev.SampleTaken):
             self._find_occupied(event.sample)
             self._apply_pending()
-            self.orders.apply_findings(self.state.open.values())
+            self.actions.apply_findings(self.state.open.values())
             self._admission.start_checks()
-            seen = views(self.state, time.time())
-            self.resets.start_if_needed(tuple(one for one in seen if not self.canaries.busy((one.pci,))))
+            gpu_views = views(self.state, time.time())
+            self.resets.start_if_needed(tuple(view for view in gpu_views if not self.canaries.is_checking((view.pci,))))
 
     def _apply_pending(self) -> None:
         """Stop routing to a launch that appears on a GPU with a pending verdict."""
-        seats = {(use.launch, use.pci) for use in self.uses()}
-        newly = {pci for _, pci in seats - self._known}
-        self._known = seats
-        for one in self.state.open.values() if newly else ():
-            waiting = self.state.pending.get(one.id)
-            if waiting is not None and waiting.stopped:
-                for pci in sorted(newly if not one.pci else newly & {one.pci}):
-                    self.orders.stop_routing(ev.StopRouting(pci, one.id, one.evidence))
+        placements = {(use.launch, use.pci) for use in self.uses()}
+        newly_used = {pci for _, pci in placements - self._checked_placements}
+        self._checked_placements = placements
+        for finding in self.state.open.values() if newly_used else ():
+            pending = self.state.pending.get(finding.id)
+            if pending is not None and pending.stopped:
+                for pci in sorted(newly_used if not finding.pci else newly_used & {finding.pci}):
+                    self.actions.stop_routing(ev.StopRouting(pci, finding.id, finding.evidence))
 
-    def _name(self, pid: int, xid: int) -> None:
+    def _note_xid(self, pid: int, xid: int) -> None:
         now = time.monotonic()
-        self._named = {known: (x, at) for known, (x, at) in self._named.items() if now - at <= XID_WINDOW}
-        if len(self._named) < 1024:
-            self._named[pid] = (xid, now)
+        self._xid_by_pid = {
+            other: (number, at) for other, (number, at) in self._xid_by_pid.items() if now - at <= XID_WINDOW
+        }
+        if len(self._xid_by_pid) < 1024:
+            self._xid_by_pid[pid] = (xid, now)
 
     def _update_workers(self) -> None:
         workers = tuple(sorted({(use.pci, use.pid, use.group) for use in self.uses()}))
@@ -326,53 +341,55 @@ class GpuWatch:
             self._context.log.exception("a step of the GPU state machine failed", what=type(event).__name__)
             return
         self._execute(effects)
-        if isinstance(event, ev.SampleTaken) or findings_store.shape(before) != findings_store.shape(self.state):
-            self._publish_in(SOON)
+        if isinstance(event, ev.SampleTaken) or findings_store.actionable_parts(
+            before
+        ) != findings_store.actionable_parts(self.state):
+            self._publish_in(PUBLISH_DELAY)
         elif self.state.open is not before.open:
-            self._publish_in(COUNTED)
+            self._publish_in(COUNT_PUBLISH_DELAY)
 
     def _publish_in(self, delay: float) -> None:
         """Save and publish the state within `delay` seconds, coalescing changes."""
         loop = asyncio.get_running_loop()
-        if self._telling is not None and self._telling.when() <= loop.time() + delay:
+        if self._publish_timer is not None and self._publish_timer.when() <= loop.time() + delay:
             return
-        if self._telling is not None:
-            self._telling.cancel()
-        self._telling = loop.call_later(delay, self._publish_change)
+        if self._publish_timer is not None:
+            self._publish_timer.cancel()
+        self._publish_timer = loop.call_later(delay, self._publish_change)
 
     def _publish_change(self) -> None:
-        self._telling = None
+        self._publish_timer = None
         self._save()
-        self._changed()
+        self._on_change()
 
     def _save(self) -> None:
         state = self.state
-        self._book.save(
+        self._findings_store.save(
             findings_store.StoredFindings(
                 boot_id=state.boot_id,
                 serial=state.serial,
                 findings=tuple(state.open.values()),
                 needs_canary=dict(state.needs_canary),
                 passed=dict(self.canaries.passed),
-                gpus=findings_store.known_of(state),
+                gpus=findings_store.identify_gpus(state),
             )
         )
 
     def _execute(self, effects: tuple[ev.GpuEffect, ...]) -> None:
         for effect in effects:
             try:
-                self._do(effect)
+                self._execute_effect(effect)
             except Exception:  # the next effect may be a kill
                 self._context.log.exception("a GPU effect failed", what=repr(effect))
 
-    def _do(self, effect: ev.GpuEffect) -> None:
+    def _execute_effect(self, effect: ev.GpuEffect) -> None:
         match effect:
             case ev.StopRouting(pci, finding, why):
-                ranks = self._ranks(pci)
-                groups = self.orders.stop_routing(effect)
+                ranks = self._describe_ranks(pci)
+                groups = self.actions.stop_routing(effect)
                 self._emit("gpu.routing-stopped", pci, f"{why}{_used_by(ranks)}", finding, groups=groups)
             case ev.Judge(pci, finding, fault_class, why):
-                ranks = self._ranks(pci)
+                ranks = self._describe_ranks(pci)
                 groups = self._judge(replace(effect, why=self._with_evidence(finding, why)))
                 message = f"{fault_class}: {why}{_used_by(ranks)}"
                 self._emit("gpu.judged", pci, message, finding, groups=groups, ranks=ranks)
@@ -381,66 +398,74 @@ class GpuWatch:
             case ev.Worsened(finding, before):
                 self._emit_finding(finding, "gpu.finding-worse", f" (was {before})")
             case ev.Closed(finding, why):
-                self._close(finding, why)
+                self._close_finding(finding, why)
             case ev.Ask(pcis):
                 self._sources.request_sample(pcis)
             case ev.Wake(delay):
-                if self._wake is not None:
-                    self._wake.cancel()
-                self._wake = asyncio.get_running_loop().call_later(delay, self.feed, ev.Ticked())
+                if self._wake_timer is not None:
+                    self._wake_timer.cancel()
+                self._wake_timer = asyncio.get_running_loop().call_later(delay, self.feed, ev.Ticked())
             case ev.RunCanary(pci, _):
                 self.canaries.forget(pci)  # the check runs once the GPU is idle, or before the next launch
             case ev.Warn(kind, pci, message):
                 self._context.log.warning(message, kind=kind, gpu=pci)
                 self._emit(f"gpu.{kind}", pci, message)
 
-    def _judge(self, order: ev.Judge) -> list[str]:
+    def _judge(self, verdict: ev.Judge) -> list[str]:
         """Apply a verdict. If another finding is what holds the GPU, attribute the verdict to that one."""
-        own = self.state.open.get(order.finding)
-        if not order.fault_class.holds or (own is not None and own.fault_class.holds):
-            return self.orders.judge(order)
+        finding = self.state.open.get(verdict.finding)
+        if not verdict.fault_class.holds or (finding is not None and finding.fault_class.holds):
+            return self.actions.judge(verdict)
         worst = max(
-            (f for f in self.state.open.values() if f.pci in ("", order.pci) and f.settled and f.fault_class.holds),
-            key=lambda f: f.fault_class.weight,
+            (
+                other
+                for other in self.state.open.values()
+                if other.pci in ("", verdict.pci) and other.settled and other.fault_class.holds
+            ),
+            key=lambda other: other.fault_class.weight,
             default=None,
         )
-        groups = self.orders.judge(order if worst is None else replace(order, finding=worst.id))
+        groups = self.actions.judge(verdict if worst is None else replace(verdict, finding=worst.id))
         if worst is not None:
-            self.orders.cleared(order.finding)
+            self.actions.on_finding_closed(verdict.finding)
         return groups
 
-    def _ranks(self, pci: str) -> list[str]:
+    def _describe_ranks(self, pci: str) -> list[str]:
         """Describe the ranks on the GPU; empty for a node-wide finding."""
-        found = [use for use in self.uses() if pci and use.pci == pci]
-        return [f"rank {use.rank} of group/{use.group}" + (f" (pid {use.pid})" if use.pid else "") for use in found]
+        uses = [use for use in self.uses() if pci and use.pci == pci]
+        return [f"rank {use.rank} of group/{use.group}" + (f" (pid {use.pid})" if use.pid else "") for use in uses]
 
-    def _with_evidence(self, finding: str, why: str) -> str:
+    def _with_evidence(self, finding_id: str, why: str) -> str:
         """Add the finding's evidence to a verdict's message."""
-        one = self._finding(finding)
-        evidence = (one.latest or one.evidence)[:160] if one is not None else ""
-        return why if one is None or evidence in why else f"{one.key} ({evidence}): {why}"
+        finding = self._find_finding(finding_id)
+        evidence = (finding.latest or finding.evidence)[:160] if finding is not None else ""
+        return why if finding is None or evidence in why else f"{finding.key} ({evidence}): {why}"
 
-    def _finding(self, finding: str) -> Finding | None:
-        closed = (one for one in self.state.closed if one.id == finding)
-        return self.state.open.get(finding) or next(closed, None)
+    def _find_finding(self, finding_id: str) -> Finding | None:
+        closed = (finding for finding in self.state.closed if finding.id == finding_id)
+        return self.state.open.get(finding_id) or next(closed, None)
 
-    def _emit_finding(self, finding: str, kind: str, more: str = "", *, quiet: bool = False) -> None:
-        one = self._finding(finding)
-        if one is None:
+    def _emit_finding(self, finding_id: str, kind: str, suffix: str = "", *, quiet: bool = False) -> None:
+        finding = self._find_finding(finding_id)
+        if finding is None:
             return
-        message = f"{one.key}, {one.fault_class}{more}: {one.evidence}"
+        message = f"{finding.key}, {finding.fault_class}{suffix}: {finding.evidence}"
         if quiet:
-            self._context.log.info("finding from before this run", gpu=one.pci, message=message, fault_id=finding)
+            self._context.log.info(
+                "finding from before this run", gpu=finding.pci, message=message, fault_id=finding_id
+            )
             return
-        self._context.log.error(kind, gpu=one.pci, message=message, fault_id=finding)
-        self._emit(kind, one.pci, message, finding, key=one.key, count=one.count)
-        self._opened(one)
+        self._context.log.error(kind, gpu=finding.pci, message=message, fault_id=finding_id)
+        self._emit(kind, finding.pci, message, finding_id, key=finding.key, count=finding.count)
+        self._on_finding(finding)
 
-    def _close(self, finding: str, why: str) -> None:
-        self.orders.cleared(finding)
-        if (one := self._finding(finding)) is not None:
-            self._context.log.info("gpu.finding-closed", gpu=one.pci, message=f"{one.key}: {why}", fault_id=finding)
-            self._emit("gpu.finding-closed", one.pci, f"{one.key}: {why}", finding)
+    def _close_finding(self, finding_id: str, why: str) -> None:
+        self.actions.on_finding_closed(finding_id)
+        if (finding := self._find_finding(finding_id)) is not None:
+            self._context.log.info(
+                "gpu.finding-closed", gpu=finding.pci, message=f"{finding.key}: {why}", fault_id=finding_id
+            )
+            self._emit("gpu.finding-closed", finding.pci, f"{finding.key}: {why}", finding_id)
 
     def subject(self, pci: str) -> str:
         """Return the event subject for a GPU, or for the node if `pci` is ""."""

@@ -19,7 +19,7 @@ from infctl.store.keys import Keys
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import StateFile
 
-INTERVAL = 600.0
+SWEEP_INTERVAL = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,31 +33,33 @@ class Cleanup:
         await listed.wait()
         while True:
             with contextlib.suppress(StoreError):
-                gone = {group for group in _groups(folder) if await store.get(keys.group_spec(group)) is None}
-                self.sweep(folder, gone, time.time())  # in the event loop, so that no launch starts meanwhile
-            await asyncio.sleep(min(INTERVAL, self.after))
+                deleted = {group for group in _list_groups(folder) if await store.get(keys.group_spec(group)) is None}
+                self.sweep(folder, deleted, time.time())  # in the event loop, so that no launch starts meanwhile
+            await asyncio.sleep(min(SWEEP_INTERVAL, self.after))
 
-    def sweep(self, folder: Path, gone: Container[str], now: float) -> None:
-        states = _states(folder)
+    def sweep(self, folder: Path, deleted: Container[str], now: float) -> None:
+        states = _state_files(folder)
         marks = folder / "deleted"
-        for group in _groups(folder):
+        for group in _list_groups(folder):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
                 mark = marks / group
-                if group not in gone:
+                if group not in deleted:
                     mark.unlink(missing_ok=True)
                 elif not mark.exists():
                     marks.mkdir(mode=0o700, exist_ok=True)
                     mark.touch()
-                elif now >= mark.stat().st_mtime + self.after and not any(s.read(group).unfinished for s in states):
+                elif now >= mark.stat().st_mtime + self.after and not any(
+                    file.read(group).unfinished for file in states
+                ):
                     exit_records.remove(folder, group, logs=self.logs)
                     for state in states:
                         state.remove(group)
                     mark.unlink()
 
 
-def _states(folder: Path) -> tuple[StateFile, ...]:
+def _state_files(folder: Path) -> tuple[StateFile, ...]:
     return StateFile(folder), StateFile(folder / "parts"), StateFile(folder / "standby")
 
 
-def _groups(folder: Path) -> set[str]:
-    return exit_records.groups(folder).union(*(state.groups() for state in _states(folder)))
+def _list_groups(folder: Path) -> set[str]:
+    return exit_records.groups(folder).union(*(state.groups() for state in _state_files(folder)))

@@ -9,14 +9,14 @@ from infctl.domain.group.machine import ALIVE, Group, Phase
 from infctl.store.records import Condition
 from infctl.store.stamp import now_text
 
-_ANSWER = {True: "True", False: "False", None: "Unknown"}
+_STATUS_TEXTS = {True: "True", False: "False", None: "Unknown"}
 
 
 def before_service(group: Group, processes: int) -> tuple[HealthCondition, ...]:
     """Return the conditions of a launch that has no health watch."""
-    alive = group.phase in ALIVE and processes > 0
+    is_alive = group.phase in ALIVE and processes > 0
     live = HealthCondition(
-        "Live", alive or None if group.phase in ALIVE else False, "ProcessesAlive" if alive else "NoProcess"
+        "Live", is_alive or None if group.phase in ALIVE else False, "ProcessesAlive" if is_alive else "NoProcess"
     )
     return live, HealthCondition("Ready", False, f"Phase{group.phase.capitalize()}")
 
@@ -25,23 +25,23 @@ class ConditionTracker:
     """Tracks one group's conditions across launches."""
 
     def __init__(self) -> None:
-        self._known: dict[str, Condition] = {}
+        self._by_type: dict[str, Condition] = {}
 
-    def now(self, group: Group, processes: int, findings: Sequence[HealthCondition] | None) -> list[Condition]:
+    def update(self, group: Group, processes: int, findings: Sequence[HealthCondition] | None) -> list[Condition]:
         """Return the current conditions. `since` changes only with the status, not with the reason."""
-        found = list(findings or before_service(group, processes))
+        health = list(findings or before_service(group, processes))
         if findings and group.phase is not Phase.READY:
-            found = [
-                *(f for f in found if f.type != "Ready"),
+            health = [
+                *(finding for finding in health if finding.type != "Ready"),
                 HealthCondition("Ready", False, f"Phase{group.phase.capitalize()}"),
             ]
-        made = {}
-        for one in found:
-            answer = _ANSWER[one.holds]
-            old = self._known.get(one.type)
-            since = old.since if old is not None and old.status == answer else now_text()
-            made[one.type] = Condition(
-                type=one.type, status=answer, reason=one.reason, message=one.message, since=since
+        by_type = {}
+        for finding in health:
+            status = _STATUS_TEXTS[finding.holds]
+            old = self._by_type.get(finding.type)
+            since = old.since if old is not None and old.status == status else now_text()
+            by_type[finding.type] = Condition(
+                type=finding.type, status=status, reason=finding.reason, message=finding.message, since=since
             )
-        self._known = made
-        return list(made.values())
+        self._by_type = by_type
+        return list(by_type.values())

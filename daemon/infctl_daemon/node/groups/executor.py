@@ -58,13 +58,13 @@ class GroupExecutor:
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
         self.launch: Launch | None = None
-        self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_health())
-        self.on_health: Callable[[], None] = lambda: None
+        self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
+        self.on_status_change: Callable[[], None] = lambda: None
         self.stuck = ""  # evidence about processes that survived SIGKILL
-        self.waits = ""  # what a launch that is not ready yet is doing or waiting for
+        self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
         self.on_stuck: Callable[[], None] = lambda: None
         self.draining = False  # overrides the endpoint's health state
-        self.fit = "ready"  # the endpoint's health state
+        self.health_state = "ready"  # the endpoint's health state
 
     def start(self, effect: GroupEffect) -> None:
         """Start one effect. Never waits or raises."""
@@ -153,96 +153,102 @@ class GroupExecutor:
 
     async def _claim_launch(self, above: int) -> None:
         event, launch = await self._registrar.claim_launch(above, self.standby)
-        self._wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
+        self._show_wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
         if launch is not None:
             self.launch = launch
-        self._free(event)
+        self._post_result(event)
 
-    def _free(self, event: GroupEvent) -> None:
+    def _post_result(self, event: GroupEvent) -> None:
         """Release the running effect's key, then post its result."""
         self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
         self._post(event)
 
     async def _claim_generation(self, name: str, above: int) -> None:
         current = self.launch if self.launch and self.launch.name == name else None
-        self._free(await self._registrar.claim_generation(name, current, above))
+        self._post_result(await self._registrar.claim_generation(name, current, above))
 
-    def _current(self, name: str) -> Launch:
+    def _require_launch(self, name: str) -> Launch:
         if self.launch is None or self.launch.name != name:
             raise StartFailed(f"launch {name} not found on this node")
         return self.launch
 
     async def _spawn_launch(self, name: str) -> None:
-        launch = self._current(name)
-        self._wait(hosts.lock_wait_message(self._context, launch))
+        launch = self._require_launch(name)
+        self._show_wait(hosts.lock_wait_message(self._context, launch))
         timer = ev.SetTimer("load", name, launch.spec.restart.load_deadline)
         try:
             if await self.standby.promote(launch, self._take_over):
-                launch = self._current(name)
+                launch = self._require_launch(name)
             else:
                 await download.start(
-                    self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
+                    self._context,
+                    launch,
+                    lambda process: self._on_exit(launch, process),
+                    lambda: self.start(timer),
+                    self._show_wait,
                 )
         except StartFailed as error:
             self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
             return
         assert launch.tree is not None
         launch.finish_stage("prepare")
-        self._wait("")
-        self._follow(launch)
-        self._gather(launch, "loading")
+        self._show_wait("")
+        self._start_watches(launch)
+        self._announce_to_hosts(launch, "loading")
         self._post(ev.Spawned(name, launch.tree.main.pid))
 
     def _take_over(self, standby: Launch) -> None:
         assert standby.tree is not None
         self.launch = standby
-        standby.tree.on_exit = lambda process: self._exited(standby, process)
+        standby.tree.on_exit = lambda process: self._on_exit(standby, process)
 
-    def _gather(self, launch: Launch, state: str) -> None:
+    def _announce_to_hosts(self, launch: Launch, state: str) -> None:
         """Report this host's state, and write the plan that the other hosts start from."""
         hosts.publish_state(self._context, launch, state)
         if launch.plan is not None and state != hosts.LOADED:
-            self._background(self._plan(launch))
+            self._background(self._publish_plan(launch))
 
-    async def _plan(self, launch: Launch) -> None:
-        if why := await hosts.publish_plan(self._context, launch):
-            self._post(ev.ClaimRefused(launch.name, why))
+    async def _publish_plan(self, launch: Launch) -> None:
+        if rejection := await hosts.publish_plan(self._context, launch):
+            self._post(ev.ClaimRefused(launch.name, rejection))
 
-    def _wait(self, why: str) -> None:
-        if self.waits != why:
-            self.waits = why
-            self.on_health()
+    def _show_wait(self, why: str) -> None:
+        if self.waiting_for != why:
+            self.waiting_for = why
+            self.on_status_change()
 
-    def _follow(self, launch: Launch) -> None:
-        for work in lifecycle.watches(self._context, launch, self.on_health):
+    def _start_watches(self, launch: Launch) -> None:
+        for work in lifecycle.watches(self._context, launch, self.on_status_change):
             self._background(work)
-        self._background(extend_on_progress(self._context, launch, lambda left: self._set_load_deadline(launch, left)))
+        self._background(
+            extend_on_progress(self._context, launch, lambda seconds: self._set_load_deadline(launch, seconds))
+        )
 
     def _set_load_deadline(self, launch: Launch, seconds: float) -> None:
         self.start(ev.SetTimer("load", launch.name, seconds))
         self._warmup.set_time_left(self._time_left())
 
-    async def remember(self) -> GroupEvent | None:
+    async def adopt_previous(self) -> GroupEvent | None:
         """Adopt the previous run's launch, if any, and return the group's first event."""
         state = self._context.state.read(self._group)
         await self.standby.adopt()
         try:
-            launch = await adopt(self._context, self._group, self._exited)
-        except AdoptionFailed as lost:
-            return ev.LaunchFound(state.launch, state.generation, lost.reason, lost.evidence)
+            launch = await adopt(self._context, self._group, self._on_exit)
+        except AdoptionFailed as failure:
+            return ev.LaunchFound(state.launch, state.generation, failure.reason, failure.evidence)
         if launch is None:
             return None
         self.launch = launch
-        self._follow(launch)
-        self._gather(launch, hosts.LOADED if launch.checked else "loading")
+        self._start_watches(launch)
+        self._announce_to_hosts(launch, hosts.LOADED if launch.checked else "loading")
         if launch.checked:
             self._watch_health(launch)
         return ev.LaunchAdopted(launch.name, launch.generation, launch.checked, launch.lease, digest(launch.spec))
 
-    def _exited(self, launch: Launch, one: WatchedProcess) -> None:
+    def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
         """Handle the exit of one process."""
-        if (seen := exit_of(self._context, launch, one)) is not None:
-            self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
+        if (exited := exit_of(self._context, launch, process)) is not None:
+            self._post(ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause))
 
     def _background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a background task until the launch ends."""
@@ -258,13 +264,13 @@ class GroupExecutor:
 
     async def _await_load(self, name: str) -> None:
         """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
-        launch = self._current(name)
+        launch = self._require_launch(name)
         assert launch.engine is not None and launch.tree is not None and launch.model is not None
         special_tokens = self._background(learn_special_tokens(self._context, launch))
         while not launch.ending:
-            others = hosts.waiting(self._context, launch)
-            self._wait(f"waiting for other hosts: {others}" if others else "")
-            await self._release(launch)
+            others = hosts.describe_pending(self._context, launch)
+            self._show_wait(f"waiting for other hosts: {others}" if others else "")
+            await self._open_gate(launch)
             if await launch.engine.ready():
                 try:
                     await launch.engine.learn_task()
@@ -278,7 +284,9 @@ class GroupExecutor:
                 await launch.tree.scan(deep=True)
                 if version and has_all_ranks(launch):
                     hosts.publish_state(self._context, launch, hosts.LOADED)
-                    if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
+                    if not hosts.describe_pending(self._context, launch) and await learn_settings(
+                        launch, SETTINGS_TIMEOUT
+                    ):
                         if not launch.token_limit:
                             self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
                         launch.tree.loading = False
@@ -288,12 +296,12 @@ class GroupExecutor:
                         skipped = await self._warm_up(launch)
                         launch.finish_stage("warmup")
                         await self._prove_capabilities(launch, skipped)
-                        self._wait("")
+                        self._show_wait("")
                         self._post(ev.EngineLoaded(name, launch.spec.ranks))
                         return
             await asyncio.sleep(READY_POLL)
 
-    async def _release(self, launch: Launch) -> None:
+    async def _open_gate(self, launch: Launch) -> None:
         """Open the gate of a launch that was a standby, once it has reached it."""
         if launch.gate_port and await gate.release(self._context, launch):
             launch.gate_port = 0
@@ -312,26 +320,28 @@ class GroupExecutor:
 
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
-        wanted = FEATURES if launch.spec.health.warmup else frozenset()
-        if not wanted and launch.spec.warmup_served:
-            wanted = await features.read_recent(self._context, launch.spec.pool)
-        if not wanted or launch.ending or launch.task:
+        wanted_features = FEATURES if launch.spec.health.warmup else frozenset()
+        if not wanted_features and launch.spec.warmup_served:
+            wanted_features = await features.read_recent(self._context, launch.spec.pool)
+        if not wanted_features or launch.ending or launch.task:
             return []
         assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
             launch.canary.use_logprobs = "logprobs" not in skipped
             names = ", ".join(skipped)
             self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
-        if why := await self._warmup.run(launch.engine, launch.spec, wanted, self._time_left(), self._wait):
-            self._warn(launch, "warmup.incomplete", f"{self.waits or 'warm-up'} did not finish: {why}")
+        if problem := await self._warmup.run(
+            launch.engine, launch.spec, wanted_features, self._time_left(), self._show_wait
+        ):
+            self._warn(launch, "warmup.incomplete", f"{self.waiting_for or 'warm-up'} did not finish: {problem}")
         return skipped
 
     async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
         if launch.plugin_problem or launch.ending or launch.task:
             return
         assert launch.engine is not None
-        found = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
-        launch.capabilities, launch.plugin_problem = found
+        outcome = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
+        launch.capabilities, launch.plugin_problem = outcome
         if launch.plugin_problem and not launch.ending:
             self._log(launch.name).warning("some requests cannot be continued here", why=launch.plugin_problem)
 
@@ -347,21 +357,23 @@ class GroupExecutor:
         self._context.events.emit(kind, f"group/{self._group}", message=message, launch=launch.name)
 
     async def _run_canary(self, name: str) -> None:
-        launch = self._current(name)
+        launch = self._require_launch(name)
         assert launch.canary is not None
         context = self._context
-        wrong = None
+        wrong_answer = None
         while not launch.ending:
             try:
-                wrong = await launch.canary.check(context.store, context.keys, launch.spec.restart.canary_deadline)
+                wrong_answer = await launch.canary.check(
+                    context.store, context.keys, launch.spec.restart.canary_deadline
+                )
                 break
             except NotReady:
                 await asyncio.sleep(0.5)  # the canary timer ends this
         if launch.ending:
             return
         self._mark_safe()
-        if wrong is not None:
-            self._post(ev.CanaryFailed(name, wrong.why))
+        if wrong_answer is not None:
+            self._post(ev.CanaryFailed(name, wrong_answer.why))
             return
         launch.checked = True
         launch.finish_stage("checks")
@@ -373,18 +385,18 @@ class GroupExecutor:
     def _watch_health(self, launch: Launch) -> None:
         """Start health checks for a launch that is now serving."""
         hosts.publish_state(self._context, launch, hosts.LOADED)
-        self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_health())
+        self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_status_change())
         self._background(self._health.run())
 
-    def suspected(self, name: str) -> None:
+    def on_suspicions_changed(self, name: str) -> None:
         """Handle a gateway adding or withdrawing a suspicion about this launch."""
         if self._health is not None and self.launch is not None and self.launch.name == name:
-            self._health.suspected()
+            self._health.on_suspicions_changed()
 
     def hosts_changed(self, name: str) -> None:
         """Handle a change in this launch's rank keys."""
         if self._health is not None and self.launch is not None and self.launch.name == name:
-            self._health.hosts_seen()
+            self._health.on_hosts_changed()
 
     def findings(self, name: str) -> tuple[HealthCondition, ...] | None:
         """Return the health findings of a serving launch."""
@@ -397,36 +409,38 @@ class GroupExecutor:
         return self._health.kill_at if serving and self._health is not None else ""
 
     @property
-    def _withdrawn(self) -> bool:
+    def _is_draining(self) -> bool:
         """Whether the group is draining, including a drain from a previous run that has not resumed yet."""
         hold = self._context.world.holds.get(self._group)
         return self.draining or (hold is not None and hold.state == "draining")
 
     async def _publish(self, name: str, generation: int, state: str) -> None:
-        launch = self._current(name)
-        self.fit = state
-        self._free(await self._registrar.publish(launch, generation, state, lambda: self._withdrawn))
+        launch = self._require_launch(name)
+        self.health_state = state
+        self._post_result(await self._registrar.publish(launch, generation, state, lambda: self._is_draining))
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         await self._registrar.write_fault(notice)
-        self._free(ev.FaultWritten(notice.launch))
+        self._post_result(ev.FaultWritten(notice.launch))
 
-    async def _end(self, name: str, graceful: float, why: str = "") -> None:
-        remains = None
+    async def _end(self, name: str, grace_seconds: float, why: str = "") -> None:
+        exit_info = None
         if self.launch is not None and self.launch.name == name:
-            await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text), graceful)
+            await lifecycle.end(self._context, self.launch, lambda text: self._report_stuck(name, text), grace_seconds)
             if why == Cause.CANARY_FAILED and self.launch.kv_identity:
                 self._context.record_soon(kv_store.drop_blocks(self._context, self.launch))
         else:
-            remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
+            exit_info = await lifecycle.end_recorded(
+                self._context, self._group, lambda text: self._report_stuck(name, text)
+            )
         await exit_record.save(
-            self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, remains
+            self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, exit_info
         )
-        self.stuck = self.waits = ""
+        self.stuck = self.waiting_for = ""
         hosts.withdraw(self._context, self._group, name)
         self._post(ev.LaunchGone(name))
 
-    def _stuck(self, launch: str, evidence: str) -> None:
+    def _report_stuck(self, launch: str, evidence: str) -> None:
         """Report processes that survived SIGKILL. The launch is not gone until they exit."""
         self.stuck = evidence
         self._log(launch).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)

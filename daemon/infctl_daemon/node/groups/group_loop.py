@@ -28,19 +28,19 @@ from infctl_daemon.node.groups.conditions import ConditionTracker
 from infctl_daemon.node.groups.executor import STUCK, GroupExecutor
 from infctl_daemon.runtime.log import Logger
 
-SLOW_STEP = 0.05
+SLOW_STEP_SECONDS = 0.05
 _NO_LAUNCH = (Phase.IDLE, Phase.BACKOFF, Phase.FAILED)
 
 
-def policy(spec: GroupSpec) -> RestartPolicy:
-    r = spec.restart
+def restart_policy(spec: GroupSpec) -> RestartPolicy:
+    restart = spec.restart
     return RestartPolicy(
-        first_delay=r.first_delay,
-        max_delay=r.max_delay,
-        attempts=r.attempts,
-        interval=r.interval,
-        load_deadline=r.load_deadline,
-        canary_deadline=r.canary_deadline,
+        first_delay=restart.first_delay,
+        max_delay=restart.max_delay,
+        attempts=restart.attempts,
+        interval=restart.interval,
+        load_deadline=restart.load_deadline,
+        canary_deadline=restart.canary_deadline,
         kill_deadline=spec.drain.kill_grace,
         count_in_a_row=True,
     )
@@ -49,18 +49,18 @@ def policy(spec: GroupSpec) -> RestartPolicy:
 def recorded_policy(spec: dict[str, Any] | None) -> RestartPolicy:
     """Return the restart policy of the specification in the state file."""
     try:
-        return policy(msgspec.convert(spec, GroupSpec))
+        return restart_policy(msgspec.convert(spec, GroupSpec))
     except msgspec.ValidationError:
         return RestartPolicy()
 
 
-def _why(state: Group) -> tuple[str, str, str]:
+def _explain_state(state: Group) -> tuple[str, str, str]:
     """Return the reason, message and hint that explain why the group is not ready or gets no new requests."""
     if state.phase in (Phase.ENDING, Phase.BACKOFF):
         return state.end_reason, state.end_evidence, traits(state.end_reason).hint
     if state.phase is Phase.FAILED:
-        helps = "; ".join(filter(None, (traits(state.end_reason).hint, what_clears(state.name))))
-        return state.end_reason, f"{state.end_evidence}; {state.gave_up}", helps
+        hints = "; ".join(filter(None, (traits(state.end_reason).hint, what_clears(state.name))))
+        return state.end_reason, f"{state.end_evidence}; {state.gave_up}", hints
     if state.phase is Phase.READY and state.device:
         return str(Cause.DEVICE), state.device, traits(Cause.DEVICE).hint
     if state.phase is Phase.READY and state.doubt:
@@ -76,18 +76,18 @@ class GroupLoop:
         self.name = name
         self.state = Group(name, restart, generation=context.state.read(name).generation)
         self.executor = GroupExecutor(context, name, self.post)
-        self.executor.on_health = self.publish_status
+        self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
         self.executor.on_stuck = self.publish_status
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
-        self._resting_replica = False
+        self._is_stopped_replica = False
         self._spawned_at: float | None = None  # until the launch is ready
         self._launch_seconds: float | None = None  # while it is ready
         self._published_seconds: float | None = None
         self.restarts = 0  # since this daemon started
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
-        self._remembered = asyncio.Event()
-        self.held = ""  # why the latest specification is not applied
+        self._adoption_done = asyncio.Event()
+        self.hold_reason = ""  # why the latest specification is not applied
         self.since = now_text()  # when the current phase began
         self._changed = asyncio.Event()
         self.listeners: set[Callable[[], None]] = set()
@@ -108,15 +108,15 @@ class GroupLoop:
         self._queue.put_nowait(event)
 
     async def _run(self) -> None:
-        remembered = await self.executor.remember()
-        if remembered is not None:
-            self._take(remembered)
-        self._remembered.set()
+        first_event = await self.executor.adopt_previous()
+        if first_event is not None:
+            self._handle(first_event)
+        self._adoption_done.set()
         while True:
-            self._take(await self._queue.get())
+            self._handle(await self._queue.get())
             self._queue.task_done()
 
-    def _take(self, event: GroupEvent) -> None:
+    def _handle(self, event: GroupEvent) -> None:
         try:
             self._step(event)
         except Exception:
@@ -124,7 +124,7 @@ class GroupLoop:
 
     async def caught_up(self) -> None:
         """Wait until adoption has finished and all queued events have been handled."""
-        await self._remembered.wait()
+        await self._adoption_done.wait()
         await self._queue.join()
 
     def _step(self, event: GroupEvent) -> None:
@@ -141,13 +141,13 @@ class GroupLoop:
             self.since = now_text()
             self._time_launch(event, now)
         if self.state is not before:
-            self._context.tally.stepped(before, event, self.state, now)
+            self._context.counters.record_step(before, event, self.state, now)
             self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
             self.publish_status()
             self._changed.set()
-            self._notify()
-        if (took := time.monotonic() - now) > SLOW_STEP:
-            self._log.warning("a step was slow", took_ms=round(took * 1000, 1))
+            self._notify_listeners()
+        if (seconds := time.monotonic() - now) > SLOW_STEP_SECONDS:
+            self._log.warning("a step was slow", took_ms=round(seconds * 1000, 1))
 
     def _time_launch(self, event: GroupEvent, now: float) -> None:
         self._launch_seconds = None
@@ -176,20 +176,20 @@ class GroupLoop:
             launch_time = LaunchTime(seconds=round(max(0.0, seconds), 3))
             self._context.status.set(self._context.keys.pool_launch_time(pool.name), encode(launch_time))
 
-    def _notify(self) -> None:
+    def _notify_listeners(self) -> None:
         for notify in tuple(self.listeners):
             notify()
 
     def hosts_changed(self, launch: str) -> None:
         """Handle a change in this launch's rank keys."""
         self.executor.hosts_changed(launch)
-        self._notify()
+        self._notify_listeners()
 
     @property
     def _log(self) -> Logger:
         return self._context.log_of(self.name, self.state.launch, self.state.generation)
 
-    def fault_seen(self, notice: FaultNotice) -> None:
+    def on_fault_notice(self, notice: FaultNotice) -> None:
         """Handle a new or corrected fault notice. The status repeats one from another host, which knows the cause."""
         self.post(ev.FaultSeen(notice.launch, notice.reason))
         self._notice = notice if notice.by != f"node/{self._context.node}" else None
@@ -197,20 +197,24 @@ class GroupLoop:
 
     def hold(self, why: str) -> None:
         """Show in the status why the latest specification is not applied."""
-        self.held = why
+        self.hold_reason = why
         self.publish_status()
 
     def drop_status(self) -> None:
         """Delete a removed replica's status. Its last write may have come after the controller's own delete."""
-        if self._resting_replica:
+        if self._is_stopped_replica:
             keys = self._context.keys
             self._context.status.delete(keys.group_status(self.name), unless=keys.group_spec(self.name))
 
     def publish_status(self) -> None:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
-        world = self._context.world
-        owner = world.owners.get(self.name, self._context.node)
-        if not world.listed or self.name not in world.watched or (owner != self._context.node and owner in world.nodes):
+        cluster = self._context.world
+        owner = cluster.owners.get(self.name, self._context.node)
+        if (
+            not cluster.listed
+            or self.name not in cluster.watched
+            or (owner != self._context.node and owner in cluster.nodes)
+        ):
             return
         self._publish_launch_time()
         state = self.state
@@ -220,13 +224,15 @@ class GroupLoop:
         processes = len(tree.living) if tree else 0
         if (notice := self._notice) is not None and notice.launch == state.launch:
             state = replace(state, end_reason=notice.reason, end_evidence=notice.evidence)
-        reason, said, hint = _why(state)
+        reason, message, hint = _explain_state(state)
         if stuck := self.executor.stuck:
             reason = STUCK
-        known = world.specs.get(self.name)
-        if known is None and self._resting_replica:
+        spec_entry = cluster.specs.get(self.name)
+        if spec_entry is None and self._is_stopped_replica:
             return  # the status was deleted with the group
-        self._resting_replica = bool(known and known[0].template_hash) and state.phase in _NO_LAUNCH and not processes
+        self._is_stopped_replica = (
+            bool(spec_entry and spec_entry[0].template_hash) and state.phase in _NO_LAUNCH and not processes
+        )
         status = GroupStatus(
             group=self.name,
             node=self._context.node,
@@ -237,14 +243,14 @@ class GroupLoop:
             processes=processes,
             restarts=self.restarts,
             reason=reason,
-            message=stuck or self.held or said or self.executor.waits,
+            message=stuck or self.hold_reason or message or self.executor.waiting_for,
             hint=hint,
-            conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
+            conditions=self._conditions.update(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
             kv_use=launch.kv_use if launch else "",
             standby=self.executor.standby.status,
             start_seconds=launch.start_seconds if launch else {},
-            spec_revision=known[1] if known else 0,
+            spec_revision=spec_entry[1] if spec_entry else 0,
             launch_hash=launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
             if launch and state.phase not in _NO_LAUNCH
             else "",
@@ -265,16 +271,16 @@ class GroupLoop:
     async def wait_idle(self, timeout: float, *, gone_is_enough: bool = False) -> bool:
         """Wait until the group is idle or, with `gone_is_enough`, has no processes. Return False on timeout."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + timeout
+        deadline = loop.time() + timeout
         while True:
             idle = self.state.phase in (Phase.IDLE, Phase.FAILED) and self._queue.empty()
             if idle or (gone_is_enough and not self.processes_left):
                 return True
-            if loop.time() >= until:
+            if loop.time() >= deadline:
                 return False
             self._changed.clear()
             try:
-                await asyncio.wait_for(self._changed.wait(), min(0.5, max(0.01, until - loop.time())))
+                await asyncio.wait_for(self._changed.wait(), min(0.5, max(0.01, deadline - loop.time())))
             except TimeoutError:
                 continue
 

@@ -74,14 +74,14 @@ def of_group(loop: GroupLoop) -> LocalLaunch:
         reason="" if alive else state.end_reason,
         message="" if alive else state.end_evidence,
         generation=state.generation,
-        running=_named(loop.executor.launch, state.launch),
+        running=_if_named(loop.executor.launch, state.launch),
     )
 
 
-def of_part(loop: MemberLoop) -> LocalLaunch:
+def of_member(loop: MemberLoop) -> LocalLaunch:
     """Describe this node's member of a launch that another node owns."""
     state = loop.state
-    running = _named(loop.work.launch, loop.state.launch)
+    running = _if_named(loop.executor.launch, loop.state.launch)
     return LocalLaunch(
         group=loop.name,
         launch=state.launch,
@@ -96,5 +96,5 @@ def of_part(loop: MemberLoop) -> LocalLaunch:
     )
 
 
-def _named(launch: Launch | None, name: str) -> Launch | None:
+def _if_named(launch: Launch | None, name: str) -> Launch | None:
     return launch if launch is not None and launch.name == name else None

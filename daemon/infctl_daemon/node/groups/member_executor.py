@@ -34,12 +34,12 @@ from infctl_daemon.runtime import crash
 LOAD_POLL = 0.2
 GPU_POLL = 0.5
 PROBE_TIMEOUT = 1.0
-ORDER = 5.0  # margin over the owner's kill grace, after which the owner kills the launch and notifies us
+LEAVE_MARGIN_SECONDS = 5.0  # margin over the owner's kill grace, after which the owner kills the launch and notifies us
 
 
 def leave_after(spec: GroupSpec) -> float:
     """Return how many seconds a member waits for node-rank 0 to exit first."""
-    return spec.drain.kill_grace + ORDER
+    return spec.drain.kill_grace + LEAVE_MARGIN_SECONDS
 
 
 class MemberExecutor:
@@ -90,8 +90,8 @@ class MemberExecutor:
                 self._spawn(effect, self._probe(launch))
             case ev.WriteFault(launch, reason, evidence, fault):
                 # the transaction fills in the generation
-                order = self.launch.precedence if self.launch and self.launch.name == launch else 0
-                notice = self._notices.make(launch, 0, reason, f"node/{context.node}: {evidence}", fault, order)
+                precedence = self.launch.precedence if self.launch and self.launch.name == launch else 0
+                notice = self._notices.make(launch, 0, reason, f"node/{context.node}: {evidence}", fault, precedence)
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillPart(launch, reason):
                 for task in self._side:
@@ -141,29 +141,29 @@ class MemberExecutor:
         launch = Launch(name, plan.spec, pool, 0, node_rank=rank, plan=plan)
         self.launch = launch  # before the first await, so that a kill finds it and prevents the start
         try:
-            begun = context.state.read(self._group).begun(name, lease=context.lease(), node_rank=rank)
-            await asyncio.to_thread(context.state.write, begun)
+            claimed = context.state.read(self._group).begun(name, lease=context.lease(), node_rank=rank)
+            await asyncio.to_thread(context.state.write, claimed)
         except BaseException:
             launch.starting.set()
             raise
-        if why := hosts.lock_wait_message(context, launch):
-            hosts.publish_state(context, launch, "waiting", why)
-        while not launch.ending and (why := await self._refused(launch)):
-            hosts.publish_state(context, launch, "waiting", why)
+        if obstacle := hosts.lock_wait_message(context, launch):
+            hosts.publish_state(context, launch, "waiting", obstacle)
+        while not launch.ending and (obstacle := await self._check_gpus(launch)):
+            hosts.publish_state(context, launch, "waiting", obstacle)
             await asyncio.sleep(GPU_POLL)
         timer = ev.SetTimer("load", name, plan.spec.restart.load_deadline)
         try:
             pid = await download.start(
-                context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer)
+                context, launch, lambda process: self._on_exit(launch, process), lambda: self.start(timer)
             )
         except StartFailed as error:
             cause = classify(Evidence(start_failed=True, start_reason=error.reason))
             self._post(ev.PartRefused(name, error.message, cause))
             return
-        self._follow(launch)
+        self._start_watches(launch)
         self._post(ev.PartSpawned(name, pid))
 
-    async def _refused(self, launch: Launch) -> str:
+    async def _check_gpus(self, launch: Launch) -> str:
         """Return why this host's GPUs cannot take the member now, or ""."""
         try:
             return await self._context.gpus.refuse(launch.spec)
@@ -171,9 +171,9 @@ class MemberExecutor:
             launch.starting.set()
             raise
 
-    def _follow(self, launch: Launch) -> None:
+    def _start_watches(self, launch: Launch) -> None:
         loading = extend_on_progress(
-            self._context, launch, lambda left: self.start(ev.SetTimer("load", launch.name, left))
+            self._context, launch, lambda seconds: self.start(ev.SetTimer("load", launch.name, seconds))
         )
         for work in (*lifecycle.watches(self._context, launch), self._end_if_stopped(launch), loading):
             task = asyncio.get_running_loop().create_task(work)
@@ -184,22 +184,22 @@ class MemberExecutor:
         evidence = await wait_for_stopped_rank(launch, self._context.limits.loads_poll)
         self._post(ev.PartRefused(launch.name, evidence, Cause.HANG))
 
-    def _exited(self, launch: Launch, one: WatchedProcess) -> None:
+    def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
         """Handle the exit of one process."""
-        if (seen := exit_of(self._context, launch, one)) is not None:
-            self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
+        if (exited := exit_of(self._context, launch, process)) is not None:
+            self._post(ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause))
 
-    async def remember(self) -> MemberEvent | None:
+    async def adopt_previous(self) -> MemberEvent | None:
         """Adopt the previous run's member, if any, and return the first event."""
         state = self._context.state.read(self._group)
         try:
-            launch = await adopt(self._context, self._group, self._exited)
-        except AdoptionFailed as lost:
-            return ev.PartFound(state.launch, lost.reason, lost.evidence)
+            launch = await adopt(self._context, self._group, self._on_exit)
+        except AdoptionFailed as failure:
+            return ev.PartFound(state.launch, failure.reason, failure.evidence)
         if launch is None:
             return None
         self.launch = launch
-        self._follow(launch)
+        self._start_watches(launch)
         return ev.PartAdopted(launch.name, launch.checked, launch.spec.restart.load_deadline, leave_after(launch.spec))
 
     async def _await_part(self, name: str) -> None:
@@ -209,13 +209,13 @@ class MemberExecutor:
         while not launch.ending:
             if await launch.engine.part_loaded(PROBE_TIMEOUT):
                 await launch.tree.scan(deep=True)
-                seen = roles.ranks(launch.titles)
+                rank_count = roles.ranks(launch.titles)
                 if has_all_ranks(launch):
                     launch.tree.loading = False
                     launch.checked = True
                     await lifecycle.record(self._context, launch)
                     crash.point("part-loaded")
-                    self._post(ev.PartLoaded(name, seen))
+                    self._post(ev.PartLoaded(name, rank_count))
                     return
             await asyncio.sleep(LOAD_POLL)
 
@@ -233,22 +233,24 @@ class MemberExecutor:
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         async with asyncio.timeout(STORE_DEADLINE):
-            await self._context.claims.write_fault(notice)
+            await self._context.transactions.write_fault(notice)
         crash.point("part-fault")
         self._post(ev.FaultWritten(notice.launch))
 
     async def _end(self, name: str, reason: str) -> None:
-        remains = None
+        exit_info = None
         if self.launch is not None and self.launch.name == name:
-            await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text))
+            await lifecycle.end(self._context, self.launch, lambda text: self._report_stuck(name, text))
         else:
-            remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
+            exit_info = await lifecycle.end_recorded(
+                self._context, self._group, lambda text: self._report_stuck(name, text)
+            )
         notice = self._notices.of(name)
-        await exit_record.save(self._context, self._group, name, self.launch, notice, reason, remains)
+        await exit_record.save(self._context, self._group, name, self.launch, notice, reason, exit_info)
         self.stuck = ""
         self._post(ev.PartGone(name))
 
-    def _stuck(self, name: str, evidence: str) -> None:
+    def _report_stuck(self, name: str, evidence: str) -> None:
         """Report processes that survived SIGKILL. The next member does not start until they exit."""
         self.stuck = evidence
         context = self._context

@@ -16,7 +16,12 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.member_executor import MemberExecutor
 from infctl_daemon.node.launch import hosts
 
-_WORDS = {Phase.SPAWNING: "waiting", Phase.LOADING: "loading", Phase.SERVING: hosts.LOADED, Phase.LEAVING: hosts.LOADED}
+_RANK_KEY_STATES = {
+    Phase.SPAWNING: "waiting",
+    Phase.LOADING: "loading",
+    Phase.SERVING: hosts.LOADED,
+    Phase.LEAVING: hosts.LOADED,
+}
 
 
 class MemberLoop:
@@ -28,7 +33,7 @@ class MemberLoop:
         state = context.state.read(group)
         # a member that has ended here is never started again
         self.state = Member(group, launch="" if state.unfinished else state.launch)
-        self.work = MemberExecutor(context, group, self.post, plan_of)
+        self.executor = MemberExecutor(context, group, self.post, plan_of)
         self._queue: asyncio.Queue[MemberEvent] = asyncio.Queue()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -44,21 +49,21 @@ class MemberLoop:
         self._queue.put_nowait(event)
 
     async def _run(self) -> None:
-        if (remembered := await self.work.remember()) is not None:
-            self._take(remembered)
+        if (first_event := await self.executor.adopt_previous()) is not None:
+            self._handle(first_event)
         while True:
             event = await self._queue.get()
             if not (self._stopping and isinstance(event, ev.PlanSeen)):
-                self._take(event)
+                self._handle(event)
 
-    def _take(self, event: MemberEvent) -> None:
+    def _handle(self, event: MemberEvent) -> None:
         now = time.monotonic()
         try:
             before = self.state
             self.state, effects = step(before, event, now)
             self._context.recorder.step("member", self.name, now, event, effects)
             for effect in effects:
-                self.work.start(effect)
+                self.executor.start(effect)
         except Exception:
             self._context.log_of(self.name, self.state.launch).exception("a step failed", what=repr(event))
             return
@@ -73,32 +78,36 @@ class MemberLoop:
 
     @property
     def processes_left(self) -> bool:
-        launch = self.work.launch
+        launch = self.executor.launch
         return bool(launch and launch.tree and launch.tree.living) or not self.state.gone
 
     def republish(self) -> None:
         """Republish the rank key after a change other than of phase."""
-        launch = self.work.launch
-        if launch is not None and launch.name == self.state.launch and (state := _WORDS.get(self.state.phase)):
-            hosts.publish_state(self._context, launch, state, self.work.stuck)
+        launch = self.executor.launch
+        if (
+            launch is not None
+            and launch.name == self.state.launch
+            and (state := _RANK_KEY_STATES.get(self.state.phase))
+        ):
+            hosts.publish_state(self._context, launch, state, self.executor.stuck)
 
     def stop(self) -> None:
         """Kill the member, and so its launch, because the daemon is stopping its groups. Start no other."""
         self._stopping = True
-        if (waiting := self.state.planned) is not None:
-            self.post(ev.LaunchClosed(waiting.launch, "the daemon was stopped"))
+        if (planned := self.state.planned) is not None:
+            self.post(ev.LaunchClosed(planned.launch, "the daemon was stopped"))
         if self.state.phase in ALIVE or self.state.phase is Phase.LEAVING:
             self.post(ev.PartRefused(self.state.launch, "the daemon was stopped", Cause.DAEMON_STOPPED))
 
     async def wait_gone(self, timeout: float) -> bool:
         loop = asyncio.get_running_loop()
-        until = loop.time() + timeout
+        deadline = loop.time() + timeout
         while self.processes_left or not self._queue.empty():
-            if loop.time() >= until:
+            if loop.time() >= deadline:
                 return False
             self._changed.clear()
             try:
-                await asyncio.wait_for(self._changed.wait(), min(0.5, max(0.01, until - loop.time())))
+                await asyncio.wait_for(self._changed.wait(), min(0.5, max(0.01, deadline - loop.time())))
             except TimeoutError:
                 continue
         return True
@@ -108,4 +117,4 @@ class MemberLoop:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        await self.work.close()
+        await self.executor.close()

@@ -24,41 +24,45 @@ class MemberRegistry:
         self._context = context
         self.loops: dict[str, MemberLoop] = {}
         self._plans: dict[str, LaunchPlan] = {}
-        self._over: dict[str, dict[str, ev.FaultSeen]] = {}  # ended launches by group
+        self._faults: dict[str, dict[str, ev.FaultSeen]] = {}  # ended launches by group
         self._unreadable: set[str] = set()
-        self._begun = self._stopping = False
+        self._is_listed = self._stopping = False
 
     def watch_gpus(self, gpus: GpuPort) -> None:
         """Set the GPU watch that admits new members."""
         self._context.gpus = gpus
 
-    def remember(self) -> None:
+    def adopt_previous(self) -> None:
         """Adopt the previous run's members, even without the store."""
         for group in self._context.state.groups():
             if self._context.state.read(group).unfinished:
-                self._loop(group)
+                self._ensure_loop(group)
 
     def begin(self) -> None:
         """Reconcile members with their plans, once the store has been listed."""
-        self._begun = True
+        self._is_listed = True
         for group in self.loops:
             if group not in self._plans and group not in self._unreadable:
-                self._close(group, self._recorded(group), "its plan is no longer in the store")
+                self._close_launch(group, self._recorded_launch(group), "its plan is no longer in the store")
         for plan in list(self._plans.values()):
             self._post_plan(plan)
 
     @property
     def running(self) -> set[str]:
         """The groups that have a member here."""
-        return {g for g, loop in self.loops.items() if loop.processes_left or self._context.state.read(g).unfinished}
+        return {
+            group
+            for group, loop in self.loops.items()
+            if loop.processes_left or self._context.state.read(group).unfinished
+        }
 
-    def _recorded(self, group: str) -> str:
+    def _recorded_launch(self, group: str) -> str:
         return self._context.state.read(group).launch
 
-    def _owner_is_there(self, plan: LaunchPlan) -> bool:
+    def _has_owner_key(self, plan: LaunchPlan) -> bool:
         return plan.owner in self._context.world.parts.get(plan.launch, {})
 
-    def _loop(self, group: str) -> MemberLoop:
+    def _ensure_loop(self, group: str) -> MemberLoop:
         if group not in self.loops:
             loop = MemberLoop(self._context, group, self._plan_of)
             self.loops[group] = loop
@@ -73,68 +77,68 @@ class MemberRegistry:
         match parts:
             case ("groups", group, "launches", launch, "plan"):
                 if value is None:
-                    self._gone(group, launch)
+                    self._on_launch_deleted(group, launch)
                 else:
                     self._unreadable.add(group)  # an undecodable plan must not end a running member
-                    self._planned(decode(LaunchPlan, value))
+                    self._on_plan(decode(LaunchPlan, value))
                     self._unreadable.discard(group)
             case ("groups", group, "launches", launch):
                 if value is None:
-                    self._gone(group, launch)
+                    self._on_launch_deleted(group, launch)
                 elif (record := decode(LaunchRecord, value)).ended_at:
-                    self._fault(group, launch, record.ended_why)
+                    self._on_fault(group, launch, record.ended_why)
             case ("faults", group, launch) if value is not None:
-                self._fault(group, launch, decode(FaultNotice, value).reason)
+                self._on_fault(group, launch, decode(FaultNotice, value).reason)
             case ("faults", group, launch):
-                self._forget(group, launch)
+                self._forget_fault(group, launch)
             case ("groups", group, "ranks", launch, node):
                 plan = self._plans.get(group)
-                if self._begun and plan is not None and (plan.launch, plan.owner) == (launch, node):
+                if self._is_listed and plan is not None and (plan.launch, plan.owner) == (launch, node):
                     event = ev.OwnerAway(launch) if value is None else ev.OwnerBack(launch)
                     self._post(group, event)
 
-    def _planned(self, plan: LaunchPlan) -> None:
+    def _on_plan(self, plan: LaunchPlan) -> None:
         if node_rank(plan, self._context.node) == 0:
             return
         self._plans[plan.group] = plan
-        if self._begun:
+        if self._is_listed:
             self._post_plan(plan)
 
     def _post_plan(self, plan: LaunchPlan) -> None:
         if self._stopping:
             return
-        loop = self._loop(plan.group)
-        if (over := self._over.get(plan.group, {}).get(plan.launch)) is not None:
-            loop.post(over)
-            if self._recorded(plan.group) != plan.launch:
+        loop = self._ensure_loop(plan.group)
+        if (fault := self._faults.get(plan.group, {}).get(plan.launch)) is not None:
+            loop.post(fault)
+            if self._recorded_launch(plan.group) != plan.launch:
                 return  # it ended before it started here
         loop.post(ev.PlanSeen(plan.launch, plan.spec.restart.load_deadline, leave_after(plan.spec)))
-        if not self._owner_is_there(plan):
+        if not self._has_owner_key(plan):
             # if our member is already running, the owner's key must have existed
-            loop.post(ev.OwnerAway(plan.launch, lost=self._recorded(plan.group) == plan.launch))
+            loop.post(ev.OwnerAway(plan.launch, lost=self._recorded_launch(plan.group) == plan.launch))
 
-    def _fault(self, group: str, launch: str, reason: str) -> None:
-        over = ev.FaultSeen(launch, reason)
-        self._over.setdefault(group, {})[launch] = over
-        self._post(group, over)
+    def _on_fault(self, group: str, launch: str, reason: str) -> None:
+        fault = ev.FaultSeen(launch, reason)
+        self._faults.setdefault(group, {})[launch] = fault
+        self._post(group, fault)
 
-    def _forget(self, group: str, launch: str) -> None:
+    def _forget_fault(self, group: str, launch: str) -> None:
         """Forget an expired notice, unless its launch still has a plan."""
-        known = self._over.get(group, {})
-        planned = self._plans.get(group)
-        if planned is None or planned.launch != launch:
-            known.pop(launch, None)
-        if not known:
-            self._over.pop(group, None)
+        faults = self._faults.get(group, {})
+        plan = self._plans.get(group)
+        if plan is None or plan.launch != launch:
+            faults.pop(launch, None)
+        if not faults:
+            self._faults.pop(group, None)
 
-    def _gone(self, group: str, launch: str) -> None:
+    def _on_launch_deleted(self, group: str, launch: str) -> None:
         self._unreadable.discard(group)
         if group in self._plans and self._plans[group].launch == launch:
             del self._plans[group]
-            self._forget(group, launch)
-        self._close(group, launch, "its record is gone from the store")
+            self._forget_fault(group, launch)
+        self._close_launch(group, launch, "its record is gone from the store")
 
-    def _close(self, group: str, launch: str, why: str) -> None:
+    def _close_launch(self, group: str, launch: str, why: str) -> None:
         self._post(group, ev.LaunchClosed(launch, why))
 
     def _post(self, group: str, event: ev.MemberEvent) -> None:
@@ -147,7 +151,7 @@ class MemberRegistry:
         for loop in self.loops.values():
             loop.stop()
         gone = await asyncio.gather(*(loop.wait_gone(deadline) for loop in self.loops.values()))
-        return [name for name, ok in zip(self.loops, gone, strict=True) if not ok]
+        return [name for name, is_gone in zip(self.loops, gone, strict=True) if not is_gone]
 
     async def close(self) -> None:
         for loop in self.loops.values():

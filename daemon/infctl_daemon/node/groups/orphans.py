@@ -27,8 +27,8 @@ from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.client_tls import is_refusal
 
-RETRY = 1.0
-ASK = 1.0
+STORE_RETRY_SECONDS = 1.0
+PROBE_TIMEOUT = 1.0
 RETRY_DELAY = 5.0
 
 
@@ -38,25 +38,25 @@ class OrphanReaper:
     def __init__(self, context: NodeContext, loops: Mapping[str, GroupLoop]) -> None:
         self._context = context
         self._loops = loops
-        self._lives: dict[str, GatewayRecord] = {}
+        self._gateways: dict[str, GatewayRecord] = {}
         self._waits: dict[str, asyncio.Task[None]] = {}
-        self._begun = False
+        self._is_listed = False
 
     def changed(self, name: str, value: bytes | None) -> None:
         """Raises BadRecord."""
-        known = self._lives.get(name)
+        previous = self._gateways.get(name)
         if value is None:
-            if self._lives.pop(name, None) is not None:
-                self._gone(known, name, "")
+            if self._gateways.pop(name, None) is not None:
+                self._on_gateway_gone(previous, name, "")
             return
-        record = self._lives[name] = decode(GatewayRecord, value)
-        if known is not None and known.incarnation != record.incarnation:
-            self._gone(known, name, record.started_at)
+        record = self._gateways[name] = decode(GatewayRecord, value)
+        if previous is not None and previous.incarnation != record.incarnation:
+            self._on_gateway_gone(previous, name, record.started_at)
 
     def begin(self) -> None:
         """Check for streams whose gateway disappeared while the daemon was down."""
-        self._begun = True
-        self._gone(None, "", "")
+        self._is_listed = True
+        self._on_gateway_gone(None, "", "")
 
     async def close(self) -> None:
         waits = list(self._waits.values())
@@ -64,116 +64,120 @@ class OrphanReaper:
             wait.cancel()
         await asyncio.gather(*waits, return_exceptions=True)
 
-    def _gone(self, life: GatewayRecord | None, name: str, before: str) -> None:
-        if not self._begun:
+    def _on_gateway_gone(self, gateway: GatewayRecord | None, name: str, started_before: str) -> None:
+        if not self._is_listed:
             return
-        key = f"{name}/{life.incarnation if life else ''}"
+        key = f"{name}/{gateway.incarnation if gateway else ''}"
         if key not in self._waits:
-            task = asyncio.get_running_loop().create_task(self._wait(life, name, before), name=f"orphans of {key}")
+            task = asyncio.get_running_loop().create_task(
+                self._reap(gateway, name, started_before), name=f"orphans of {key}"
+            )
             self._waits[key] = task
             task.add_done_callback(lambda _: self._waits.pop(key, None))
 
-    async def _wait(self, life: GatewayRecord | None, name: str, before: str) -> None:
-        """Watch the streams of gateway `name` ("": of every absent gateway) that started before `before`."""
+    async def _reap(self, gateway: GatewayRecord | None, name: str, started_before: str) -> None:
+        """Watch the streams of gateway `name` ("": of every absent gateway) that started before `started_before`."""
         clock = asyncio.get_running_loop().time
-        since = clock()
-        open_ = await self._read(name, before)
+        gone_at = clock()
+        orphans = await self._list_orphans(name, started_before)
         pause = self._context.limits.resume_window
-        while open_:
+        while orphans:
             await asyncio.sleep(pause)
             pause = RETRY_DELAY
-            urls = {work.work.owner: _address(life, work.record) for work in open_}
-            answers = {o: o not in self._lives and await self._answers(url) for o, url in urls.items()}
-            for work in list(open_):
+            urls = {orphan.work.owner: _address_of(gateway, orphan.record) for orphan in orphans}
+            responding = {
+                owner: owner not in self._gateways and await self._is_responding(url) for owner, url in urls.items()
+            }
+            for orphan in list(orphans):
                 try:
-                    recorded, revision = await self._now(work)
+                    recorded, revision = await self._reread(orphan)
                 except StoreError:
                     continue
                 verdict = judge(
-                    work.work, recorded, since=since, now=clock(), window=self._context.limits.resume_window,
-                    back=self._back(work.work.owner, life), answers=answers.get(work.work.owner, False),
+                    orphan.work, recorded, since=gone_at, now=clock(), window=self._context.limits.resume_window,
+                    back=self._is_back(orphan.work.owner, gateway), answers=responding.get(orphan.work.owner, False),
                 )  # fmt: skip
                 if verdict is OrphanAction.ABORT:
                     try:
-                        await self._end(work, revision)
+                        await self._abort(orphan, revision)
                     except StoreError:
                         continue
                 if verdict is not OrphanAction.WAIT:
-                    open_.remove(work)
+                    orphans.remove(orphan)
 
-    def _back(self, owner: str, life: GatewayRecord | None) -> bool:
-        here = self._lives.get(owner)
-        return here is not None and (life is None or here.incarnation == life.incarnation)
+    def _is_back(self, owner: str, gateway: GatewayRecord | None) -> bool:
+        registered = self._gateways.get(owner)
+        return registered is not None and (gateway is None or registered.incarnation == gateway.incarnation)
 
-    async def _read(self, name: str, before: str) -> list[_Orphan]:
+    async def _list_orphans(self, name: str, started_before: str) -> list[_Orphan]:
         context = self._context
-        ours = self._launches()
-        until = asyncio.get_running_loop().time() + context.limits.resume_window  # then the records have expired
-        while ours:
+        launches = self._launches()
+        deadline = asyncio.get_running_loop().time() + context.limits.resume_window  # then the records have expired
+        while launches:
             try:
                 store = await context.find_request_store()
-                listed = await store.range(context.keys.streams)
+                listing = await store.range(context.keys.streams)
             except StoreError as error:
-                if isinstance(error, RequestStoreUnavailable) and asyncio.get_running_loop().time() > until:
+                if isinstance(error, RequestStoreUnavailable) and asyncio.get_running_loop().time() > deadline:
                     context.log.warning("orphans could not be listed", why=error.message, hint=error.hint)
                     break
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(STORE_RETRY_SECONDS)
                 continue
-            found = []
-            for kv in listed.kvs:
+            orphans = []
+            for kv in listing.kvs:
                 try:
                     record = decode(StreamRecord, kv.value)
                 except BadRecord:
                     continue
-                theirs = record.owner == name if name else record.owner not in self._lives
-                early = not before or record.started_at < before
-                running = record.launch in ours and record.state in RUNNING and exact(_work(record))
-                if theirs and early and running and _can_probe(record):
-                    found.append(_Orphan(_work(record), record))
-            return found
+                is_owner_gone = record.owner == name if name else record.owner not in self._gateways
+                is_old_enough = not started_before or record.started_at < started_before
+                is_running = record.launch in launches and record.state in RUNNING and exact(_work_of(record))
+                if is_owner_gone and is_old_enough and is_running and _can_probe(record):
+                    orphans.append(_Orphan(_work_of(record), record))
+            return orphans
         return []
 
     def _launches(self) -> dict[str, GroupLoop]:
         running = ((loop.executor.launch, loop) for loop in self._loops.values())
         return {launch.name: loop for launch, loop in running if launch is not None and launch.engine is not None}
 
-    async def _now(self, left: _Orphan) -> tuple[EngineWork | None, int]:
+    async def _reread(self, orphan: _Orphan) -> tuple[EngineWork | None, int]:
         """Return the stream's current record and revision. Raises StoreError."""
         store = await self._context.find_request_store()
-        kv = await store.get(self._context.keys.stream(left.work.stream))
+        kv = await store.get(self._context.keys.stream(orphan.work.stream))
         if kv is None:
             return None, 0
         try:
-            left.record = decode(StreamRecord, kv.value)
+            orphan.record = decode(StreamRecord, kv.value)
         except BadRecord:
             return None, kv.mod_revision
-        return _work(left.record), kv.mod_revision
+        return _work_of(orphan.record), kv.mod_revision
 
-    async def _answers(self, url: str) -> bool:
+    async def _is_responding(self, url: str) -> bool:
         """Check whether the gateway still responds: it may have lost only its lease, not its clients.
 
         Callers skip this if the name is registered again, because the new process would respond at the same address.
         """
-        limit = aiohttp.ClientTimeout(total=ASK)
+        timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
         try:
             # no secret is sent and any response counts, so the certificate is not verified
-            async with self._context.http.get(f"{url}/health", timeout=limit, ssl=False) as response:
+            async with self._context.http.get(f"{url}/health", timeout=timeout, ssl=False) as response:
                 return response.status in (200, 401)  # the peer port requires the cluster's key
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
             return url.startswith("https://") and is_refusal(error)
 
-    async def _end(self, left: _Orphan, revision: int) -> None:
+    async def _abort(self, orphan: _Orphan, revision: int) -> None:
         """Fence the stream's record and, if that succeeds, abort its request. Raises StoreError."""
         context = self._context
-        work = left.work
+        work = orphan.work
         why = f"its gateway {work.owner} is gone, and no other gateway took it over"
-        over = msgspec.structs.replace(
-            left.record, term=work.term + 1, owner=f"node/{context.node}", state="FAILED",
+        fenced = msgspec.structs.replace(
+            orphan.record, term=work.term + 1, owner=f"node/{context.node}", state="FAILED",
             error=f"unavailable: {why}", updated_at=now_text(),
         )  # fmt: skip
         key = context.keys.stream(work.stream)
         store = await context.find_request_store()
-        put = Put(key, encode(over), (await store.grant(EVENT_TTL)).id)
+        put = Put(key, encode(fenced), (await store.grant(EVENT_TTL)).id)
         if not (await store.txn([Compare.unchanged(key, revision)], [put])).succeeded:
             return
         loop = self._launches().get(work.launch)
@@ -207,10 +211,10 @@ def _can_probe(record: StreamRecord) -> bool:
     return within_reach(record.owner_peer, record.owner_loopback, loopback_id())
 
 
-def _address(life: GatewayRecord | None, record: StreamRecord) -> str:
+def _address_of(gateway: GatewayRecord | None, record: StreamRecord) -> str:
     """Return the gateway's peer address if it has one; its client address may be a wildcard."""
-    return (life.peer or life.url) if life else (record.owner_peer or record.owner_url)
+    return (gateway.peer or gateway.url) if gateway else (record.owner_peer or record.owner_url)
 
 
-def _work(record: StreamRecord) -> EngineWork:
+def _work_of(record: StreamRecord) -> EngineWork:
     return EngineWork(record.stream, record.owner, record.term, record.state, record.rid, record.launch)

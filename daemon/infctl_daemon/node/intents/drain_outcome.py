@@ -11,9 +11,9 @@ from infctl.store.records import StreamRecord
 from infctl_daemon.node.context import NodeContext
 
 ON_WORKER = frozenset({"ADMITTED", "PREFILLING", "TRANSFERRING", "DECODING"})
-SETTLE = 5.0  # seconds a stream may take to find another worker before it counts as cut
+SETTLE_SECONDS = 5.0  # seconds a stream may take to find another worker before it counts as cut
 POLL_INTERVAL = 0.25
-BATCH = 100
+BATCH_SIZE = 100
 
 
 async def streams_on(context: NodeContext, launch: str) -> list[str]:
@@ -24,15 +24,15 @@ async def streams_on(context: NodeContext, launch: str) -> list[str]:
     except RequestStoreUnavailable as error:  # the list is only for the report, so the drain goes on
         context.log.warning("streams could not be listed", launch=launch, why=error.message, hint=error.hint)
         return []
-    found = []
+    streams = []
     for kv in listing.kvs:
         try:
             record = decode(StreamRecord, kv.value)
         except BadRecord:
             continue
         if record.launch == launch and record.state in ON_WORKER:
-            found.append(record.stream)
-    return found
+            streams.append(record.stream)
+    return streams
 
 
 async def count(
@@ -44,34 +44,34 @@ async def count(
     With `may_wait`, streams without a worker wait for the next launch, and count as moved.
     """
     loop = asyncio.get_running_loop()
-    until = loop.time() + SETTLE
+    deadline = loop.time() + SETTLE_SECONDS
     moved = 0
-    open_ = list(streams)
+    pending = list(streams)
     cut = 0
-    while open_:
-        left: list[str] = []
+    while pending:
+        still_pending: list[str] = []
         try:
             store = await context.find_request_store()
-            for start in range(0, len(open_), BATCH):
-                part = open_[start : start + BATCH]
-                done = await store.txn([], [Get(context.keys.stream(s)) for s in part])
-                for stream, kvs in zip(part, done.gets, strict=True):
-                    fate = _outcome(kvs[0].value if kvs else None, launch)
-                    moved += fate == "moved"
-                    cut += fate == "cut"
-                    if fate == "open":
-                        left.append(stream)
+            for start in range(0, len(pending), BATCH_SIZE):
+                batch = pending[start : start + BATCH_SIZE]
+                txn = await store.txn([], [Get(context.keys.stream(stream)) for stream in batch])
+                for stream, kvs in zip(batch, txn.gets, strict=True):
+                    outcome = _outcome_of(kvs[0].value if kvs else None, launch)
+                    moved += outcome == "moved"
+                    cut += outcome == "cut"
+                    if outcome == "open":
+                        still_pending.append(stream)
         except StoreError:
-            left = open_
-        open_ = [] if stays else left
-        if open_ and loop.time() >= until:
-            return (moved + len(open_), cut) if may_wait else (moved, cut + len(open_))
-        if open_:
+            still_pending = pending
+        pending = [] if stays else still_pending
+        if pending and loop.time() >= deadline:
+            return (moved + len(pending), cut) if may_wait else (moved, cut + len(pending))
+        if pending:
             await asyncio.sleep(POLL_INTERVAL)
     return moved, 0 if stays else cut
 
 
-def _outcome(value: bytes | None, launch: str) -> str:
+def _outcome_of(value: bytes | None, launch: str) -> str:
     try:
         record = decode(StreamRecord, value) if value is not None else None
     except BadRecord:

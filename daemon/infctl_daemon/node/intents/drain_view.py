@@ -28,7 +28,7 @@ class ClusterDrainView:
         self._keys = keys
         self._log = log
         self._task: asyncio.Task[None] | None = None
-        self._users = 0
+        self._drain_count = 0
         self.synced = False
         self.gateways: dict[str, GatewayRecord] = {}
         self.endpoints: dict[str, EndpointRecord] = {}
@@ -37,14 +37,14 @@ class ClusterDrainView:
 
     def enter(self) -> None:
         """Register a drain; the first one starts the watch."""
-        self._users += 1
+        self._drain_count += 1
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._watch(), name="drain surroundings")
 
     def leave(self) -> None:
         """Unregister a drain; the last one stops the watch."""
-        self._users -= 1
-        if not self._users and self._task is not None:
+        self._drain_count -= 1
+        if not self._drain_count and self._task is not None:
             self._task.cancel()
             self._task = None
             self.synced = False
@@ -57,16 +57,16 @@ class ClusterDrainView:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _watch(self) -> None:
-        k = self._keys
-        prefixes = (k.gateways, k.endpoints, k.disruptions, k.pools)
-        observer = StoreWatcher(self._store, prefixes, self._log, self._changed)
-        revision = await observer.list()
+        keys = self._keys
+        prefixes = (keys.gateways, keys.endpoints, keys.disruptions, keys.pools)
+        watcher = StoreWatcher(self._store, prefixes, self._log, self._on_change)
+        revision = await watcher.list()
         self.synced = True
         self._notify(self.on_gateways)
         self._notify(self.on_rules)
-        await observer.follow(revision)
+        await watcher.follow(revision)
 
-    def _changed(self, key: str, value: bytes | None, revision: int) -> None:
+    def _on_change(self, key: str, value: bytes | None, revision: int) -> None:
         try:
             match self._keys.parts(key):
                 case ("gateways", name):
@@ -81,11 +81,11 @@ class ClusterDrainView:
             self._log.error("ignoring a record that cannot be decoded", key=key, why=error.message)
 
     @staticmethod
-    def _update(known: dict[str, T], name: str, record: T | None) -> None:
+    def _update(records: dict[str, T], name: str, record: T | None) -> None:
         if record is None:
-            known.pop(name, None)
+            records.pop(name, None)
         else:
-            known[name] = record
+            records[name] = record
 
     def _notify(self, listeners: set[Callable[[], None]]) -> None:
         if self.synced:

@@ -32,7 +32,7 @@ from infctl_daemon.node.launch import hosts
 
 # in these phases the launch has no endpoint yet
 _NEVER_SERVED = frozenset({Phase.SPAWNING, Phase.LOADING, Phase.CANARY})
-LIST_STREAMS = 1.0
+LIST_STREAMS_TIMEOUT = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class DrainRequest:
 
     intent: str
     began: float
-    instants: DrainSchedule
+    schedule: DrainSchedule
     restart: bool = False
     at_once: bool = False
     below_min: bool = False
@@ -53,35 +53,42 @@ class DrainRequest:
 
 
 class GroupDrain:
-    """Calls `changed` after every step, and `let_go` when the group may start again."""
+    """Calls `on_change` after every step, and `release_group` when the group may start again."""
 
     def __init__(
         self,
         context: NodeContext,
         loop: GroupLoop,
-        order: DrainRequest,
+        request: DrainRequest,
         view: ClusterDrainView,
-        permissions: DisruptionBudget,
-        changed: Callable[[], None],
-        let_go: Callable[[str], None],
+        budget: DisruptionBudget,
+        on_change: Callable[[], None],
+        release_group: Callable[[str], None],
     ) -> None:
         self._context = context
         self._loop = loop
-        self._order = order
-        self.intent = order.intent
+        self._request = request
+        self.intent = request.intent
         self._view = view
-        self._budget = permissions
-        self._changed = changed
-        self._let_go = let_go
+        self._budget = budget
+        self._on_change = on_change
+        self._release_group = release_group
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self.over = asyncio.Event()
+        self.finished = asyncio.Event()
         self._streams: list[str] = []
-        known = context.world.specs.get(loop.name)
-        self._pool = known[0].pool if known else ""
-        bound = known[0].restart.longest_load + known[0].restart.canary_deadline if known else 960.0
+        spec_entry = context.world.specs.get(loop.name)
+        self._pool = spec_entry[0].pool if spec_entry else ""
+        relaunch_seconds = (
+            spec_entry[0].restart.longest_load + spec_entry[0].restart.canary_deadline if spec_entry else 960.0
+        )
         self.state = Drain(
-            loop.name, order.began, order.instants, restart=order.restart, at_once=order.at_once, relaunch=bound
+            loop.name,
+            request.began,
+            request.schedule,
+            restart=request.restart,
+            at_once=request.at_once,
+            relaunch=relaunch_seconds,
         )
         self.moved = 0
         self.cut = 0
@@ -89,22 +96,22 @@ class GroupDrain:
     async def run(self) -> Drain:
         """Run the drain and return its final state. Cancellation leaves everything as it is."""
         name = self.state.group
-        tally = self._context.tally
-        tally.draining += 1
+        counters = self._context.counters
+        counters.draining += 1
         self._view.enter()
-        self._view.on_gateways.add(self._gateways)
-        self._view.on_rules.add(self._rules)
+        self._view.on_gateways.add(self._on_gateways_changed)
+        self._view.on_rules.add(self._on_rules_changed)
         try:
             await self._loop.caught_up()
             group = self._loop.state
-            running = group.launch if group.phase in ALIVE or group.phase is Phase.ENDING else ""
-            serving = self._order.resumed or group.phase not in _NEVER_SERVED
+            launch = group.launch if group.phase in ALIVE or group.phase is Phase.ENDING else ""
+            serving = self._request.resumed or group.phase not in _NEVER_SERVED
             self._context.recorder.initial("drain", name, self.state)
-            self._loop.listeners.add(self._group_changed)
-            self.feed(ev.Began(running, serving, group.phase is Phase.ENDING))
-            self._gateways()
+            self._loop.listeners.add(self._on_group_changed)
+            self.feed(ev.Began(launch, serving, group.phase is Phase.ENDING))
+            self._on_gateways_changed()
             streams = self.state.streams
-            await self.over.wait()
+            await self.finished.wait()
             if self._streams:
                 stays = self.state.gave_up or self.state.result is Result.UNDRAINED
                 pool = self._context.world.pools.get(self._pool)
@@ -115,18 +122,18 @@ class GroupDrain:
                     stays=stays,
                     may_wait=bool(pool and pool.launch_wait),
                 )
-            took = asyncio.get_running_loop().time() - self._order.began
-            tally.drained(str(self.state.result), took, streams, self.moved, self.cut)
+            seconds = asyncio.get_running_loop().time() - self._request.began
+            counters.record_drain(str(self.state.result), seconds, streams, self.moved, self.cut)
             return self.state
         finally:
-            tally.draining -= 1
-            self._loop.listeners.discard(self._group_changed)
-            self._view.on_gateways.discard(self._gateways)
-            self._view.on_rules.discard(self._rules)
+            counters.draining -= 1
+            self._loop.listeners.discard(self._on_group_changed)
+            self._view.on_gateways.discard(self._on_gateways_changed)
+            self._view.on_rules.discard(self._on_rules_changed)
             self._view.leave()
             for timer in self._timers.values():
                 timer.cancel()
-            if not self.over.is_set():
+            if not self.finished.is_set():
                 for task in self._tasks:
                     task.cancel()
 
@@ -137,7 +144,7 @@ class GroupDrain:
         self._context.recorder.step("drain", self.state.group, now, event, effects)
         for effect in effects:
             self._execute(effect)
-        self._changed()
+        self._on_change()
 
     def undrain(self, by: str) -> None:
         self.feed(ev.UndrainAsked(by))
@@ -145,29 +152,29 @@ class GroupDrain:
     @property
     def hosts_left(self) -> list[str]:
         """The other hosts where processes of the stopped launch are still exiting."""
-        return hosts.left(self._context, self.state.launch) if self.state.stage is Stage.STOPPING else []
+        return hosts.find_remaining(self._context, self.state.launch) if self.state.stage is Stage.STOPPING else []
 
     # inputs
-    def _gateways(self) -> None:
+    def _on_gateways_changed(self) -> None:
         if not self._view.synced or not self.state.launch:
             return
         offset = asyncio.get_running_loop().time() - now_ms() / 1000.0
-        found = []
+        loads = []
         for name, record in sorted(self._view.gateways.items()):
             load = record.launches.get(self.state.launch)
             revision = record.endpoints_revision or record.snapshot_revision
             if load is None or not load.streams:
-                found.append(ev.GatewayLoad(name, revision))
+                loads.append(ev.GatewayLoad(name, revision))
             else:
                 oldest = load.oldest_at_ms / 1000.0 + offset
-                found.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest))
-        if tuple(found) != self.state.gateways:
-            self.feed(ev.GatewaysTold(tuple(found)))
+                loads.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest))
+        if tuple(loads) != self.state.gateways:
+            self.feed(ev.GatewaysTold(tuple(loads)))
 
-    def _rules(self) -> None:
+    def _on_rules_changed(self) -> None:
         self.feed(ev.RulesChanged())
 
-    def _group_changed(self) -> None:
+    def _on_group_changed(self) -> None:
         group = self._loop.state
         if self.state.stage is Stage.RELAUNCHING:
             if group.phase is Phase.READY:
@@ -184,26 +191,26 @@ class GroupDrain:
         executor = self._loop.executor
         match effect:
             case ev.HoldGroup():
-                self._loop.post(gev.GroupHeld(str(Cause.OPERATOR if self._order.restart else Cause.DRAINED)))
+                self._loop.post(gev.GroupHeld(str(Cause.OPERATOR if self._request.restart else Cause.DRAINED)))
             case ev.AskPermission():
                 self._spawn("AskPermission", self._request_permit())
             case ev.GiveBackPermission():
-                self._spawn("", self._budget.release_permit(self.state.group, self._pool, self._order.intent))
+                self._spawn("", self._budget.release_permit(self.state.group, self._pool, self._request.intent))
             case ev.Withdraw(launch):
                 executor.draining = True
                 self._spawn("Withdraw", self._withdraw(launch))
             case ev.Return(launch):
                 executor.draining = False
-                self._spawn("Return", self._return(launch))
+                self._spawn("Return", self._restore_endpoint(launch))
             case ev.CountEngine():
-                self._spawn("", self._count())
+                self._spawn("", self._count_requests())
             case ev.HandOver(launch):
                 self._spawn("HandOver", self._hand_over(launch))
             case ev.StopLaunch(launch, grace):
                 self._spawn("", self._stop(launch, grace))
             case ev.Relaunch():
                 executor.draining = False
-                self._let_go(self.state.group)
+                self._release_group(self.state.group)
             case ev.SetTimer(name, delay):
                 if name in self._timers:
                     self._timers[name].cancel()
@@ -211,22 +218,24 @@ class GroupDrain:
                 self._timers[name] = loop.call_later(delay, self.feed, ev.TimerFired(name))
             case ev.Finish():
                 executor.draining = False
-                self.over.set()
+                self.finished.set()
 
-    def _spawn(self, what: str, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(self._guard(what, work), name=f"drain {self.state.group}")
+    def _spawn(self, effect_name: str, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(self._guard(effect_name, work), name=f"drain {self.state.group}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _guard(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+    async def _guard(self, effect_name: str, work: Coroutine[Any, Any, None]) -> None:
         try:
             await work
         except (StoreError, BadRecord) as error:
-            self._context.log.debug("no response from etcd", group=self.state.group, effect=what, why=error.message)
-            self.feed(ev.StoreFailed(what))
+            self._context.log.debug(
+                "no response from etcd", group=self.state.group, effect=effect_name, why=error.message
+            )
+            self.feed(ev.StoreFailed(effect_name))
         except Exception:
-            self._context.log.exception("a drain effect failed", group=self.state.group, effect=what)
-            self.feed(ev.StoreFailed(what))
+            self._context.log.exception("a drain effect failed", group=self.state.group, effect=effect_name)
+            self.feed(ev.StoreFailed(effect_name))
 
     async def _request_permit(self) -> None:
         pool = self._context.world.pools.get(self._pool)
@@ -234,15 +243,15 @@ class GroupDrain:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
             return
         group = self.state.group
-        order = self._order
-        patient = order.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
-        wait: DisruptionBlock | None = REPLACE_FIRST
-        if not (patient and await self._budget.awaits_replacement(group, pool.name, order.intent)):
-            wait = await self._budget.acquire(group, pool, order.intent, below_min=order.below_min)
-        self.feed(ev.Permitted() if wait is None else ev.Blocked(wait.rule, wait.why))
+        request = self._request
+        may_wait = request.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
+        block: DisruptionBlock | None = REPLACE_FIRST
+        if not (may_wait and await self._budget.awaits_replacement(group, pool.name, request.intent)):
+            block = await self._budget.acquire(group, pool, request.intent, below_min=request.below_min)
+        self.feed(ev.Permitted() if block is None else ev.Blocked(block.rule, block.why))
 
     async def _withdraw(self, launch: str) -> None:
-        revision = await self._context.claims.restate(self.state.group, launch, "draining")
+        revision = await self._context.transactions.restate(self.state.group, launch, "draining")
         # gateways may still route to a launch without an endpoint, so retry until it is back
         self.feed(ev.Withdrawn(revision) if revision else ev.StoreFailed("Withdraw"))
 
@@ -251,17 +260,17 @@ class GroupDrain:
         streams = await drain_outcome.streams_on(self._context, launch)
         if self.state.stage not in machine.BEFORE_STOP:
             return
-        if not await self._context.claims.restate(self.state.group, launch, "draining", now_text()):
+        if not await self._context.transactions.restate(self.state.group, launch, "draining", now_text()):
             self.feed(ev.StoreFailed("HandOver"))
             return
         self._streams = sorted({*self._streams, *streams})
         self._context.log.info("migrating streams", launch=launch, streams=len(streams))
 
-    async def _return(self, launch: str) -> None:
-        await self._context.claims.restate(self.state.group, launch, self._loop.executor.fit)
+    async def _restore_endpoint(self, launch: str) -> None:
+        await self._context.transactions.restate(self.state.group, launch, self._loop.executor.health_state)
         self.feed(ev.Returned())
 
-    async def _count(self) -> None:
+    async def _count_requests(self) -> None:
         launch = self._loop.executor.launch
         engine = launch.engine if launch is not None and launch.name == self.state.launch else None
         try:
@@ -277,22 +286,22 @@ class GroupDrain:
         """Stop the launch. List its streams first, because they migrate once the notice is written."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        if self.state.cut or self._order.at_once:
+        if self.state.cut or self._request.at_once:
             try:
-                async with asyncio.timeout(LIST_STREAMS):
-                    still = await drain_outcome.streams_on(self._context, launch)
-                    self._streams = sorted({*self._streams, *still})
+                async with asyncio.timeout(LIST_STREAMS_TIMEOUT):
+                    streams = await drain_outcome.streams_on(self._context, launch)
+                    self._streams = sorted({*self._streams, *streams})
             except (StoreError, TimeoutError) as error:
                 self._context.log.warning("streams could not be listed before a stop", launch=launch, why=str(error))
                 self.cut = self.state.cut
-        left = 0.0 if not grace else max(0.1, grace - (loop.time() - began))
-        reason = str(Cause.OPERATOR if self._order.restart else Cause.DRAINED)
-        self._loop.post(gev.LaunchDrained(launch, reason, left))
+        grace_left = 0.0 if not grace else max(0.1, grace - (loop.time() - began))
+        reason = str(Cause.OPERATOR if self._request.restart else Cause.DRAINED)
+        self._loop.post(gev.LaunchDrained(launch, reason, grace_left))
 
 
 def progress_of(drain: GroupDrain, context: NodeContext) -> DrainProgress:
     """Return the drain's progress, with wall-clock times."""
-    now = progress(drain.state)
+    report = progress(drain.state)
     offset_ms = now_ms() - asyncio.get_running_loop().time() * 1000.0
 
     def wall_ms(at: float) -> float:
@@ -300,16 +309,16 @@ def progress_of(drain: GroupDrain, context: NodeContext) -> DrainProgress:
         return round((at * 1000.0 + offset_ms) / 100.0) * 100.0
 
     hosts = drain.hosts_left
-    waits_for = now.waits_for + (f", also on {', '.join(f'node/{node}' for node in hosts)}" if hosts else "")
+    waits_for = report.waits_for + (f", also on {', '.join(f'node/{node}' for node in hosts)}" if hosts else "")
     return DrainProgress(
         group=drain.state.group,
-        stage=str(now.stage),
-        streams=now.streams,
-        tokens=now.tokens,
-        oldest_at_ms=wall_ms(now.oldest_at) if now.oldest_at else 0.0,
+        stage=str(report.stage),
+        streams=report.streams,
+        tokens=report.tokens,
+        oldest_at_ms=wall_ms(report.oldest_at) if report.oldest_at else 0.0,
         waits_for=waits_for,
-        next=now.next,
-        next_at=text_of(wall_ms(now.next_at)) if now.next_at else "",
+        next=report.next,
+        next_at=text_of(wall_ms(report.next_at)) if report.next_at else "",
         outcome=str(drain.state.result or ""),
         message=drain.state.why,
         moved=drain.moved,

@@ -23,40 +23,42 @@ from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused
 from infctl_daemon.node.intents.status import IntentEntry
 from infctl_daemon.proc.tree import WatchedProcess
 
-ALLOWED = "the cluster policy does not allow drills; set spec.drills.enabled with infctl policy edit"
+NOT_ALLOWED = "the cluster policy does not allow drills; set spec.drills.enabled with infctl policy edit"
 
 
 class DrillFaults:
     """`loop_of` returns the loop of a group that this node owns."""
 
-    def __init__(self, context: NodeContext, work: IntentHandlers, loop_of: Callable[[str], GroupLoop | None]) -> None:
+    def __init__(
+        self, context: NodeContext, handlers: IntentHandlers, loop_of: Callable[[str], GroupLoop | None]
+    ) -> None:
         self._context = context
-        self._work = work
+        self._handlers = handlers
         self._loop_of = loop_of
 
-    async def make(self, entry: IntentEntry, resumed: bool) -> None:
+    async def inject(self, entry: IntentEntry, resumed: bool) -> None:
         """Inject the fault, wait for its duration and revert it. Raises IntentRefused."""
         order = read_order(entry.intent.target, entry.intent.parameters)
         if isinstance(order, str):
             raise IntentRefused(order)
         if not resumed and not self._context.world.policy.drills.enabled:
-            raise IntentRefused(ALLOWED)
-        status = await self._work.begin(entry, [], [], resumed)
+            raise IntentRefused(NOT_ALLOWED)
+        status = await self._handlers.begin(entry, [], [], resumed)
         if order.fault is DaemonFaultKind.XID_79:
-            if not resumed and (why := self._context.gpus.strike(order.pci, entry.intent.actor)):
-                raise IntentRefused(why)
-            await asyncio.sleep(left(order, status.began_ms, now_ms()))
-            self._context.gpus.mend(order.pci)
-            said = "the GPU fell off the bus and has recovered"
+            if not resumed and (refusal := self._context.gpus.inject_xid(order.pci, entry.intent.actor)):
+                raise IntentRefused(refusal)
+            await asyncio.sleep(seconds_left(order, status.began_ms, now_ms()))
+            self._context.gpus.clear_injected_xid(order.pci)
+            message = "the GPU fell off the bus and has recovered"
         elif order.fault is DaemonFaultKind.PAUSE_KV_INDEX:
-            said = await self._pause_feeds(left(order, status.began_ms, now_ms()))
+            message = await self._pause_feeds(seconds_left(order, status.began_ms, now_ms()))
         else:
-            said = "injected before the daemon restarted" if resumed else self._kill(order)
+            message = "injected before the daemon restarted" if resumed else self._kill(order)
         if not resumed:
-            self._context.tally.drilled_at = now_ms() / 1000.0
+            self._context.counters.drilled_at = now_ms() / 1000.0
             with contextlib.suppress(OSError):  # on a full disk, the next run will not know of this drill
-                self._context.state.save_drilled(self._context.tally.drilled_at)
-        await self._work.close(entry, State.DONE, "drilled", said)
+                self._context.state.save_drilled(self._context.counters.drilled_at)
+        await self._handlers.close(entry, State.DONE, "drilled", message)
 
     async def _pause_feeds(self, seconds: float) -> str:
         """Leave gateways' requests for block hashes unanswered. Raises IntentRefused."""
@@ -77,17 +79,25 @@ class DrillFaults:
         if launch is None or launch.name != order.launch or launch.tree is None:
             raise IntentRefused(f"launch {order.launch} is no longer running on this node")
         tree = launch.tree
-        serving = [one for one in tree.living if one.ident == tree.main or roles.serves(one.title, one.parent)]
-        ranks = sorted((one for one in serving if roles.ranks([one.title])), key=lambda one: one.title)
-        struck: list[WatchedProcess] = ranks[-1:] if order.fault is DaemonFaultKind.KILL_RANK else serving
-        if not struck:
+        serving = [
+            process
+            for process in tree.living
+            if process.ident == tree.main or roles.serves(process.title, process.parent)
+        ]
+        ranks = sorted(
+            (process for process in serving if roles.ranks([process.title])), key=lambda process: process.title
+        )
+        victims: list[WatchedProcess] = ranks[-1:] if order.fault is DaemonFaultKind.KILL_RANK else serving
+        if not victims:
             raise IntentRefused(f"group/{group} has no rank to kill on this node")
-        self._context.log_of(group, launch.name).warning("killed for a drill", pids=[one.ident.pid for one in struck])
-        for one in struck:
-            pidfd_send_signal(one.fd, signal.SIGKILL)
-        return f"killed {', '.join(one.title or 'the main process' for one in struck)}"
+        self._context.log_of(group, launch.name).warning(
+            "killed for a drill", pids=[process.ident.pid for process in victims]
+        )
+        for process in victims:
+            pidfd_send_signal(process.fd, signal.SIGKILL)
+        return f"killed {', '.join(process.title or 'the main process' for process in victims)}"
 
 
-def left(order: DaemonFault, began_ms: float, now: float) -> float:
+def seconds_left(order: DaemonFault, began_ms: float, now: float) -> float:
     """Return the seconds until the fault is reverted. A clock change never extends it."""
     return min(max(0.0, order.seconds - (now - began_ms) / 1000.0), order.seconds, LONGEST_S)

@@ -39,12 +39,12 @@ from infctl_daemon.node.intents.drill_faults import DrillFaults
 from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
 from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
 
-KEPT = 6 * 3600.0
+RETENTION_SECONDS = 6 * 3600.0
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
 T = TypeVar("T")
 
 
-async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+async def _retry(call: Callable[[], Awaitable[T]]) -> T:
     """Call until etcd responds; the daemon's shutdown cancels it."""
     delay = RETRY_FIRST
     while True:
@@ -56,21 +56,21 @@ async def _retried(call: Callable[[], Awaitable[T]]) -> T:
 
 
 class IntentRunner:
-    """`loop_of` returns the loop of a group that this node owns; `let_go` applies its specification again."""
+    """`loop_of` returns the loop of a group that this node owns; `release_group` applies its specification again."""
 
     def __init__(
-        self, context: NodeContext, loop_of: Callable[[str], GroupLoop | None], let_go: Callable[[str], None]
+        self, context: NodeContext, loop_of: Callable[[str], GroupLoop | None], release_group: Callable[[str], None]
     ) -> None:
         self._context = context
         self._loop_of = loop_of
         self._budget = DisruptionBudget(context.store, context.keys, context.node)
-        self._lease = RotatingLease(context.store, ttl=KEPT, rotation=KEPT / 6)
+        self._lease = RotatingLease(context.store, ttl=RETENTION_SECONDS, rotation=RETENTION_SECONDS / 6)
         self._open: dict[str, tuple[Intent, bytes]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._work = IntentHandlers(context, loop_of, let_go, self._budget, self._tasks)
-        self._drills = DrillFaults(context, self._work, loop_of)
+        self._handlers = IntentHandlers(context, loop_of, release_group, self._budget, self._tasks)
+        self._drills = DrillFaults(context, self._handlers, loop_of)
         self._closed: set[str] = set()
-        self._begun = False
+        self._is_listed = False
 
     # watch events
     def changed(self, parts: tuple[str, ...], value: bytes | None) -> None:
@@ -83,64 +83,66 @@ class IntentRunner:
                 if (intent := decode(Intent, value)).kind not in FOR_GATEWAYS:
                     self._open[name] = (intent, value)
                     self.start_open()
-            case (name, "status", executor) if value is not None and self._ends(name, executor, value):
+            case (name, "status", executor) if value is not None and self._is_closing_status(name, executor, value):
                 self._closed.add(name)
                 self._open.pop(name, None)
 
-    def _ends(self, name: str, executor: str, value: bytes) -> bool:
+    def _is_closing_status(self, name: str, executor: str, value: bytes) -> bool:
         """Check whether this status ends the intent for this node. Raises BadRecord."""
         if decode(IntentStatus, value).state not in CLOSED:
             return False
-        shared = name in self._open and self._open[name][0].executors
-        return executor == self._context.node or not shared
+        is_shared = name in self._open and self._open[name][0].executors
+        return executor == self._context.node or not is_shared
 
     def begin(self) -> None:
         """Start the open intents, once the store has been listed."""
-        self._begun = True
-        sweep = asyncio.get_running_loop().create_task(self._sweep(set(self._open)), name="intents: old disruptions")
+        self._is_listed = True
+        sweep = asyncio.get_running_loop().create_task(
+            self._release_stale_permits(set(self._open)), name="intents: old disruptions"
+        )
         self._tasks[""] = sweep
         for group in set(self._context.world.holds) - set(self._context.world.specs):
-            self.group_gone(group)
+            self.on_group_deleted(group)
         self.start_open()
 
-    def group_gone(self, group: str) -> None:
+    def on_group_deleted(self, group: str) -> None:
         """Delete the hold of a deleted group, so that a new group of that name can start."""
         name = f"hold of {group}"
-        if self._begun and name not in self._tasks:
+        if self._is_listed and name not in self._tasks:
             task = asyncio.get_running_loop().create_task(self._delete_hold(group), name=name)
             self._tasks[name] = task
-            task.add_done_callback(partial(self._done, name))
+            task.add_done_callback(partial(self._on_task_done, name))
 
     async def _delete_hold(self, group: str) -> None:
         """Delete the hold if the group has no specification. The compare makes this safe on any node."""
         keys = self._context.keys
         store = self._context.store
-        await _retried(lambda: store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))]))
+        await _retry(lambda: store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))]))
 
-    async def _sweep(self, open_: set[str]) -> None:
+    async def _release_stale_permits(self, open_intents: set[str]) -> None:
         """Release disruption permits from a previous run that no open intent needs."""
-        await _retried(partial(self._budget.release_stale, open_))
+        await _retry(partial(self._budget.release_stale, open_intents))
 
     def start_open(self) -> None:
         """Start every open intent for this node. Also called when the node gains a group."""
-        if not self._begun:
+        if not self._is_listed:
             return
         for name, (intent, value) in list(self._open.items()):
-            if name in self._tasks or intent.kind not in FOR_DAEMONS or not self._is_ours(intent):
+            if name in self._tasks or intent.kind not in FOR_DAEMONS or not self._concerns_this_node(intent):
                 continue
             entry = IntentEntry(self._context.store, self._context.keys, self._context.node, intent, value, self._lease)
             task = asyncio.get_running_loop().create_task(self._execute(entry), name=f"intent {name}")
             self._tasks[name] = task
-            task.add_done_callback(partial(self._done, name))
+            task.add_done_callback(partial(self._on_task_done, name))
 
-    def _done(self, name: str, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, name: str, task: asyncio.Task[None]) -> None:
         self._open.pop(name, None)
         self._tasks.pop(name, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._context.log.error("an intent could not be carried out", intent=name, exc_info=error)
 
-    def _is_ours(self, intent: Intent) -> bool:
-        kind, name = self._target(intent)
+    def _concerns_this_node(self, intent: Intent) -> bool:
+        kind, name = self._parse_target(intent)
         if kind == "node":
             return self._context.node in (name, *intent.executors)
         if kind == "gpu":
@@ -148,7 +150,7 @@ class IntentRunner:
         return name in self._context.world.specs
 
     @staticmethod
-    def _target(intent: Intent) -> tuple[str, str]:
+    def _parse_target(intent: Intent) -> tuple[str, str]:
         try:
             return parse_address(intent.target, _KINDS)
         except UsageError:
@@ -156,31 +158,31 @@ class IntentRunner:
 
     async def close(self) -> None:
         """Cancel running intents; the next daemon resumes them."""
-        self._begun = False
+        self._is_listed = False
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._work.view.close()
+        await self._handlers.view.close()
 
     # one intent
     async def _execute(self, entry: IntentEntry) -> None:
-        kind, name = self._target(entry.intent)
+        kind, name = self._parse_target(entry.intent)
         key = self._context.keys.group_generation(name) if kind == "group" else ""
-        if not await _retried(partial(entry.refresh, key)):
+        if not await _retry(partial(entry.refresh, key)):
             return
         status = entry.status
         intent = entry.intent
         verdict = judge(
             generation=intent.generation,
-            not_after_ms=await _retried(partial(start_deadline_ms, self._context.store, intent)),
+            not_after_ms=await _retry(partial(start_deadline_ms, self._context.store, intent)),
             now_ms=now_ms(),
             current=entry.generation,
             state=status.state if status else "",
             deadline_ms=status.began_ms + deadline_of(intent) * 1000.0 if status else 0.0,
         )
         log = self._context.log
-        if isinstance(verdict, Expire) and status is not None and await self._nothing_runs(kind, name):
+        if isinstance(verdict, Expire) and status is not None and await self._is_stopped(kind, name):
             verdict = Resume()  # nothing is left to stop; only the final status is written
         match verdict:
             case Leave():
@@ -192,61 +194,69 @@ class IntentRunner:
             case Begin() | Resume():
                 log.info("intent started", intent=intent.intent, kind=intent.kind, target=intent.target)
         try:
-            if isinstance(verdict, Begin) and (later := await _retried(partial(self._later_undrain, intent))):
-                await self._work.close(entry, State.DONE, "undrained", f"by {later.actor}, before the drain started")
+            if isinstance(verdict, Begin) and (undrain := await _retry(partial(self._find_later_undrain, intent))):
+                await self._handlers.close(
+                    entry, State.DONE, "undrained", f"by {undrain.actor}, before the drain started"
+                )
                 return
             match intent.kind, kind:
                 case IntentKind.DRAIN, "group":
-                    await self._work.drain(entry, [name], f"group/{name}", isinstance(verdict, Resume))
+                    await self._handlers.drain(entry, [name], f"group/{name}", isinstance(verdict, Resume))
                 case IntentKind.DRAIN, "node":
-                    groups = self._work.groups_on(name)
-                    await self._work.drain(entry, groups, f"node/{name}", isinstance(verdict, Resume))
+                    groups = self._handlers.groups_on(name)
+                    await self._handlers.drain(entry, groups, f"node/{name}", isinstance(verdict, Resume))
                 case IntentKind.RESTART, "group":
-                    await self._work.restart(entry, name, isinstance(verdict, Resume))
+                    await self._handlers.restart(entry, name, isinstance(verdict, Resume))
                 case IntentKind.CLEAR, "gpu":
-                    await self._work.clear(entry)
+                    await self._handlers.clear(entry)
                 case IntentKind.DRILL, _:
-                    await self._drills.make(entry, isinstance(verdict, Resume))
+                    await self._drills.inject(entry, isinstance(verdict, Resume))
                 case IntentKind.UNDRAIN, "group":
-                    await self._work.undrain_group(entry, name)
+                    await self._handlers.undrain_group(entry, name)
                 case IntentKind.UNDRAIN, "node":
-                    await self._work.undrain_node(entry, name)
+                    await self._handlers.undrain_node(entry, name)
                 case _:
                     raise IntentRefused(f"a node daemon cannot run {intent.kind} on a {kind}")
-        except IntentRefused as no:
-            await self._work.close(entry, State.FAILED, "refused", str(no))
+        except IntentRefused as refusal:
+            await self._handlers.close(entry, State.FAILED, "refused", str(refusal))
         except Exception as error:
             log.exception("an intent failed", intent=intent.intent)
-            await self._work.close(entry, State.FAILED, "failed", f"internal error: {error!r}", self._lifted(intent))
+            await self._handlers.close(
+                entry, State.FAILED, "failed", f"internal error: {error!r}", self._build_hold_deletes(intent)
+            )
         finally:
             if entry.closed:
                 self._closed.add(intent.intent)
 
-    async def _nothing_runs(self, kind: str, name: str) -> bool:
-        loops = [self._loop_of(g) for g in ([name] if kind == "group" else self._work.groups_on(name))]
+    async def _is_stopped(self, kind: str, name: str) -> bool:
+        loops = [self._loop_of(group) for group in ([name] if kind == "group" else self._handlers.groups_on(name))]
         for loop in loops:
             if loop is not None:
                 await loop.caught_up()
         return not any(loop is not None and loop.processes_left for loop in loops)
 
     async def _expire(self, entry: IntentEntry, why: str) -> None:
-        await self._work.close(entry, State.EXPIRED, "expired", why, self._lifted(entry.intent))
+        await self._handlers.close(entry, State.EXPIRED, "expired", why, self._build_hold_deletes(entry.intent))
 
-    def _lifted(self, intent: Intent) -> list[Op]:
+    def _build_hold_deletes(self, intent: Intent) -> list[Op]:
         """Return deletes for the intent's holds, so that an abandoned drain does not hold its groups forever."""
         holds = self._context.world.holds.items()
-        ours = [g for g, hold in holds if hold.intent == intent.intent and self._work.may_lift_hold(g, intent)]
-        return [Delete(self._context.keys.group_hold(g)) for g in ours]
+        groups = [
+            group
+            for group, hold in holds
+            if hold.intent == intent.intent and self._handlers.may_lift_hold(group, intent)
+        ]
+        return [Delete(self._context.keys.group_hold(group)) for group in groups]
 
-    async def _later_undrain(self, drain: Intent) -> Intent | None:
+    async def _find_later_undrain(self, drain: Intent) -> Intent | None:
         """Find a later undrain of the same target; both may have been queued while the daemon was down."""
 
         async def written_at(intent: Intent) -> int:
             kv = await self._context.store.get(self._context.keys.intent(intent.intent))
             return kv.create_revision if kv else 0
 
-        for one, _ in list(self._open.values()):
-            undoes = (drain.kind, one.kind, one.target) == (IntentKind.DRAIN, IntentKind.UNDRAIN, drain.target)
-            if undoes and await written_at(one) > await written_at(drain):
-                return one
+        for intent, _ in list(self._open.values()):
+            undoes = (drain.kind, intent.kind, intent.target) == (IntentKind.DRAIN, IntentKind.UNDRAIN, drain.target)
+            if undoes and await written_at(intent) > await written_at(drain):
+                return intent
         return None

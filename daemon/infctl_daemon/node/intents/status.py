@@ -36,13 +36,13 @@ class IntentEntry:
         self._node = node
         self._key = keys.intent(intent.intent)
         self._status_key = keys.intent_status(intent.intent, node)
-        self._status_of = partial(keys.intent_status, intent.intent)
+        self._status_key_of = partial(keys.intent_status, intent.intent)
         self._revision = 0
         self.intent = intent
         self.status: IntentStatus | None = None
         self.generation = 0
 
-    def fresh(self, state: str, **fields: object) -> IntentStatus:
+    def next_status(self, state: str, **fields: object) -> IntentStatus:
         """Return the current status with these fields changed."""
         base = self.status or IntentStatus(intent=self.intent.intent, executor=f"node/{self._node}", state=state)
         return msgspec.structs.replace(base, state=state, updated_at=now_text(), **fields)
@@ -52,24 +52,24 @@ class IntentEntry:
     ) -> bool:
         """Write the status together with its effects. Return False if a compare failed. Raises StoreError."""
         value = msgspec.json.encode(status)
-        known = [Compare.present(self._key), Compare.unchanged(self._status_key, self._revision)]
+        guards = [Compare.present(self._key), Compare.unchanged(self._status_key, self._revision)]
         lease = 0
         ops: list[Op] = list(effects)
         if close:
-            unchanged, lease, others = await self._closing()
-            known.append(unchanged)
-            ops += [Put(self._key, self._value, lease), *others]
+            unchanged, lease, status_puts = await self._prepare_close()
+            guards.append(unchanged)
+            ops += [Put(self._key, self._value, lease), *status_puts]
         ops.append(Put(self._status_key, value, lease))
         try:
-            done = await self._store.txn([*known, *compares], ops, [Get(self._status_key)])
+            txn = await self._store.txn([*guards, *compares], ops, [Get(self._status_key)])
         except LeaseLost:
             self._lease.forget()
             raise
-        if done.succeeded:
-            self._revision = done.revision
+        if txn.succeeded:
+            self._revision = txn.revision
             self.status = status
             return True
-        kv = done.gets[0][0] if done.gets and done.gets[0] else None
+        kv = txn.gets[0][0] if txn.gets and txn.gets[0] else None
         if kv is not None and kv.mod_revision != self._revision:
             # written by an unacknowledged attempt of ours, or by a previous run
             self._revision = kv.mod_revision
@@ -77,20 +77,20 @@ class IntentEntry:
             return kv.value == value
         return False
 
-    async def _closing(self) -> tuple[Compare, int, list[Op]]:
+    async def _prepare_close(self) -> tuple[Compare, int, list[Op]]:
         """Return the compare, the lease (0 if other executors are still open) and the puts for a closing write.
 
         Every closing write rewrites the intent, so one of two concurrent writers retries. Raises StoreError.
         """
         others = [node for node in self.intent.executors if node != self._node]
-        seen = await self._store.txn([], [Get(self._key), *(Get(self._status_of(node)) for node in others)])
-        intent = seen.gets[0]
-        said = [kvs[0] for kvs in seen.gets[1:] if kvs]
+        txn = await self._store.txn([], [Get(self._key), *(Get(self._status_key_of(node)) for node in others)])
+        intent = txn.gets[0]
+        statuses = [kvs[0] for kvs in txn.gets[1:] if kvs]
         unchanged = Compare.unchanged(self._key, intent[0].mod_revision if intent else 0)
-        if len(said) < len(others) or not all(_is_closed(kv.value) for kv in said):
+        if len(statuses) < len(others) or not all(_is_closed(kv.value) for kv in statuses):
             return unchanged, 0, []
         lease = await self._lease.get()
-        return unchanged, lease, [Put(kv.key, kv.value, lease) for kv in said]
+        return unchanged, lease, [Put(kv.key, kv.value, lease) for kv in statuses]
 
     @property
     def closed(self) -> bool:
@@ -113,19 +113,19 @@ class IntentEntry:
 
     async def refresh(self, generation_key: str) -> bool:
         """Read the intent, its status and the generation. Return False if it is gone or invalid. Raises StoreError."""
-        wanted = [Get(self._key), Get(self._status_key), *([Get(generation_key)] if generation_key else [])]
-        seen = await self._store.txn([], wanted)
-        kv, said = (kvs[0] if kvs else None for kvs in seen.gets[:2])
+        reads = [Get(self._key), Get(self._status_key), *([Get(generation_key)] if generation_key else [])]
+        txn = await self._store.txn([], reads)
+        kv, status_kv = (kvs[0] if kvs else None for kvs in txn.gets[:2])
         if kv is None:
             return False
         try:
             self.intent = decode(Intent, kv.value)
             self._value = kv.value
-            if said is not None:
-                self.status = decode(IntentStatus, said.value)
-                self._revision = said.mod_revision
-            if generation_key and seen.gets[2]:
-                self.generation = decode(Generation, seen.gets[2][0].value).generation
+            if status_kv is not None:
+                self.status = decode(IntentStatus, status_kv.value)
+                self._revision = status_kv.mod_revision
+            if generation_key and txn.gets[2]:
+                self.generation = decode(Generation, txn.gets[2][0].value).generation
         except BadRecord:
             return False
         return True

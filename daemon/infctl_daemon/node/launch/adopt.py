@@ -21,7 +21,7 @@ from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.kv_events import count_caches
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.kv_feed import KvFeed
-from infctl_daemon.node.launch.lifecycle import found, record, tree_of
+from infctl_daemon.node.launch.lifecycle import create_tree, find_container, record
 from infctl_daemon.node.launch.prepare import attach_engine, key_path
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import procfs
@@ -31,9 +31,9 @@ from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 
 T = TypeVar("T")
 
-TRIES = 3
-BETWEEN = 0.5
-AWAY = "while the daemon was down"
+MAX_TRIES = 3
+RETRY_SECONDS = 0.5
+WHILE_DOWN = "while the daemon was down"
 
 
 class AdoptionFailed(Exception):
@@ -47,14 +47,14 @@ class AdoptionFailed(Exception):
 
 async def adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, WatchedProcess], None]) -> Launch | None:
     """Return the adopted launch, now watched, or None if the last one has ended. Raises only AdoptionFailed."""
-    for _ in range(TRIES):
+    for _ in range(MAX_TRIES):
         try:
             return await _adopt(context, group, on_exit)
         except AdoptionFailed:
             raise
         except Exception:
             context.log_of(group).exception("could not adopt a launch")
-            await asyncio.sleep(BETWEEN)
+            await asyncio.sleep(RETRY_SECONDS)
     raise AdoptionFailed(Cause.DAEMON_RESTARTED, "the launch could not be adopted; see the daemon's log")
 
 
@@ -62,30 +62,30 @@ async def _adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, Wa
     state = context.state.read(group)
     if not state.unfinished:
         return None
-    container = await found(context, state) if state.container else None
-    check_living(state, await _exit_text(container, state))
-    launch = _rebuilt(context, state)
+    container = await find_container(context, state) if state.container else None
+    check_living(state, await _read_exit_text(container, state))
+    launch = _rebuild_launch(context, state)
     launch.container = container
-    tree = await _watched(context, launch, state, on_exit)
+    tree = await _watch_processes(context, launch, state, on_exit)
     launch.tree = tree
     launch.starting.set()
     if state.port:
         context.ports[context.port_owner(group)] = state.port
-        context.reserved.take(state.port, state.address)
+        context.port_reservations.take(state.port, state.address)
     await record(context, launch)
     return launch
 
 
-def check_living(state: GroupState, how: str = "") -> None:
-    """Raise AdoptionFailed unless all of the launch's processes are alive. `how` is the main one's exit status."""
+def check_living(state: GroupState, exit_text: str = "") -> None:
+    """Raise AdoptionFailed unless all of the launch's processes are alive. `exit_text` is about the main one."""
     if state.boot_id and state.boot_id != procfs.boot_id():
         raise AdoptionFailed(Cause.HOST_REBOOTED, "the host was rebooted")
     if not state.processes:
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, "the launch had been claimed, but no process was recorded")
-    _all_alive(state, how)
+    _check_serving_processes(state, exit_text)
 
 
-async def _exit_text(container: Container | None, state: GroupState) -> str:
+async def _read_exit_text(container: Container | None, state: GroupState) -> str:
     """Return the main process's exit status if it is still known; systemd retains it."""
     if container is None or not state.processes or procfs.is_alive(state.processes[0].ident):
         return ""
@@ -95,18 +95,28 @@ async def _exit_text(container: Container | None, state: GroupState) -> str:
         return ""
 
 
-def _all_alive(state: GroupState, how: str = "") -> None:
+def _check_serving_processes(state: GroupState, exit_text: str = "") -> None:
     """Raise AdoptionFailed, naming every serving process that has exited."""
-    serve = (p for p in state.processes if p is state.processes[0] or roles.serves(p.title, p.parent))
-    ended = [f"{p.title or 'main process'} (pid {p.pid})" for p in serve if not procfs.is_alive(p.ident)]
+    serving = (
+        process
+        for process in state.processes
+        if process is state.processes[0] or roles.serves(process.title, process.parent)
+    )
+    ended = [
+        f"{process.title or 'main process'} (pid {process.pid})"
+        for process in serving
+        if not procfs.is_alive(process.ident)
+    ]
     if ended:
-        raise AdoptionFailed(Cause.CRASH, f"{', '.join(ended)} exited {AWAY}" + f": {how}" * bool(how))
+        raise AdoptionFailed(
+            Cause.CRASH, f"{', '.join(ended)} exited {WHILE_DOWN}" + f": {exit_text}" * bool(exit_text)
+        )
 
 
-def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
-    spec = _converted(state.spec, GroupSpec)
-    pool = _converted(state.pool, PoolSpec)
-    model = _converted(state.model or state.embedding_model, ModelIdentity)
+def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
+    spec = _try_convert(state.spec, GroupSpec)
+    pool = _try_convert(state.pool, PoolSpec)
+    model = _try_convert(state.model or state.embedding_model, ModelIdentity)
     path = key_path(context, state.launch)
     try:
         key = yaml.safe_load(path.read_text(encoding="utf-8"))["api-key"]
@@ -116,7 +126,7 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
     launch = Launch(state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model)
     launch.node_rank = state.node_rank
-    launch.plan = _converted(state.plan, LaunchPlan)
+    launch.plan = _try_convert(state.plan, LaunchPlan)
     launch.address = state.address
     launch.port = state.port
     launch.encrypted = state.encrypted
@@ -141,21 +151,21 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     return launch
 
 
-def _converted(value: dict[str, Any] | None, kind: type[T]) -> T | None:
+def _try_convert(value: dict[str, Any] | None, kind: type[T]) -> T | None:
     try:
         return msgspec.convert(value, kind) if value is not None else None
     except msgspec.ValidationError:
         return None
 
 
-async def _watched(
+async def _watch_processes(
     context: NodeContext, launch: Launch, state: GroupState, on_exit: Callable[[Launch, WatchedProcess], None]
 ) -> ProcessTree:
-    tree = tree_of(context, launch, state.processes[0].ident, lambda one: on_exit(launch, one))
+    tree = create_tree(context, launch, state.processes[0].ident, lambda process: on_exit(launch, process))
     tree.loading = not launch.checked
     tree.shm |= set(state.shm)
-    for one in state.processes:
-        tree.add(one.ident, one.title, one.parent)
+    for process in state.processes:
+        tree.add(process.ident, process.title, process.parent)
     await tree.scan(deep=True)
-    _all_alive(state)  # catches a process that died between the first check and the watch
+    _check_serving_processes(state)  # catches a process that died between the first check and the watch
     return tree

@@ -13,21 +13,23 @@ def core_binding(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> dict[
     """Reserve the group's share of this daemon's cores, and return the variables for it."""
     if spec.env.get(cores.BIND) != cores.AUTO:
         return {}
-    others = [one for one, _ in context.world.specs.values() if one.name != spec.name]
-    context.cores = {one.name: context.cores[one.name] for one in others if one.name in context.cores}
-    staying = [one.name for one in others if one.env.get(cores.BIND) == cores.AUTO and not _is_replaced(one, spec)]
-    groups = len(staying) + 1
+    others = [other for other, _ in context.world.specs.values() if other.name != spec.name]
+    context.cores = {other.name: context.cores[other.name] for other in others if other.name in context.cores}
+    staying = [
+        other.name for other in others if other.env.get(cores.BIND) == cores.AUTO and not _is_replaced(other, spec)
+    ]
+    group_count = len(staying) + 1
     if spec.template_hash and (role := pool.roles.get(spec.role)):  # its other replicas may not exist yet
-        wanted = role.replicas + role.spares
-        groups = max(groups, min(wanted, role.placement.max_per_node or wanted))
-    mine = context.cores[spec.name] = cores.least_used(
+        replicas = role.replicas + role.spares
+        group_count = max(group_count, min(replicas, role.placement.max_per_node or replicas))
+    share = context.cores[spec.name] = cores.least_used(
         sorted(os.sched_getaffinity(0)),
-        groups,
+        group_count,
         spec.ranks_per_host,
         [taken for name, taken in context.cores.items() if name in staying],
         [taken for name, taken in context.cores.items() if name not in staying],
     )
-    return {name: value for name, value in cores.binding(mine).items() if name == cores.BIND or name not in spec.env}
+    return {name: value for name, value in cores.binding(share).items() if name == cores.BIND or name not in spec.env}
 
 
 def _is_replaced(other: GroupSpec, by: GroupSpec) -> bool:

@@ -20,8 +20,8 @@ from infctl_daemon.node.launch.prepare import check_engine
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc.tree import WatchedProcess
 
-POLL = 0.2
-LONGEST_DOWNLOAD = 24 * 3600.0  # seconds, after which progress no longer counts
+POLL_SECONDS = 0.2
+MAX_DOWNLOAD_SECONDS = 24 * 3600.0  # seconds, after which progress no longer counts
 
 
 async def start(
@@ -36,7 +36,7 @@ async def start(
     repo = repo_of(launch.spec.model_path, launch.spec.engine_args)
     if repo is None and launch.spec.image is None:
         return await lifecycle.start(context, launch, on_exit)
-    final_deadline = time.monotonic() + LONGEST_DOWNLOAD
+    final_deadline = time.monotonic() + MAX_DOWNLOAD_SECONDS
 
     def extend_within_limit() -> None:
         if time.monotonic() < final_deadline:
@@ -57,13 +57,13 @@ class _Download:
     launch: Launch
     extend_deadline: Callable[[], None]
     show: Callable[[str], None]
-    _most: int = 0  # bytes
+    _bytes_done: int = 0  # bytes
 
     async def run(self, repo: Repo | None) -> None:
         """Fetch the image and the model, or stop as soon as the launch is ended."""
         task = asyncio.ensure_future(self._fetch(repo))
         try:
-            while not (await asyncio.wait([task], timeout=POLL))[0]:
+            while not (await asyncio.wait([task], timeout=POLL_SECONDS))[0]:
                 if self.launch.ending:
                     raise StartFailed(lifecycle.TOO_LATE)
                 if self.launch.spec.image and (progress := self.context.images.describe_pull(self.launch.spec)):
@@ -88,8 +88,8 @@ class _Download:
         name = f"{repo.id}@{launch.commit[:12]}"
 
         def progress(done: int, total: int) -> None:
-            if done > self._most:
-                self._most = done
+            if done > self._bytes_done:
+                self._bytes_done = done
                 self.extend_deadline()
             self._report(
                 f"downloading {name}: {done * 100 // max(total, 1)}% ({done / 1e6:,.0f} of {total / 1e6:,.0f} MB)"
@@ -109,12 +109,12 @@ class _Download:
         if launch.plan is None:
             return
         hosts.publish_state(context, launch, "loading")
-        if launch.node_rank == 0 and (why := await hosts.publish_plan(context, launch)):
-            raise StartFailed(why)
-        before = ""
-        while not launch.ending and (others := hosts.waiting(context, launch, ("loading", hosts.LOADED))):
-            if others != before:
-                before = others
+        if launch.node_rank == 0 and (rejection := await hosts.publish_plan(context, launch)):
+            raise StartFailed(rejection)
+        last_shown = ""
+        while not launch.ending and (others := hosts.describe_pending(context, launch, ("loading", hosts.LOADED))):
+            if others != last_shown:
+                last_shown = others
                 self.show(f"waiting for other hosts: {others}")
                 self.extend_deadline()
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)

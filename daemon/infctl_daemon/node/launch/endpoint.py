@@ -10,7 +10,7 @@ from infctl_daemon.node.launch.engine_info import adapters_of
 from infctl_daemon.node.launch.state import Launch
 
 
-def record(context: NodeContext, launch: Launch, generation: int, state: str) -> EndpointRecord:
+def build_record(context: NodeContext, launch: Launch, generation: int, state: str) -> EndpointRecord:
     """Build the record of a prepared launch."""
     model = launch.model
     spec = launch.spec

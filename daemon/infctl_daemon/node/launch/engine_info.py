@@ -24,9 +24,9 @@ CONTENT_DEADLINE = 30.0  # for reading the files of an adopted launch
 
 async def learn_parsers(launch: Launch) -> None:
     """Set the parsers from the engine's arguments, or ask the engine where they say `auto`."""
-    given = [value_of(launch.spec.engine_args, flag) or "" for flag in ("--reasoning-parser", "--tool-call-parser")]
-    if "auto" not in given:
-        launch.parsers = Parsers(*given)
+    names = [value_of(launch.spec.engine_args, flag) or "" for flag in ("--reasoning-parser", "--tool-call-parser")]
+    if "auto" not in names:
+        launch.parsers = Parsers(*names)
     elif launch.engine is not None:
         with contextlib.suppress(NotReady, Rejected):
             launch.parsers = await launch.engine.parsers()
@@ -97,11 +97,11 @@ async def _learn_content(launch: Launch) -> None:
         return
     launch.content_tried = True
     load_format = value_of(spec.engine_args, "--load-format") or ""
-    work = asyncio.to_thread(
+    reading = asyncio.to_thread(
         identity.with_content, model, Path(spec.model_path), spec.revision, launch.started, load_format
     )
     with contextlib.suppress(TimeoutError, OSError):
-        launch.model = await asyncio.wait_for(work, CONTENT_DEADLINE)
+        launch.model = await asyncio.wait_for(reading, CONTENT_DEADLINE)
         if launch.canary is not None and launch.model.content:
             await launch.canary.carry_over(launch.model)
 
@@ -115,11 +115,11 @@ def loaded_contents(launch: Launch, scales: str, at: float) -> list[str]:
     files = sorted(adapters_of(launch.spec.engine_args).items())
     if scales:
         files.append(("", scales))
-    found = [launch.model.content or launch.name]
+    contents = [launch.model.content or launch.name]
     for name, path in files:
         digest = digests.content_at(Path(path), at) if path.startswith("/") else ""
-        found += [name, digest or launch.name]
-    return found
+        contents += [name, digest or launch.name]
+    return contents
 
 
 class _Adapter(msgspec.Struct):
@@ -129,11 +129,11 @@ class _Adapter(msgspec.Struct):
 
 def adapters_of(engine_args: Sequence[str]) -> dict[str, str]:
     """Map the names in `--lora-paths` to paths. An entry is `name=path`, a path that is its own name, or JSON."""
-    found = {}
-    for given in values_of(engine_args, "--lora-paths"):
-        name, _, path = given.partition("=")
-        if given.startswith("{"):
+    paths = {}
+    for argument in values_of(engine_args, "--lora-paths"):
+        name, _, path = argument.partition("=")
+        if argument.startswith("{"):
             with contextlib.suppress(msgspec.MsgspecError):
-                name, path = msgspec.structs.astuple(msgspec.json.decode(given, type=_Adapter))
-        found[name] = path or name
-    return found
+                name, path = msgspec.structs.astuple(msgspec.json.decode(argument, type=_Adapter))
+        paths[name] = path or name
+    return paths

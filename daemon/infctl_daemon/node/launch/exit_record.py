@@ -22,17 +22,17 @@ async def save(
     launch: Launch | None,
     notice: FaultNotice | None,
     why: str = "",
-    remains: ExitInfo | None = None,
+    exit_info: ExitInfo | None = None,
 ) -> None:
     """Write the record of launch `name`.
 
-    If a previous run started it, `launch` is None or another launch, and `remains` is what is still known. `why` is the
-    reason if another node wrote the notice.
+    If a previous run started it, `launch` is None or another launch, and `exit_info` is what is still known. `why` is
+    the reason if another node wrote the notice.
     """
     if launch is None or launch.name != name:
         launch = None
-    remains = (launch.remains if launch else remains) or ExitInfo()
-    process, code = _first_end(launch) if launch else ("", remains.status.returncode)
+    exit_info = (launch.exit_info if launch else exit_info) or ExitInfo()
+    process, code = _describe_first_exit(launch) if launch else ("", exit_info.status.returncode)
     state = context.state.read(group)
     record = exit_records.ExitRecord(
         group=group,
@@ -44,8 +44,8 @@ async def save(
         process=process,
         exit_code=code if code is not None and code >= 0 else None,
         signal=-code if code is not None and code < 0 else None,
-        oom_kills=remains.oom_kills,
-        container=remains.container,
+        oom_kills=exit_info.oom_kills,
+        container=exit_info.container,
         started_at=text_of(launch.started * 1000.0) if launch and launch.started else "",
         ended_at=now_text(),
         log=str(exit_records.log_path(context.state_dir, name)),
@@ -62,9 +62,9 @@ def digest(api_key: str) -> str:
     return hashlib.sha256(api_key.encode()).hexdigest()
 
 
-def _first_end(launch: Launch) -> tuple[str, int | None]:
+def _describe_first_exit(launch: Launch) -> tuple[str, int | None]:
     """Return the title and status of the first process to exit, or "" and the main one's status if we ended it."""
-    if (first := launch.first_end) is not None:
+    if (first := launch.first_exit) is not None:
         return first.title or "main process", launch.code_of(first)
     main = launch.tree.watched.get(launch.tree.main) if launch.tree else None
     return "", launch.code_of(main) if main else None

@@ -14,7 +14,7 @@ from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import exit_records, procfs
 from infctl_daemon.proc.tree import WatchedProcess
 
-TAIL = 16 * 1024
+TAIL_BYTES = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,50 +25,57 @@ class ProcessExit:
     cause: Cause
 
 
-def exit_of(context: NodeContext, launch: Launch, one: WatchedProcess) -> ProcessExit | None:
-    """Describe the exit of `one` or of the process that it followed; return None if it does not end the launch."""
-    if (found := lifecycle.exit_event(launch, one)) is None:
+def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> ProcessExit | None:
+    """Describe the exit of `process` or of the process that it followed; return None if it does not end the launch."""
+    if (event := lifecycle.exit_event(launch, process)) is None:
         return None
     log = exit_records.log_path(context.state_dir, launch.name)
-    first = launch.first_end is None and not launch.ending
-    if first and context.gpus.xid_of(one.ident.pid) is None:
-        one = _died_first(launch, one, output_tail(log))
-    title, status = lifecycle.exit_event(launch, one) or found
-    code = launch.code_of(one)
+    is_first = launch.first_exit is None and not launch.ending
+    if is_first and context.gpus.xid_of(process.ident.pid) is None:
+        process = _find_first_death(launch, process, output_tail(log))
+    title, status = lifecycle.exit_event(launch, process) or event
+    code = launch.code_of(process)
     if code == 0:
         status += ", unexpectedly"
-    killed = launch.container.oom_kills() if launch.container else 0
-    xid = context.gpus.xid_of(one.ident.pid)
-    seen = replace(evidence(code, log, killed), xid=xid, starting=not launch.checked)
-    if first:
-        launch.first_end = one
-        launch.precedence = precedence(code, seen.output)
-    cause = classify(seen)
+    oom_kills = launch.container.oom_kills() if launch.container else 0
+    xid = context.gpus.xid_of(process.ident.pid)
+    evidence = replace(collect_evidence(code, log, oom_kills), xid=xid, starting=not launch.checked)
+    if is_first:
+        launch.first_exit = process
+        launch.precedence = precedence(code, evidence.output)
+    cause = classify(evidence)
     if xid is not None:
         status += f" after Xid {xid}"
     elif cause is Cause.ARGUMENTS_REFUSED:
-        status += f": {redact(argument_error(seen), [launch.api_key])}"
-    return ProcessExit(one.ident.pid, title, status, cause)
+        status += f": {redact(argument_error(evidence), [launch.api_key])}"
+    return ProcessExit(process.ident.pid, title, status, cause)
 
 
-def _died_first(launch: Launch, seen: WatchedProcess, output: str) -> WatchedProcess:
-    """Return the process whose death explains the exit of `seen`, or `seen` itself.
+def _find_first_death(launch: Launch, noticed: WatchedProcess, output: str) -> WatchedProcess:
+    """Return the process whose death explains the exit of `noticed`, or `noticed` itself.
 
     A large process is reported late, because it takes long to free its memory; those that depend on it exit meanwhile.
     """
     if launch.tree is None or child_failed(output):
-        return seen
-    dying = [seen]
+        return noticed
+    dying = [noticed]
     for other in launch.tree.living:
-        if other is not seen and procfs.is_ending(other.stat_fd) and lifecycle.exit_event(launch, other):
+        if other is not noticed and procfs.is_ending(other.stat_fd) and lifecycle.exit_event(launch, other):
             other.read_status()
             dying.append(other)
     main = launch.tree.main
     # children are killed with their parent; otherwise a signal comes before an exit code
-    return max(dying, key=lambda p: (p.ident == main, p.title == seen.parent, precedence(p.status, output)))
+    return max(
+        dying,
+        key=lambda process: (
+            process.ident == main,
+            process.title == noticed.parent,
+            precedence(process.status, output),
+        ),
+    )
 
 
-def output_tail(log: Path, size: int = TAIL) -> str:
+def output_tail(log: Path, size: int = TAIL_BYTES) -> str:
     """Return the end of an engine's output, or "". The read is bounded and recently written, so it runs in the loop."""
     try:
         with open(log, "rb") as file:
@@ -79,5 +86,5 @@ def output_tail(log: Path, size: int = TAIL) -> str:
         return ""
 
 
-def evidence(code: int | None, log: Path, oom_kills: int) -> Evidence:
+def collect_evidence(code: int | None, log: Path, oom_kills: int) -> Evidence:
     return Evidence(exited=True, exit_code=code, oom_kills=oom_kills, output=output_tail(log))

@@ -22,7 +22,7 @@ def add_gate(context: NodeContext, launch: Launch) -> tuple[str, ...]:
     """Give the launch a gate port, and return the engine's arguments for that. Raises StartFailed."""
     for offset in GATE_OFFSETS:
         port = launch.port + offset
-        if ports.is_free(port) and ports.is_free(port, launch.address) and context.reserved.take(port):
+        if ports.is_free(port) and ports.is_free(port, launch.address) and context.port_reservations.take(port):
             launch.gate_port = port
             return "--gated-launch-port", str(port)
     raise StartFailed(f"no free port for the launch gate above {launch.port}", reason="PortTaken")

@@ -29,24 +29,24 @@ from infctl_daemon.runtime.ticker import last_tick
 
 
 class HealthWatch:
-    """`post` receives the group's events; `changed` is called when a condition changes."""
+    """`post` receives the group's events; `on_change` is called when a condition changes."""
 
     def __init__(
-        self, context: NodeContext, launch: Launch, post: Callable[[GroupEvent], None], changed: Callable[[], None]
+        self, context: NodeContext, launch: Launch, post: Callable[[GroupEvent], None], on_change: Callable[[], None]
     ) -> None:
         self._context = context
         self._launch = launch
         self._post = post
-        self._changed = changed
+        self._on_change = on_change
         spec = launch.spec
         policy = machine.policy_of(
             context.limits, exact=spec.deterministic, room=spec.max_running, hang=spec.health.hang
         )
         self.health = machine.begin(launch.name, policy)
         self.findings = machine.findings(self.health, 0.0)
-        self._waits: dict[Layer, asyncio.TimerHandle] = {}
-        self._asked: set[asyncio.Task[None]] = set()
-        self._held = False
+        self._timers: dict[Layer, asyncio.TimerHandle] = {}
+        self._checks: set[asyncio.Task[None]] = set()
+        self._were_kills_suspended = False
         self._deadline: float | None = None
         self.kill_at = ""  # when a stalled launch will be ended, as the status shows it
 
@@ -57,27 +57,34 @@ class HealthWatch:
         context.stalled[group] = False
         context.recorder.initial("health", group, self.health)
         self.feed(ev.Began())
-        self.suspected()
-        if hosts.others(self._launch):
-            self.hosts_seen()
+        self.on_suspicions_changed()
+        if hosts.member_nodes(self._launch):
+            self.on_hosts_changed()
         try:
             await asyncio.get_running_loop().create_future()
         finally:
             context.stalled.pop(group, None)
-            for wait in self._waits.values():
-                wait.cancel()
-            for task in self._asked:
+            for timer in self._timers.values():
+                timer.cancel()
+            for task in self._checks:
                 task.cancel()
-            await asyncio.gather(*self._asked, return_exceptions=True)
+            await asyncio.gather(*self._checks, return_exceptions=True)
 
-    def suspected(self) -> None:
+    def on_suspicions_changed(self) -> None:
         """Handle a change in the gateways' suspicions about this launch."""
-        seen = self._context.world.suspicions.get((self._launch.spec.name, self._launch.name), {})
-        self.feed(ev.Suspected(tuple(ev.Suspicion(gw, s.kind, s.at) for gw, s in sorted(seen.items()))))
+        suspicions = self._context.world.suspicions.get((self._launch.spec.name, self._launch.name), {})
+        self.feed(
+            ev.Suspected(
+                tuple(
+                    ev.Suspicion(gateway, suspicion.kind, suspicion.at)
+                    for gateway, suspicion in sorted(suspicions.items())
+                )
+            )
+        )
 
-    def hosts_seen(self) -> None:
+    def on_hosts_changed(self) -> None:
         """Handle a change in the launch's rank keys."""
-        self.feed(ev.HostsSeen(hosts.lost(self._context, self._launch)))
+        self.feed(ev.HostsSeen(hosts.find_lost(self._context, self._launch)))
 
     def feed(self, event: HealthEvent) -> None:
         """Step the state machine and execute its effects."""
@@ -95,7 +102,7 @@ class HealthWatch:
                 case ev.Ask(layer, timeout):
                     self._start_check(layer, timeout)
                 case ev.Wait(layer, delay):
-                    self._wait(layer, delay)
+                    self._schedule_check(layer, delay)
                 case ev.Doubt(reason, why):
                     self._post(group_ev.HealthDoubted(self._launch.name, reason, why))
                 case ev.Trust():
@@ -104,51 +111,53 @@ class HealthWatch:
                     self._post(group_ev.CanaryFailed(self._launch.name, evidence))
                 case ev.End(_, evidence):
                     self._post(group_ev.HangConfirmed(self._launch.name, evidence))
-        if self.health.hold and not self._held:
+        if self.health.hold and not self._were_kills_suspended:
             log = context.log_of(group, self._launch.name, self._launch.generation)
             log.warning("at least half of the groups look unhealthy; suspending kills")
-        self._held = self.health.hold
-        found = machine.findings(self.health, now)
+        self._were_kills_suspended = self.health.hold
+        findings = machine.findings(self.health, now)
         deadline = machine.kill_deadline(self.health, now)
         if deadline != self._deadline:
             self.kill_at = "" if deadline is None else text_of(now_ms() + (deadline - now) * 1000.0)
-        if (found, deadline) != (self.findings, self._deadline):
-            self.findings = found
+        if (findings, deadline) != (self.findings, self._deadline):
+            self.findings = findings
             self._deadline = deadline
-            self._changed()
+            self._on_change()
 
-    def _wait(self, layer: Layer, delay: float) -> None:
-        if layer in self._waits:
-            self._waits[layer].cancel()
+    def _schedule_check(self, layer: Layer, delay: float) -> None:
+        if layer in self._timers:
+            self._timers[layer].cancel()
         loop = asyncio.get_running_loop()
         poll = self.health.policy.process.interval
         due = loop.time() + delay
         if delay >= poll:
             due = last_tick(due, poll)  # together with the other groups' polls
-        self._waits[layer] = loop.call_at(due, self.feed, ev.Due(layer))
+        self._timers[layer] = loop.call_at(due, self.feed, ev.Due(layer))
 
     def _start_check(self, layer: Layer, timeout: float) -> None:
-        if layer in self._waits:
-            self._waits.pop(layer).cancel()
-        question = {Layer.PROCESS: self._poll, Layer.MODEL: self._model, Layer.CANARY: self._canary}[layer]
-        task = asyncio.get_running_loop().create_task(self._put(question, layer, timeout))
-        self._asked.add(task)
-        task.add_done_callback(self._asked.discard)
+        if layer in self._timers:
+            self._timers.pop(layer).cancel()
+        check = {Layer.PROCESS: self._check_process, Layer.MODEL: self._check_model, Layer.CANARY: self._check_canary}[
+            layer
+        ]
+        task = asyncio.get_running_loop().create_task(self._run_check(check, layer, timeout))
+        self._checks.add(task)
+        task.add_done_callback(self._checks.discard)
 
-    async def _put(self, question: Callable[[float], Awaitable[HealthEvent]], layer: Layer, timeout: float) -> None:
+    async def _run_check(self, check: Callable[[float], Awaitable[HealthEvent]], layer: Layer, timeout: float) -> None:
         """Run one check and feed its result to the state machine."""
         try:
-            event = await question(timeout)
+            event = await check(timeout)
         except Exception:
             log = self._context.log_of(self._launch.spec.name, self._launch.name, self._launch.generation)
             log.exception("could not run a health check", layer=layer)
             event = ev.Unasked(layer)
-        self._context.tally.answered(event)
+        self._context.counters.record_health_check(event)
         self.feed(event)
 
-    async def _poll(self, timeout: float) -> HealthEvent:
+    async def _check_process(self, timeout: float) -> HealthEvent:
         engine = self._launch.engine
-        hold = self._context.hold
+        hold = self._context.should_suspend_kills
         assert engine is not None
         try:
             loads = await engine.loads(timeout)
@@ -164,7 +173,7 @@ class HealthWatch:
             stopped=stopped_ranks(self._launch),
         )
 
-    async def _model(self, timeout: float) -> HealthEvent:
+    async def _check_model(self, timeout: float) -> HealthEvent:
         launch = self._launch
         assert launch.engine is not None and launch.model is not None
         try:
@@ -178,16 +187,16 @@ class HealthWatch:
         if version != launch.model.revision:
             return ev.ModelSeen(Reason.WRONG_WEIGHTS, f"serves weights {version!r}, not {launch.model.revision!r}")
         ranks = roles.ranks(launch.titles)
-        wanted = launch.spec.ranks_per_host
-        if ranks < wanted:
-            return ev.ModelSeen(Reason.RANKS_MISSING, f"{ranks} ranks of {wanted}")
+        expected_ranks = launch.spec.ranks_per_host
+        if ranks < expected_ranks:
+            return ev.ModelSeen(Reason.RANKS_MISSING, f"{ranks} ranks of {expected_ranks}")
         return ev.ModelSeen()
 
-    async def _canary(self, timeout: float) -> HealthEvent:
+    async def _check_canary(self, timeout: float) -> HealthEvent:
         canary = self._launch.canary
         assert canary is not None
         try:
-            wrong = await canary.recheck(timeout)
+            wrong_answer = await canary.recheck(timeout)
         except NotReady as error:
             return ev.CanarySilent(error.message)
         except Rejected as error:
@@ -201,6 +210,6 @@ class HealthWatch:
         length = len(canary.expected)
         if not length:
             return ev.CanaryShed()  # no known answer yet
-        if wrong:
-            return ev.CanaryAnswered(0, length, wrong.why)
+        if wrong_answer:
+            return ev.CanaryAnswered(0, length, wrong_answer.why)
         return ev.CanaryAnswered(length, length)

@@ -19,82 +19,84 @@ from infctl_daemon.node.cluster.transactions import write_plan
 from infctl_daemon.node.context import GpuSuspicion, NodeContext
 from infctl_daemon.node.launch.state import Launch
 
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 LOADED = "loaded"
 
 
-def not_ready(context: NodeContext, spec: GroupSpec) -> str:
+def find_obstacle(context: NodeContext, spec: GroupSpec) -> str:
     """Return why a launch on these hosts cannot start now, or ""."""
-    world = context.world
-    others = [h.node for h in spec.placement[1:]]
-    if not others:
+    cluster = context.world
+    members = [host.node for host in spec.placement[1:]]
+    if not members:
         return ""
-    if away := [node for node in others if node not in world.nodes]:
-        return f"waiting for {_nodes(away)}: no daemon is registered there"
+    if unregistered := [node for node in members if node not in cluster.nodes]:
+        return f"waiting for {_format_nodes(unregistered)}: no daemon is registered there"
     for host in spec.placement[1:]:
-        if held := held_gpus(world.gpus.get(host.node, ()), host.gpus, spec.ranks_per_host):
+        if held := held_gpus(cluster.gpus.get(host.node, ()), host.gpus, spec.ranks_per_host):
             return f"waiting for node/{host.node}: {held}"
-    here = is_loopback(context.address)
-    if odd := [node for node in others if is_loopback(world.nodes[node].engines_at) != here]:
-        wrong = context.node if here else ", ".join(odd)
-        return f"other hosts cannot reach {_nodes([wrong])}: its address in node.yaml is a loopback address"
+    is_on_loopback = is_loopback(context.address)
+    if mismatched := [node for node in members if is_loopback(cluster.nodes[node].engines_at) != is_on_loopback]:
+        unreachable = context.node if is_on_loopback else ", ".join(mismatched)
+        return (
+            f"other hosts cannot reach {_format_nodes([unreachable])}: its address in node.yaml is a loopback address"
+        )
     return ""
 
 
-def held_gpus(gpus: Iterable[GpuRecord], named: Collection[str], ranks: int = 1) -> str:
+def held_gpus(gpus: Iterable[GpuRecord], gpu_names: Collection[str], ranks: int = 1) -> str:
     """Describe which of the named GPUs (default: the first `ranks` visible ones) are held.
 
     A GPU that only needs a check is not listed: its host runs the check before it starts its member.
     """
-    words = {name.strip().lower() for name in named}
-    if words:
-        asked = [gpu for gpu in gpus if {gpu.uuid.lower(), str(gpu.index)} & words]
+    names = {name.strip().lower() for name in gpu_names}
+    if names:
+        needed = [gpu for gpu in gpus if {gpu.uuid.lower(), str(gpu.index)} & names]
     else:
-        asked = [gpu for gpu in gpus if 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks]
-    held = [gpu for gpu in asked if gpu.held and not gpu.check_due]
+        needed = [gpu for gpu in gpus if 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks]
+    held = [gpu for gpu in needed if gpu.held and not gpu.check_due]
     return ", ".join(f"GPU {gpu.index} is held: {gpu.reason}" for gpu in held)
 
 
-def _nodes(names: list[str]) -> str:
+def _format_nodes(names: list[str]) -> str:
     return ", ".join(f"node/{name}" for name in names)
 
 
-def others(launch: Launch) -> list[str]:
+def member_nodes(launch: Launch) -> list[str]:
     return [host.node for host in launch.spec.placement[1:]]
 
 
-def lost(context: NodeContext, launch: Launch) -> tuple[str, ...]:
+def find_lost(context: NodeContext, launch: Launch) -> tuple[str, ...]:
     """Return the hosts without a rank key; none until the store has been read."""
     if not context.world.listed:
         return ()
-    known = context.world.parts.get(launch.name, {})
-    return tuple(node for node in others(launch) if node not in known)
+    parts = context.world.parts.get(launch.name, {})
+    return tuple(node for node in member_nodes(launch) if node not in parts)
 
 
-def left(context: NodeContext, launch: str) -> list[str]:
+def find_remaining(context: NodeContext, launch: str) -> list[str]:
     """Return the other hosts that still have a rank key for the launch."""
     return sorted(node for node in context.world.parts.get(launch, {}) if node != context.node)
 
 
-def waiting(context: NodeContext, launch: Launch, wanted: Collection[str] = (LOADED,)) -> str:
+def describe_pending(context: NodeContext, launch: Launch, wanted: Collection[str] = (LOADED,)) -> str:
     """Describe the member hosts that are in none of the `wanted` states; "" if there are none."""
-    known = context.world.parts.get(launch.name, {})
-    words = []
-    for node in others(launch):
-        part = known.get(node)
+    parts = context.world.parts.get(launch.name, {})
+    phrases = []
+    for node in member_nodes(launch):
+        part = parts.get(node)
         if part is None:
-            there = node in context.world.nodes
-            words.append(f"{node} has not started" if there else f"no daemon is registered on {node}")
+            is_registered = node in context.world.nodes
+            phrases.append(f"{node} has not started" if is_registered else f"no daemon is registered on {node}")
         elif part.state not in wanted:
-            words.append(f"{node} is {part.state}" + (f" ({part.message})" if part.message else ""))
-    return ", ".join(words)
+            phrases.append(f"{node} is {part.state}" + (f" ({part.message})" if part.message else ""))
+    return ", ".join(phrases)
 
 
 def publish_state(context: NodeContext, launch: Launch, state: str, message: str = "") -> None:
     """Publish this host's rank key. A single-host launch has none."""
     if len(launch.spec.placement) == 1:
         return
-    doubt = context.gpu_doubts.get(launch.name, GpuSuspicion())
+    suspicion = context.gpu_doubts.get(launch.name, GpuSuspicion())
     context.rank_keys.publish(
         RankPart(
             launch=launch.name,
@@ -106,17 +108,17 @@ def publish_state(context: NodeContext, launch: Launch, state: str, message: str
             ranks=roles.ranks(launch.titles),
             wanted=launch.spec.ranks_per_host,
             message=message,
-            doubt=doubt.why,
-            drain=doubt.ends,
-            finding=doubt.finding,
+            doubt=suspicion.why,
+            drain=suspicion.ends,
+            finding=suspicion.finding,
         )
     )
 
 
 def lock_wait_message(context: NodeContext, launch: Launch) -> str:
     """Describe the earlier launches of the group that must exit here first, or return ""."""
-    before = context.turns.before(launch.spec.name, launch.name)
-    return f"waiting for {before} to exit on node/{context.node}" if before else ""
+    blockers = context.launch_lock.describe_blockers(launch.spec.name, launch.name)
+    return f"waiting for {blockers} to exit on node/{context.node}" if blockers else ""
 
 
 def withdraw(context: NodeContext, group: str, launch: str) -> None:
@@ -129,9 +131,9 @@ async def publish_plan(context: NodeContext, launch: Launch) -> str:
     assert launch.plan is not None
     while not launch.ending:
         try:
-            refused = await write_plan(context.store, context.keys, launch.plan)
+            rejection = await write_plan(context.store, context.keys, launch.plan)
         except (StoreError, BadRecord):
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_SECONDS)
             continue
-        return refused.why if refused is not None else ""
+        return rejection.why if rejection is not None else ""
     return ""

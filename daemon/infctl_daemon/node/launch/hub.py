@@ -43,9 +43,9 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
     commit = ""
     while True:
         try:
-            if (known := await context.store.get(key)) is not None:
-                return decode(ModelCommit, known.value).commit
-            commit = commit or Path((await _run(context, HubJob(repo=repo.id, ref=repo.ref))).snapshot).name
+            if (kv := await context.store.get(key)) is not None:
+                return decode(ModelCommit, kv.value).commit
+            commit = commit or Path((await _run_job(context, HubJob(repo=repo.id, ref=repo.ref))).snapshot).name
             record = ModelCommit(repo=repo.id, ref=repo.ref, commit=commit, by=f"node/{context.node}", at=now_text())
             if (await context.store.txn([Compare.absent(key)], [Put(key, encode(record))])).succeeded:
                 context.events.emit("model.resolved", f"pool/{pool}", message=f"{repo} is commit {commit}")
@@ -57,16 +57,16 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
 async def snapshot_of(context: NodeContext, repo: Repo, load_format: str, progress: Callable[[int, int], None]) -> str:
     """Return the folder of the commit `repo.ref`, downloading what is missing. Raises StartFailed."""
     receipt = context.state_dir / "hub" / quote(f"{repo}@{load_format}.json", safe="@")
-    if folder := await asyncio.to_thread(_still_there, receipt):
+    if folder := await asyncio.to_thread(_find_downloaded, receipt):
         return folder
     job = HubJob(repo=repo.id, ref=repo.ref, download=True, load_format=load_format)
-    result = await _run(context, job, progress)
-    if result.files:
-        await asyncio.to_thread(write_durably, receipt, msgspec.json.encode(result))
-    return result.snapshot
+    report = await _run_job(context, job, progress)
+    if report.files:
+        await asyncio.to_thread(write_durably, receipt, msgspec.json.encode(report))
+    return report.snapshot
 
 
-def _still_there(receipt: Path) -> str:
+def _find_downloaded(receipt: Path) -> str:
     """Return the folder of an earlier download if all of its files still exist, else ""."""
     try:
         earlier = msgspec.json.decode(receipt.read_bytes(), type=HubReport)
@@ -75,7 +75,9 @@ def _still_there(receipt: Path) -> str:
         return ""
 
 
-async def _run(context: NodeContext, job: HubJob, progress: Callable[[int, int], None] = lambda *_: None) -> HubReport:
+async def _run_job(
+    context: NodeContext, job: HubJob, progress: Callable[[int, int], None] = lambda *_: None
+) -> HubReport:
     """Run one job in a child process, which ends when this is cancelled. Raises StartFailed."""
     try:
         token = read_token(context.hub.token_file).decode() if context.hub.token_file else None
@@ -97,8 +99,8 @@ async def _run(context: NodeContext, job: HubJob, progress: Callable[[int, int],
             if report.snapshot:
                 return report
             if report.error:
-                why = f"cannot download {job.repo}@{job.ref} from Hugging Face: {report.error}"
-                raise StartFailed(why, reason="HubRefused" if report.refused else None)
+                message = f"cannot download {job.repo}@{job.ref} from Hugging Face: {report.error}"
+                raise StartFailed(message, reason="HubRefused" if report.refused else None)
             progress(report.done, report.total)
         raise StartFailed(f"the download of {job.repo} exited without a result; is huggingface_hub installed?")
     finally:

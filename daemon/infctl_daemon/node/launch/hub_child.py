@@ -23,7 +23,7 @@ import psutil
 from infctl.domain.engine.hub import needed_files, weight_files
 
 PARALLEL_FILES = 4
-REPORT_EVERY = 1.0
+REPORT_INTERVAL = 1.0
 API_TIMEOUT = 10.0
 
 
@@ -65,7 +65,7 @@ def _fetch(job: HubJob, name: str) -> Path:
     return Path(hf_hub_download(job.repo, name, revision=job.ref, cache_dir=job.cache_dir, token=job.token))
 
 
-def _list(job: HubJob) -> dict[str, int]:
+def _list_files(job: HubJob) -> dict[str, int]:
     """Return the size of every file of the commit."""
     from huggingface_hub import HfApi
 
@@ -90,12 +90,12 @@ def _looks_complete(snapshot: Path, load_format: str) -> bool:
 
 def _bytes_in_cache(snapshot: Path, files: list[str], since: float) -> int:
     """Count finished files and running downloads, also those of another process that holds a file's lock."""
-    done = 0
+    total = 0
     for path in (*(snapshot / name for name in files), *snapshot.parents[1].glob("blobs/*.incomplete")):
         with contextlib.suppress(OSError):
-            seen = path.stat()
-            done += seen.st_size if path.suffix != ".incomplete" or seen.st_mtime >= since else 0
-    return done
+            stat = path.stat()
+            total += stat.st_size if path.suffix != ".incomplete" or stat.st_mtime >= since else 0
+    return total
 
 
 def _run(job: HubJob) -> HubReport:
@@ -104,7 +104,7 @@ def _run(job: HubJob) -> HubReport:
     if not job.download:
         return HubReport(snapshot=str(snapshot))
     try:
-        sizes = _list(job)
+        sizes = _list_files(job)
     except Exception:
         if _looks_complete(snapshot, job.load_format):
             return HubReport(snapshot=str(snapshot))
@@ -117,9 +117,9 @@ def _run(job: HubJob) -> HubReport:
     running = {pool.submit(_fetch, job, name) for name in files}
     while running:
         _send(HubReport(done=min(total, _bytes_in_cache(snapshot, files, began)), total=total))
-        finished, running = wait(running, REPORT_EVERY, FIRST_EXCEPTION)
-        for one in finished:
-            one.result()
+        finished, running = wait(running, REPORT_INTERVAL, FIRST_EXCEPTION)
+        for download in finished:
+            download.result()
     return HubReport(snapshot=str(snapshot), files=files)
 
 

@@ -60,7 +60,7 @@ class KvFeed:
         self.paused_until = 0.0  # by a drill, in monotonic seconds
         self._launch = launch
         self._replicas = [_Replica(complete=False) for _ in range(replicas)]
-        self._last: dict[int, int] = {}  # the engine's sequence, by replica
+        self._last_sequences: dict[int, int] = {}  # the engine's sequence, by replica
         self._changes: deque[KvChange] = deque(maxlen=MAX_CHANGES)  # `at` is in monotonic seconds
         self._sequence = 0
         self._id = secrets.token_hex(8)
@@ -98,12 +98,12 @@ class KvFeed:
 
     def receive(self, replica: int, sequence: int, payload: bytes) -> None:
         """Apply one message of the engine."""
-        if replica not in self._last:
+        if replica not in self._last_sequences:
             # the first message only says that the cache is empty, and may be sent before the engine has connected
             self._replicas[replica].complete = sequence <= 1
-        elif sequence != self._last[replica] + 1:
+        elif sequence != self._last_sequences[replica] + 1:
             self._reset(replica, complete=False)
-        self._last[replica] = sequence
+        self._last_sequences[replica] = sequence
         try:
             batch = _decode(payload)
             at = time.monotonic() - max(0.0, time.time() - batch.ts)
@@ -165,9 +165,11 @@ class KvFeed:
         changes = []
         skip = len(self._changes) - (self._sequence - sequence)
         if feed == self._id and 0 <= skip <= len(self._changes):
-            changes = [msgspec.structs.replace(c, at=c.at - arrived) for c in islice(self._changes, skip, None)]
+            changes = [
+                msgspec.structs.replace(change, at=change.at - arrived) for change in islice(self._changes, skip, None)
+            ]
         else:
-            snapshot = [KvSnapshot(list(one.cache.blocks), one.complete) for one in self._replicas]
+            snapshot = [KvSnapshot(list(replica.cache.blocks), replica.complete) for replica in self._replicas]
         return KvFeedReply(
             launch=self._launch, feed=self._id, sequence=self._sequence, snapshot=snapshot, changes=changes
         )

@@ -32,12 +32,12 @@ from infctl_daemon.node.launch.state import Launch
 from infctl_engine.kv_tier import COUNTS, PUBLISHED, Settings
 
 T = TypeVar("T")
-SWEEP_EVERY = 10.0
+SWEEP_INTERVAL = 10.0
 SWEEP_DEADLINE = 300.0
 CREATE_DEADLINE = 60.0
-COUNT_EVERY = 1.0
+COUNT_INTERVAL = 1.0
 REPORT_BYTES = 64 * 1024
-FAILURES = 2  # failed starts with the store before one is tried without it
+MAX_FAILED_STARTS = 2  # failed starts with the store before one is tried without it
 
 
 async def arguments(
@@ -49,8 +49,8 @@ async def arguments(
     if store is None or spec.role == Role.DECODE:  # a decode worker gets its KV from a prefill worker
         return ()
     mount_problem = await _create_folder(context, launch) if spec.image else ""
-    if not launch.node_rank and (why := _why_not(context, launch, version) or mount_problem):
-        warn(f"starting without the pool's KV store: {why}")
+    if not launch.node_rank and (obstacle := _find_obstacle(context, launch, version) or mount_problem):
+        warn(f"starting without the pool's KV store: {obstacle}")
         return ()
     assert launch.model is not None
     scales = value_of(spec.engine_args, "--quantization-param-path") or ""
@@ -71,8 +71,8 @@ async def _create_folder(context: NodeContext, launch: Launch) -> str:
     return ""
 
 
-def _why_not(context: NodeContext, launch: Launch, version: Version) -> str:
-    if context.kv_store_failures.get(_settings_of(launch), 0) >= FAILURES:
+def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> str:
+    if context.kv_store_failures.get(_hash_settings(launch), 0) >= MAX_FAILED_STARTS:
         return "an earlier launch failed with it; see that launch's log"
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
@@ -82,16 +82,16 @@ def _why_not(context: NodeContext, launch: Launch, version: Version) -> str:
     return kv_store.why_not(launch.spec, version)
 
 
-def _settings_of(launch: Launch) -> str:
+def _hash_settings(launch: Launch) -> str:
     return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
 
 
 def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
     """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
     failures = context.kv_store_failures
-    settings = _settings_of(launch)
+    settings = _hash_settings(launch)
     if launch.kv_identity and kv_store.blamed(log):
-        failures[settings] = FAILURES
+        failures[settings] = MAX_FAILED_STARTS
     elif launch.kv_identity and not launch.checked:
         failures[settings] = failures.get(settings, 0) + 1
     elif launch.kv_identity or not launch.checked:  # it starts with the store, or fails without it too
@@ -107,7 +107,7 @@ async def drop_blocks(context: NodeContext, launch: Launch) -> None:
         context.events.emit("launch.warning", f"group/{launch.spec.name}", message=message, launch=launch.name)
 
 
-async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderReport:
+async def _clean(context: NodeContext, launch: Launch, **options: Any) -> FolderReport:
     store = launch.pool.kv_store
     user = context.containers.user
     pool = launch.spec.pool
@@ -120,10 +120,10 @@ async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderRe
         size=store.size,
         max_age=store.max_age,
         owner=[user.uid, user.gid] if user else [os.geteuid(), os.getegid()],
-        **order,
+        **options,
     )
     for reason in metrics.KV_REMOVALS:
-        context.tally.book.count(metrics.KV_REMOVED, pool, reason, by=report.removed.get(reason, 0))
+        context.counters.metrics.count(metrics.KV_REMOVED, pool, reason, by=report.removed.get(reason, 0))
     return report
 
 
@@ -132,7 +132,7 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
     group = launch.spec.name
     while True:
         try:
-            report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_EVERY / 2)
+            report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_INTERVAL / 2)
             launch.kv_bytes = report.bytes
             problem = ""
         except KvFolderUnusable as error:
@@ -142,24 +142,24 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
             launch.is_kv_usable = not problem
             kind = "kvstore.available" if launch.is_kv_usable else "kvstore.unavailable"
             context.events.emit(kind, f"group/{group}", message=problem, launch=launch.name)
-        await asyncio.sleep(SWEEP_EVERY)
+        await asyncio.sleep(SWEEP_INTERVAL)
 
 
 async def keep_counting(context: NodeContext, launch: Launch, publish_status: Callable[[], None]) -> None:
     """Add what the launch's ranks on this host report to the node's counters and the group's status."""
     folder = temporary_of(context, launch.name) / COUNTS
-    seen = Counter[str]()
+    previous = Counter[str]()
     while True:
-        now = seen | await asyncio.to_thread(_counts, folder)
-        for metric, words in metrics.KV_COUNTS.items():
-            for word in words:
-                context.tally.book.count(metric, launch.spec.pool, word, by=now[word] - seen[word])
-        seen = now
-        use = _judge_use(now) if launch.is_kv_usable else KvUse.UNAVAILABLE
+        counts = previous | await asyncio.to_thread(_read_counts, folder)
+        for metric, labels in metrics.KV_COUNTS.items():
+            for label in labels:
+                context.counters.metrics.count(metric, launch.spec.pool, label, by=counts[label] - previous[label])
+        previous = counts
+        use = _judge_use(counts) if launch.is_kv_usable else KvUse.UNAVAILABLE
         if launch.kv_use not in (use, KvUse.UNSHARED):
             launch.kv_use = use
             publish_status()
-        await asyncio.sleep(COUNT_EVERY)
+        await asyncio.sleep(COUNT_INTERVAL)
 
 
 def _judge_use(counts: Counter[str]) -> KvUse:
@@ -170,19 +170,19 @@ def _judge_use(counts: Counter[str]) -> KvUse:
     return KvUse.NEVER_REUSED if counts["written"] >= MANY_TOKENS else KvUse.NOT_REUSED_YET
 
 
-def _counts(folder: Path) -> Counter[str]:
+def _read_counts(folder: Path) -> Counter[str]:
     total = Counter[str]()
-    for counts in _reports(folder, dict[str, int]):
+    for counts in _read_reports(folder, dict[str, int]):
         total.update(counts)
     return total
 
 
 def publish_times(context: NodeContext, launch: str) -> dict[str, float]:
     """Return the seconds from the prefill to the published prompt, for the launch's newest requests. Blocking."""
-    return dict(ChainMap(*_reports(temporary_of(context, launch) / PUBLISHED, dict[str, float])))
+    return dict(ChainMap(*_read_reports(temporary_of(context, launch) / PUBLISHED, dict[str, float])))
 
 
-def _reports(folder: Path, kind: type[T]) -> Iterator[T]:
+def _read_reports(folder: Path, kind: type[T]) -> Iterator[T]:
     """Read the ranks' files, which the engines' user may have replaced with anything. Blocking."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         for path in folder.glob("*.json"):

@@ -36,7 +36,7 @@ from infctl_daemon.runtime import crash
 TOO_LATE = "ended before it was started"
 
 
-def tree_of(
+def create_tree(
     context: NodeContext, launch: Launch, main: ProcessId, on_exit: Callable[[WatchedProcess], None]
 ) -> ProcessTree:
     """Create the launch's process tree, which records each new process in the state file."""
@@ -53,7 +53,7 @@ async def start(
 ) -> int:
     """Start the launch and return its main pid. Raises StartFailed, also if the launch was ended meanwhile."""
     try:
-        if not await context.turns.enter(launch.spec.name, launch.name, lambda: launch.ending):
+        if not await context.launch_lock.enter(launch.spec.name, launch.name, lambda: launch.ending):
             raise StartFailed(TOO_LATE)
         command = await prepare(context, launch)
         spawn = await _prepare_spawn(context, launch, command)
@@ -66,7 +66,7 @@ async def start(
         launch.container = await spawn()
         crash.point("spawned")
         main = launch.container.main
-        launch.tree = tree_of(context, launch, main, on_exit)
+        launch.tree = create_tree(context, launch, main, on_exit)
         launch.tree.begin(procfs.title(main.pid) or command.argv[2])
         await record(context, launch)
         crash.point("recorded")
@@ -94,14 +94,14 @@ async def _prepare_spawn(
 async def record(context: NodeContext, launch: Launch) -> None:
     """Write the launch and its live processes, main first, to the state file."""
     async with launch.recording:  # serialized, so that the last write has the newest state
-        await asyncio.to_thread(context.state.write, _recorded(context, launch))
+        await asyncio.to_thread(context.state.write, _build_state(context, launch))
 
 
-def _recorded(context: NodeContext, launch: Launch) -> GroupState:
+def _build_state(context: NodeContext, launch: Launch) -> GroupState:
     tree = launch.tree
     living = tree.living if tree else []
-    main = [w for w in living if tree and w.ident == tree.main]
-    rest = [w for w in living if tree and w.ident != tree.main]
+    main = [process for process in living if tree and process.ident == tree.main]
+    rest = [process for process in living if tree and process.ident != tree.main]
     model = msgspec.to_builtins(launch.model)
     return GroupState(
         group=launch.spec.name,
@@ -113,7 +113,10 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
         address=launch.address,
         encrypted=launch.encrypted,
         count=context.state.read(launch.spec.name).count,
-        processes=[RecordedProcess(w.ident.pid, w.ident.start, w.title, w.parent) for w in (*main, *rest)],
+        processes=[
+            RecordedProcess(process.ident.pid, process.ident.start, process.title, process.parent)
+            for process in (*main, *rest)
+        ],
         stage=("checked" if launch.checked else "started") if living else "",
         lease=launch.lease,
         started=launch.started,
@@ -146,59 +149,66 @@ def watches(
 ) -> tuple[Coroutine[Any, Any, None], ...]:
     """Return the background tasks that run as long as the launch does."""
     assert launch.tree is not None
-    bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
-    found = [launch.tree.keep_scanning(), launch.tree.poll_exits(), bounded, features.keep_reporting(context, launch)]
+    log_limiter = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
+    coroutines = [
+        launch.tree.keep_scanning(),
+        launch.tree.poll_exits(),
+        log_limiter,
+        features.keep_reporting(context, launch),
+    ]
     if launch.kv_identity:
-        found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch, publish_status)
+        coroutines += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch, publish_status)
     if launch.kv_feed is None:
-        return tuple(found)
+        return tuple(coroutines)
     sockets = kv_events.sockets(context.run_dir, launch.name, kv_events.count_caches(launch.spec))
     log = context.log_of(launch.spec.name, launch.name)
-    return *found, launch.kv_feed.listen(sockets, log, context.containers.user)
+    return *coroutines, launch.kv_feed.listen(sockets, log, context.containers.user)
 
 
-def exit_event(launch: Launch, one: WatchedProcess) -> tuple[str, str] | None:
+def exit_event(launch: Launch, process: WatchedProcess) -> tuple[str, str] | None:
     """Return (title, status) if this process's exit ends the launch, else None."""
-    if launch.tree is not None and one.ident == launch.tree.main:
-        return one.title or "main process", launch.status_of(one)
-    title = one.title
-    if not roles.serves(title, one.parent):
+    if launch.tree is not None and process.ident == launch.tree.main:
+        return process.title or "main process", launch.status_of(process)
+    title = process.title
+    if not roles.serves(title, process.parent):
         # it may have set its title after the last scan; the kernel keeps the short name until it is reaped
-        seen = procfs.stat(one.ident.pid)
-        title = seen.name if seen is not None and seen.ident == one.ident else title
-    return (title, launch.status_of(one)) if roles.serves(title, one.parent) else None
+        stat = procfs.stat(process.ident.pid)
+        title = stat.name if stat is not None and stat.ident == process.ident else title
+    return (title, launch.status_of(process)) if roles.serves(title, process.parent) else None
 
 
-async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], None], graceful: float = 0.0) -> None:
+async def end(
+    context: NodeContext, launch: Launch, on_stuck: Callable[[str], None], grace_seconds: float = 0.0
+) -> None:
     """End every process and return when all are gone, however long that takes.
 
-    The main process gets SIGTERM and `graceful` seconds; 0 means SIGKILL at once. `on_stuck` receives evidence about
+    The main process gets SIGTERM and `grace_seconds`; 0 means SIGKILL at once. `on_stuck` receives evidence about
     processes that survive SIGKILL.
     """
     launch.ending = True
-    context.turns.wake(launch.spec.name)
+    context.launch_lock.wake(launch.spec.name)
     tree = launch.tree
     crash.point("kill")
-    if tree is not None and not graceful:
+    if tree is not None and not grace_seconds:
         tree.kill()  # before the first await, for the lowest latency
     await launch.starting.wait()
     tree = launch.tree
     if tree is not None:
-        if graceful:
-            await _terminate(launch, tree, graceful)
+        if grace_seconds:
+            await _terminate(launch, tree, grace_seconds)
         await kill.kill_until_gone(tree, on_stuck)
         if not launch.checked and not launch.spec.image and (escaped := await _find_escaped(context, launch.name)):
             await kill.end_recorded(ProcessId(-1, 0), frozenset(escaped), None, on_stuck)
         if launch.container is not None:
-            launch.remains = await _forget(context, launch.container)
+            launch.exit_info = await _remove_container(context, launch.container)
         crash.point("killed")
-        await asyncio.to_thread(_sweep, launch, tree)  # while the state file still lists the names
+        await asyncio.to_thread(_sweep_shm, launch, tree)  # while the state file still lists the names
         features.report(context, launch)
         if not context.is_standby and (launch.kv_feed is not None or launch.pool.kv_store):
-            log = await asyncio.to_thread(_end_of_log, context, launch)
+            log = await asyncio.to_thread(_read_log_tail, context, launch)
             if launch.kv_feed is not None and kv_events.blamed(log):
                 context.kv_events_failed.add(launch.spec.name)
-            if not graceful:
+            if not grace_seconds:
                 kv_store.note_failure(context, launch, log)
     if launch.key_path is not None:
         await asyncio.to_thread(remove_temporary, context, launch.name)
@@ -207,7 +217,7 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
         await record(context, launch)
         crash.point("swept")
         tree.close()
-    context.turns.leave(launch.spec.name, launch.name)
+    context.launch_lock.leave(launch.spec.name, launch.name)
 
 
 async def _find_escaped(context: NodeContext, launch: str) -> list[ProcessId]:
@@ -215,20 +225,20 @@ async def _find_escaped(context: NodeContext, launch: str) -> list[ProcessId]:
     return await asyncio.to_thread(procfs.started_with, "--config", str(key_path(context, launch)))
 
 
-def _end_of_log(context: NodeContext, launch: Launch) -> bytes:
+def _read_log_tail(context: NodeContext, launch: Launch) -> bytes:
     try:
         return log_tail.tail(log_path(context.state_dir, launch.name), 500).text
     except OSError:
         return b""
 
 
-async def _forget(context: NodeContext, container: Container) -> ExitInfo:
+async def _remove_container(context: NodeContext, container: Container) -> ExitInfo:
     """Read the exit information from an empty container, then remove it."""
     try:
-        remains = ExitInfo(await container.status(), container.oom_kills(), container.name)
+        exit_info = ExitInfo(await container.status(), container.oom_kills(), container.name)
         if not await container.remove():
             context.log.warning("cannot remove the launch's container", container=container.name)
-        return remains
+        return exit_info
     except StartFailed as error:
         context.log.warning("cannot query the launch's container", why=error.message)
         return ExitInfo()
@@ -238,7 +248,7 @@ async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
     main = tree.watched.get(tree.main)
     if main is None or not main.alive:
         return
-    tree.signal_one(main, signal.SIGTERM)
+    tree.send_signal(main, signal.SIGTERM)
     hurry = asyncio.ensure_future(launch.hurry.wait())
     gone = asyncio.ensure_future(tree.wait_empty(seconds))
     try:
@@ -250,11 +260,11 @@ async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
         await asyncio.gather(hurry, gone, return_exceptions=True)
 
 
-def _sweep(launch: Launch, tree: ProcessTree) -> None:
+def _sweep_shm(launch: Launch, tree: ProcessTree) -> None:
     kill.remove_from_shm(kill.left_in_shm(tree.shm, tree.pids(), launch.started))
 
 
-async def found(context: NodeContext, state: GroupState) -> Container | None:
+async def find_container(context: NodeContext, state: GroupState) -> Container | None:
     """Find the container of a launch that a previous run recorded, if it exists."""
     name = state.container or (context.containers.driver.name_of(state.launch) if state.launch else "")
     # without a recorded process, only the container knows its members
@@ -268,26 +278,26 @@ async def found(context: NodeContext, state: GroupState) -> Container | None:
         return None
 
 
-def _mapped(state: GroupState, recorded: list[ProcessId]) -> set[str]:
+def _list_shm_names(state: GroupState, recorded: list[ProcessId]) -> set[str]:
     """Return a recorded launch's names in /dev/shm: those on record and those mapped now."""
-    own = set(state.shm) if state.boot_id == procfs.boot_id() else set()
-    return own.union(*(procfs.shared_memory(i.pid) for i in recorded if procfs.is_alive(i)))
+    names = set(state.shm) if state.boot_id == procfs.boot_id() else set()
+    return names.union(*(procfs.shared_memory(ident.pid) for ident in recorded if procfs.is_alive(ident)))
 
 
 async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str], None]) -> ExitInfo:
     """Kill and clean up a launch from a previous run, and return its exit information."""
     state = context.state.read(group)
-    recorded = [p.ident for p in context.state.leftovers(group)]
+    recorded = [process.ident for process in context.state.leftovers(group)]
     if state.launch:
         # that daemon may have died between starting a process and recording it
         recorded += await asyncio.to_thread(procfs.marked, command_line.MARK, state.launch)
-    container = await found(context, state)
+    container = await find_container(context, state)
     if state.launch and not isinstance(container, OciContainer):
         recorded += await _find_escaped(context, state.launch)
     main = recorded[0] if recorded else ProcessId(-1, 0)
-    mapped = await asyncio.to_thread(_mapped, state, recorded)
+    mapped = await asyncio.to_thread(_list_shm_names, state, recorded)
     pids = await kill.end_recorded(main, frozenset(recorded), container, on_stuck)
-    remains = await _forget(context, container) if container is not None else ExitInfo()
+    exit_info = await _remove_container(context, container) if container is not None else ExitInfo()
     await asyncio.to_thread(lambda: kill.remove_from_shm(kill.left_in_shm(mapped, pids, state.started)))
     if state.launch:
         await asyncio.to_thread(remove_temporary, context, state.launch)
@@ -304,5 +314,5 @@ async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str
             node_rank=state.node_rank,
         ),
     )
-    context.turns.leave(group, state.launch)
-    return remains
+    context.launch_lock.leave(group, state.launch)
+    return exit_info

@@ -52,7 +52,7 @@ async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[st
         return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
     if spec.python and not os.access(spec.python, os.X_OK):
         raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
-    return await check_version(spec, _env(context, spec), warn, **popen_as(context.containers.user))
+    return await check_version(spec, _engine_env(context, spec), warn, **popen_as(context.containers.user))
 
 
 async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tuple[int | None, bytes]:
@@ -64,7 +64,7 @@ async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tup
     return result.code, result.out
 
 
-def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
+def _engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
     if spec.image:
         return dict(spec.env)
     user = context.containers.user
@@ -74,8 +74,8 @@ def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
 async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCommand:
     """Validate the launch and return its command. Raises StartFailed or ConfigError."""
     spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
-    if why := unsupported(spec):
-        raise StartFailed(why)
+    if problem := why_unsupported(spec):
+        raise StartFailed(problem)
 
     def warn(message: str) -> None:
         context.events.emit("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
@@ -91,15 +91,15 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     if tls is not None:
         await asyncio.to_thread(tls.make_ready)
         launch.encrypted = True
-    launch.port = await _port(context, spec)
-    rendezvous = _rendezvous(context, launch)
+    launch.port = await _choose_port(context, spec)
+    rendezvous = _choose_rendezvous_port(context, launch)
     if spec.role == Role.PREFILL:
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
-    events = _kv_events(context, launch, version, warn)
+    kv_event_args = _set_up_kv_events(context, launch, version, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
-    shared = await kv_store.arguments(context, launch, version, warn)
-    gated = gate.add_gate(context, launch) if context.is_standby else ()
-    _plan(launch, rendezvous)
+    kv_store_args = await kv_store.arguments(context, launch, version, warn)
+    gate_args = gate.add_gate(context, launch) if context.is_standby else ()
+    _create_plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(
         spec,
@@ -120,10 +120,12 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     attach_engine(context, launch, launch.model)
     env = {**command.env, **core_binding(context, spec, launch.pool)}
-    return replace(command, argv=(*command.argv, *events, *shared, *gated), env=env)
+    return replace(command, argv=(*command.argv, *kv_event_args, *kv_store_args, *gate_args), env=env)
 
 
-def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:
+def _set_up_kv_events(
+    context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
+) -> tuple[str, ...]:
     """Give the launch a KV feed if it can have one, and return the engine's arguments for that."""
     spec = launch.spec
     if launch.node_rank:
@@ -133,7 +135,9 @@ def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Cal
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
     members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
-    if not all(one and one.kv_events for one in members) or not kv_events.wanted(spec, launch.pool, version, sockets):
+    if not all(lease and lease.kv_events for lease in members) or not kv_events.wanted(
+        spec, launch.pool, version, sockets
+    ):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
@@ -155,10 +159,12 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
     """
     plan = launch.plan
-    older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
+    old_daemons = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
     folder = context.state_dir / "tokenizers"
     user = context.containers.user
-    tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user, context.images if spec.image else None)
+    tokenizer = await tokenizer_for(
+        spec, folder, _engine_env(context, spec), user, context.images if spec.image else None
+    )
     model = await asyncio.to_thread(
         identity.identify,
         spec.model_path,
@@ -170,10 +176,15 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         pins=[launch.pool.canary_revision],
     )
     if plan is None:
-        return replace(model, revision=model.legacy) if any(host.node in older for host in spec.placement) else model
-    ours, theirs = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
-    if ours != theirs:
-        raise StartFailed(f"the model here has revision {ours}, but the owner's has {theirs}", reason="WrongRevision")
+        return (
+            replace(model, revision=model.legacy) if any(host.node in old_daemons for host in spec.placement) else model
+        )
+    local_revision, owner_revision = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
+    if local_revision != owner_revision:
+        raise StartFailed(
+            f"the model here has revision {local_revision}, but the owner's has {owner_revision}",
+            reason="WrongRevision",
+        )
     return replace(model, revision=plan.revision)
 
 
@@ -190,7 +201,9 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     try:
         version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
         images = context.images if spec.image else None
-        tokens = await special_tokens(spec, version, folder, _env(context, spec), context.containers.user, images)
+        tokens = await special_tokens(
+            spec, version, folder, _engine_env(context, spec), context.containers.user, images
+        )
     except StartFailed as error:
         return error.message
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))
@@ -214,7 +227,7 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     role = Role(launch.spec.role)
     tls = context.engine_tls.context if context.engine_tls else None
     half = role is not Role.UNIFIED
-    launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
+    launch.engine = EngineClient(context.http, context.http_pool, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
         launch.engine, model, launch.pool, context.node, group=launch.spec.name, emit=context.events.emit, role=role,
         arithmetic=arithmetic(launch.spec), dp=launch.spec.dp,
@@ -223,7 +236,7 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     return launch.canary
 
 
-def _rendezvous(context: NodeContext, launch: Launch) -> int:
+def _choose_rendezvous_port(context: NodeContext, launch: Launch) -> int:
     """Return the planned rendezvous port, or choose a new one for this launch. Raises StartFailed."""
     if launch.plan is not None:
         return launch.plan.rendezvous
@@ -238,7 +251,7 @@ def _rendezvous(context: NodeContext, launch: Launch) -> int:
     raise StartFailed(f"no free rendezvous port above {launch.port}", reason="PortTaken")
 
 
-def _plan(launch: Launch, rendezvous: int) -> None:
+def _create_plan(launch: Launch, rendezvous: int) -> None:
     """Create the plan of a multi-host launch."""
     if launch.plan is not None or len(launch.spec.placement) == 1 or launch.model is None:
         return
@@ -261,31 +274,31 @@ def _plan(launch: Launch, rendezvous: int) -> None:
     )
 
 
-async def _port(context: NodeContext, spec: GroupSpec) -> int:
+async def _choose_port(context: NodeContext, spec: GroupSpec) -> int:
     """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
     owner = context.port_owner(spec.name)
-    had = context.ports.get(owner) or context.state.read(spec.name).port
-    wanted = spec.port or had
+    previous = context.ports.get(owner) or context.state.read(spec.name).port
+    wanted = spec.port or previous
     wait = PORT_WAIT if spec.port else 1.0
     promised = await asyncio.to_thread(procfs.promised_ports)
     port = 0
     if wanted and wanted not in promised and await ports.wait_free(wanted, wait, context.address):
-        port = wanted if context.reserved.take(wanted, context.address) else 0
+        port = wanted if context.port_reservations.take(wanted, context.address) else 0
     if not port and spec.port:
         raise StartFailed(f"port {spec.port} is taken by another process", reason="PortTaken")
     if not port:
-        others = {p for g, p in context.ports.items() if g != owner} | promised
-        take = partial(context.reserved.take, host=context.address)
+        others = {taken for group, taken in context.ports.items() if group != owner} | promised
+        take = partial(context.port_reservations.take, host=context.address)
         port = ports.choose(f"{context.state_dir}/{owner}", others, context.address, take)
         if not port:
             raise StartFailed(f"no free port between {ports.FIRST} and {ports.LAST}", reason="PortTaken")
-    if had and had != port:
-        context.reserved.release(had)
+    if previous and previous != port:
+        context.port_reservations.release(previous)
     context.ports[owner] = port
     return port
 
 
-def unsupported(spec: GroupSpec) -> str:
+def why_unsupported(spec: GroupSpec) -> str:
     """Return why this version cannot start the group, or ""."""
     if spec.role not in tuple(Role):
         return f"role {spec.role} is not supported by this version"

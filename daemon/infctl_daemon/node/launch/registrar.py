@@ -46,38 +46,44 @@ class Registrar:
     async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
         """Claim the next launch, or defer if a prerequisite is missing."""
         context = self._context
-        known = context.world.specs.get(self._group)
-        if known is None:
+        spec_entry = context.world.specs.get(self._group)
+        if spec_entry is None:
             return ev.ClaimDeferred("the group's specification was deleted"), None
-        pool = context.world.pools.get(known[0].pool)
+        pool = context.world.pools.get(spec_entry[0].pool)
         if pool is None:
-            return ev.ClaimDeferred(f"waiting for pool {known[0].pool}, which does not exist"), None
-        if why := hosts.not_ready(context, known[0]):
-            return ev.ClaimDeferred(why), None
-        if why := await context.gpus.refuse(known[0]):
-            return ev.ClaimDeferred(why), None
+            return ev.ClaimDeferred(f"waiting for pool {spec_entry[0].pool}, which does not exist"), None
+        if obstacle := hosts.find_obstacle(context, spec_entry[0]):
+            return ev.ClaimDeferred(obstacle), None
+        if obstacle := await context.gpus.refuse(spec_entry[0]):
+            return ev.ClaimDeferred(obstacle), None
         standby_id = await standby.offer()
         state = context.state.read(self._group)
         lease = context.lease()
         crash.point("claim")
         async with asyncio.timeout(STORE_DEADLINE):
-            pool_status = await self._read_pool_status(pool.name) if known[0].template_hash else None
-            got = await context.claims.claim_launch(known[0], max(above, state.generation), lease, standby_id)
-        if isinstance(got, ClaimRejected):
-            return ev.ClaimRefused("", got.why), None
-        if got.before < state.generation:
+            pool_status = await self._read_pool_status(pool.name) if spec_entry[0].template_hash else None
+            claim = await context.transactions.claim_launch(
+                spec_entry[0], max(above, state.generation), lease, standby_id
+            )
+        if isinstance(claim, ClaimRejected):
+            return ev.ClaimRefused("", claim.why), None
+        if claim.before < state.generation:
             # the file is written after the store, so the store must have been replaced or restored
-            message = f"generation {state.generation} was registered, but the store has {got.before}; was it restored?"
+            message = (
+                f"generation {state.generation} was registered, but the store has {claim.before}; was it restored?"
+            )
             log = context.log_of(self._group, state.launch, state.generation)
             log.error("the store is behind the local state file", message=message)
             context.events.emit("store.replaced", f"group/{self._group}", message=message)
         crash.point("claimed")
-        begun = state.begun(got.launch, lease=lease, generation=got.generation)
-        await asyncio.to_thread(context.state.write, begun)
+        claimed = state.begun(claim.launch, lease=lease, generation=claim.generation)
+        await asyncio.to_thread(context.state.write, claimed)
         # use the latest specification, as the state machine assumes
-        spec = context.world.specs.get(self._group, known)[0]
+        spec = context.world.specs.get(self._group, spec_entry)[0]
         pool = pool_for_revision(context.world.pools.get(spec.pool, pool), pool_status, spec.template_hash)
-        return ev.LaunchClaimed(got.launch, got.generation), Launch(got.launch, spec, pool, got.generation, lease=lease)
+        return ev.LaunchClaimed(claim.launch, claim.generation), Launch(
+            claim.launch, spec, pool, claim.generation, lease=lease
+        )
 
     async def resolve_pool(self, spec: GroupSpec) -> PoolSpec | None:
         """Return the pool as a launch of this spec would get it."""
@@ -98,14 +104,14 @@ class Registrar:
         """Claim the next generation for the running launch; `current` is its local state."""
         lease = self._context.lease()
         async with asyncio.timeout(STORE_DEADLINE):
-            got = await self._context.claims.claim_generation(self._group, name, above, lease)
-        if isinstance(got, ClaimRejected):
-            return ev.ClaimRefused(name, got.why)
+            claim = await self._context.transactions.claim_generation(self._group, name, above, lease)
+        if isinstance(claim, ClaimRejected):
+            return ev.ClaimRefused(name, claim.why)
         crash.point("generation")
-        await self._raised(current, got.generation, lease)
-        return ev.GenerationClaimed(name, got.generation)
+        await self._save_generation(current, claim.generation, lease)
+        return ev.GenerationClaimed(name, claim.generation)
 
-    async def _raised(self, launch: Launch | None, generation: int, lease: int) -> None:
+    async def _save_generation(self, launch: Launch | None, generation: int, lease: int) -> None:
         """Save a newly claimed generation to the state file."""
         if launch is not None:
             launch.generation = generation
@@ -118,45 +124,47 @@ class Registrar:
         A launch adopted from an older daemon is first published as that daemon knew it, because learning the rest
         takes seconds. A stalled engine is not asked: it would not answer.
         """
-        event = await self._write(launch, generation, state, draining)
+        event = await self._write_endpoint(launch, generation, state, draining)
         if isinstance(event, ev.EndpointPublished) and launch.token_limit is None and state == "ready":
             await engine_info.learn_settings(launch, SETTINGS_TIMEOUT)
             if not launch.ending:
                 await lifecycle.record(self._context, launch)
-                return await self._write(launch, generation, state, draining)
+                return await self._write_endpoint(launch, generation, state, draining)
         return event
 
-    async def _write(self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]) -> GroupEvent:
+    async def _write_endpoint(
+        self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]
+    ) -> GroupEvent:
         name = launch.name
         if launch.parsers is None:
             await engine_info.learn_parsers(launch)
         if not launch.version:
             await engine_info.learn_version(launch)
-        written = endpoint.record(self._context, launch, generation, state)
+        record = endpoint.build_record(self._context, launch, generation, state)
         secret = Secret(launch=name, api_key=launch.api_key)
         lease = self._context.lease()
-        claims = self._context.claims
+        transactions = self._context.transactions
         async with asyncio.timeout(STORE_DEADLINE):
-            registered = await claims.recall(self._group, name)
+            registered = await transactions.recall(self._group, name)
             if registered is not None and registered.generation > generation:
                 # claimed by a previous run that died before saving it
-                await self._raised(launch, registered.generation, lease)
+                await self._save_generation(launch, registered.generation, lease)
                 return ev.GenerationClaimed(name, registered.generation)
-            earlier = await self._drained_earlier()
+            was_draining = await self._was_draining()
 
-            def withdrawn() -> bool:
-                return draining() or (earlier and not self._context.world.listed)
+            def is_withdrawn() -> bool:
+                return draining() or (was_draining and not self._context.world.listed)
 
             while True:
-                drains = withdrawn()
-                written = msgspec.structs.replace(written, state="draining" if drains else state)
-                refused = await claims.publish(written, secret, lease)
-                if refused or drains == withdrawn():
+                as_draining = is_withdrawn()
+                record = msgspec.structs.replace(record, state="draining" if as_draining else state)
+                rejection = await transactions.publish(record, secret, lease)
+                if rejection or as_draining == is_withdrawn():
                     break  # otherwise a drain started or was cancelled during the write
         crash.point("published")
-        return ev.ClaimRefused(name, refused.why) if refused else ev.EndpointPublished(name, generation, state)
+        return ev.ClaimRefused(name, rejection.why) if rejection else ev.EndpointPublished(name, generation, state)
 
-    async def _drained_earlier(self) -> bool:
+    async def _was_draining(self) -> bool:
         """Check for a previous run's drain directly, since the lease may be held before the store is listed."""
         if self._context.world.listed:
             return False
@@ -171,7 +179,7 @@ class Registrar:
 
     async def write_fault(self, notice: FaultNotice) -> None:
         async with asyncio.timeout(STORE_DEADLINE):
-            written = await self._context.claims.write_fault(notice)
+            written = await self._context.transactions.write_fault(notice)
         crash.point("fault")
         self._context.log_of(self._group, notice.launch, notice.generation).info(
             "fault written" if written else "fault not needed: another launch is registered",

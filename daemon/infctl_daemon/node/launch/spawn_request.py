@@ -25,8 +25,8 @@ from infctl_daemon.proc.oci_arguments import ContainerRequest
 
 def temporary_of(context: NodeContext, launch: str) -> Path:
     """SGLang leaves sockets in its temporary directory. The name is short, because a socket's path is limited."""
-    ours = os.fsencode(context.state_dir / launch)  # several daemons on one machine may share a launch
-    return Path(tempfile.gettempdir(), f"infctl-{hashlib.sha256(ours).hexdigest()[:10]}")
+    identity = os.fsencode(context.state_dir / launch)  # several daemons on one machine may share a launch
+    return Path(tempfile.gettempdir(), f"infctl-{hashlib.sha256(identity).hexdigest()[:10]}")
 
 
 def remove_temporary(context: NodeContext, launch: str) -> None:
@@ -53,7 +53,7 @@ def container_request(
         env = plugin.provide(temporary / "plugin", {"PYTHONPATH": image.env.get("PYTHONPATH", ""), **env})
     readable = [launch.key_path]
     if launch.encrypted and context.engine_tls is not None:
-        readable += [Path(word) for word in context.engine_tls.flags if os.path.isabs(word)]
+        readable += [Path(argument) for argument in context.engine_tls.flags if os.path.isabs(argument)]
     if (user := context.containers.user) is not None:
         os.chown(temporary, user.uid, user.gid)
         for path in readable:
@@ -85,9 +85,9 @@ def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) 
     os.chown(temporary, user.uid, user.gid)
     user.check_reads(Path(command.argv[0]))
     user.check_reads_model(Path(launch.snapshot or launch.spec.model_path))
-    for word in command.argv:  # the key file and certificates
-        if Path(word).is_relative_to(context.run_dir):
-            user.share(Path(word), context.run_dir)
+    for argument in command.argv:  # the key file and certificates
+        if Path(argument).is_relative_to(context.run_dir):
+            user.share(Path(argument), context.run_dir)
     # SGLang's default folder for persisted CUDA graphs is in the working directory
     persists_graphs = value_of(launch.spec.engine_args, "--cuda-graph-persistence") is not None
     return replace(request, user=user, cwd=user.home if persists_graphs and user.home.is_dir() else temporary)

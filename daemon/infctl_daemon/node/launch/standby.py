@@ -38,7 +38,7 @@ from infctl_daemon.proc.tree import WatchedProcess
 POLL_SECONDS = 0.25
 INPUTS_POLL_SECONDS = 30.0
 STOP_DEADLINE = 10.0
-RETRY = RestartPolicy(first_delay=2.0, max_delay=600.0)
+RETRY_POLICY = RestartPolicy(first_delay=2.0, max_delay=600.0)
 
 
 class Standby:
@@ -53,7 +53,7 @@ class Standby:
     ) -> None:
         self._context = context
         self._standby_context = replace(
-            context, state=StateFile(context.state_dir / "standby"), turns=LaunchLock(), is_standby=True
+            context, state=StateFile(context.state_dir / "standby"), launch_lock=LaunchLock(), is_standby=True
         )
         self._state = self._standby_context.state
         self._group = group
@@ -285,8 +285,8 @@ class Standby:
             attach_engine(context, launch, launch.model)
             launch.tree.loading = True
             launch.tree.on_change = lambda: context.record_soon(lifecycle.record(context, launch))
-            self._standby_context.turns.leave(self._group, launch.name)
-            context.turns.found(self._group, launch.name)
+            self._standby_context.launch_lock.leave(self._group, launch.name)
+            context.launch_lock.register(self._group, launch.name)
             context.ports[self._standby_context.port_owner(self._group)] = context.ports.get(self._group, 0)
             context.ports[self._group] = launch.port
             self._failure_count = 0
@@ -299,7 +299,7 @@ class Standby:
     async def _fail(self, why: str) -> None:
         await self._end(why, "standby.failed")
         self._failure_count += 1
-        self._retry_at = time.monotonic() + RETRY.delay(self._failure_count)
+        self._retry_at = time.monotonic() + RETRY_POLICY.delay(self._failure_count)
         self._set_status("failed", why)
 
     async def _end(self, why: str, event: str = "standby.ended") -> None:

@@ -86,12 +86,12 @@ class Launch:
     rank_stopped: bool = False  # by a signal; the health watch sets it
     ranks_unseen_since: float = 0.0  # monotonic
     ending: bool = False
-    first_end: WatchedProcess | None = None  # the process whose exit ended the launch
+    first_exit: WatchedProcess | None = None  # the process whose exit ended the launch
     precedence: Precedence = Precedence.UNKNOWN  # of that exit
     starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
     recording: asyncio.Lock = field(default_factory=asyncio.Lock)
-    remains: ExitInfo | None = None  # set once it has ended
+    exit_info: ExitInfo | None = None  # set once it has ended
 
     def finish_stage(self, stage: str, parts: dict[str, float] | None = None) -> None:
         """Note the time since the previous stage. `parts` of it are listed as stages of their own."""
@@ -118,17 +118,21 @@ class Launch:
     @property
     def titles(self) -> list[str]:
         """The titles of the serving processes."""
-        return [w.title for w in self.tree.living if roles.serves(w.title, w.parent)] if self.tree else []
+        return (
+            [process.title for process in self.tree.living if roles.serves(process.title, process.parent)]
+            if self.tree
+            else []
+        )
 
-    def code_of(self, one: WatchedProcess) -> int | None:
+    def code_of(self, process: WatchedProcess) -> int | None:
         """Return a process's exit code, or minus its signal, if that is known without waiting."""
-        if one.status is None and self.container is not None and one.ident == self.container.main:
-            now = self.container.status_now().returncode
-            return self.remains.status.returncode if now is None and self.remains else now
-        return one.status
+        if process.status is None and self.container is not None and process.ident == self.container.main:
+            code = self.container.status_now().returncode
+            return self.exit_info.status.returncode if code is None and self.exit_info else code
+        return process.status
 
-    def status_of(self, one: WatchedProcess) -> str:
-        code = self.code_of(one)
+    def status_of(self, process: WatchedProcess) -> str:
+        code = self.code_of(process)
         return "" if code is None else spawn.exit_text(code)
 
 

@@ -14,14 +14,14 @@ from infctl_daemon.runtime.ticker import next_tick
 
 def stopped_ranks(launch: Launch) -> tuple[tuple[str, int], ...]:
     """Return the title and the CPU time, in clock ticks, of each stopped rank on this host."""
-    found = []
+    ranks = []
     for process in launch.tree.living if launch.tree else ():
         if roles.serves(process.title, process.parent) and roles.ranks([process.title]):
             with contextlib.suppress(OSError, IndexError):  # it has just exited
                 fields = os.pread(process.stat_fd, 1024, 0).rpartition(b")")[2].split(None, 13)
                 if fields[0] == b"T":
-                    found.append((process.title, int(fields[11]) + int(fields[12])))
-    return tuple(found)
+                    ranks.append((process.title, int(fields[11]) + int(fields[12])))
+    return tuple(ranks)
 
 
 async def wait_for_stopped_rank(launch: Launch, interval: float) -> str:

@@ -50,7 +50,7 @@ async def tokenizer_for(
         return spec.tokenizer
     path = folder / await asyncio.to_thread(_cache_name, spec)
     try:
-        await _fill_cache(path, partial(_ask, spec, env, user, images))
+        await _fill_cache(path, partial(_ask_sglang, spec, env, user, images))
     except StartFailed as error:
         message = f"{spec.model_path} has no tokenizer.json, and converting its tokenizer failed: {error.message}"
         raise StartFailed(f"{message}; set spec.tokenizer to a tokenizer.json") from None
@@ -70,7 +70,7 @@ async def special_tokens(
     try:
         engine = (await images.get(spec)).id if images else spec.python
         path = folder / await asyncio.to_thread(_cache_name, spec, engine, version)
-        await _fill_cache(path, partial(_ask, spec, env, user, images, "--special-tokens"))
+        await _fill_cache(path, partial(_ask_sglang, spec, env, user, images, "--special-tokens"))
         return msgspec.json.decode(await asyncio.to_thread(path.read_bytes), type=SpecialTokens)
     except (OSError, msgspec.MsgspecError) as error:
         raise StartFailed(str(error)) from None
@@ -82,12 +82,12 @@ def _lacks_file(model: Path) -> bool:
 
 def _options(spec: GroupSpec) -> list[str]:
     options = [value_of(spec.engine_args, "--tokenizer-mode") or "auto"]
-    if any(spells(word, "--trust-remote-code") for word in spec.engine_args):
+    if any(spells(argument, "--trust-remote-code") for argument in spec.engine_args):
         options.append("trust")
     return options
 
 
-async def _ask(
+async def _ask_sglang(
     spec: GroupSpec, env: Mapping[str, str], user: EngineUser | None, images: Images | None, *flags: str
 ) -> bytes:
     """Return the output of `tokenizer_child`; with `images`, from the group's image. Raises StartFailed."""
