@@ -22,11 +22,11 @@ from tests.support.store.etcd import BINARIES
 pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
 
 
-async def after(cluster: TemplatedCluster, kind: str, count: int) -> None:
-    async def happened() -> bool:
+async def wait_for_events(cluster: TemplatedCluster, kind: str, count: int) -> None:
+    async def have_happened() -> bool:
         return len(await cluster.events(kind)) >= count
 
-    await until(happened, SETTLE_S, f"{count} events {kind}")
+    await until(have_happened, SETTLE_S, f"{count} events {kind}")
 
 
 async def lose_leader(cluster: TemplatedCluster, how: signal.Signals, *, expire: bool) -> None:
@@ -46,31 +46,33 @@ async def lose_leader(cluster: TemplatedCluster, how: signal.Signals, *, expire:
         daemon.signal(signal.SIGCONT)
 
 
-async def test_a_rollout_outlives_a_killed_and_a_frozen_leader(tmp_path: Path) -> None:
+async def test_rollout_survives_killed_and_frozen_leader(tmp_path: Path) -> None:
     async with templated(tmp_path, nodes=2, replicas=2, min_ready=2) as cluster:
         old = await cluster.groups()
         async with traffic(cluster.url, 5) as load, ready_counts(cluster) as counts:
             await cluster.apply_pool(2, cluster.template("--sim-decode-seconds", "0.01"), min_ready=2)
-            await after(cluster, "group.created", 3)
+            await wait_for_events(cluster, "group.created", 3)
             await lose_leader(cluster, signal.SIGKILL, expire=False)
-            await after(cluster, "group.draining", 1)
+            await wait_for_events(cluster, "group.draining", 1)
             await lose_leader(cluster, signal.SIGSTOP, expire=False)
             new = await cluster.settled()
         assert load.failures == [] and load.served > 0
         assert min(counts) == 2
-        assert len(new) == 2 and not {g.template_hash for g in new.values()} & {g.template_hash for g in old.values()}
+        assert len(new) == 2 and not {group.template_hash for group in new.values()} & {
+            group.template_hash for group in old.values()
+        }
         assert [len(await cluster.events(f"group.{kind}")) for kind in ("created", "draining", "removed")] == [4, 2, 2]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
-async def test_the_leaders_lease_expires_at_each_step(tmp_path: Path, how: signal.Signals) -> None:
+async def test_leader_lease_expires_at_each_step(tmp_path: Path, how: signal.Signals) -> None:
     async with templated(tmp_path, nodes=3, replicas=2, limits=SHORT_LEASE) as cluster:
         async with traffic(cluster.url, 5) as load:
             await cluster.apply_pool(2, cluster.template("--sim-decode-seconds", "0.01"))
             for step in (1, 2):
                 for kind, count in (("created", 2 + step), ("draining", step), ("removed", step)):
-                    await after(cluster, f"group.{kind}", count)
+                    await wait_for_events(cluster, f"group.{kind}", count)
                     await lose_leader(cluster, how, expire=True)
             assert len(await cluster.settled()) == 2
         assert load.failures == []
@@ -78,7 +80,7 @@ async def test_the_leaders_lease_expires_at_each_step(tmp_path: Path, how: signa
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="no openssl to make certificates with")
-async def test_the_daemons_role_is_enough_to_run_the_controller(tmp_path: Path) -> None:
+async def test_daemon_role_can_run_controller(tmp_path: Path) -> None:
     async with secured(tmp_path) as (cluster, renewed, operator):
         renewed.give()
         cluster.start_daemon()
@@ -95,8 +97,8 @@ async def test_the_daemons_role_is_enough_to_run_the_controller(tmp_path: Path) 
 
         async def nothing_left() -> bool:
             keys = [kv.key for kv in (await cluster.store.range(cluster.keys.root)).kvs]
-            ours = [key for key in keys if cluster.keys.parts(key)[0] in ("pools", "groups", "disruptions")]
-            return ours == [cluster.keys.group_generation("tiny-0")]
+            pool_keys = [key for key in keys if cluster.keys.parts(key)[0] in ("pools", "groups", "disruptions")]
+            return pool_keys == [cluster.keys.group_generation("tiny-0")]
 
         await until(nothing_left, SETTLE_S, "only the generation is left", every=0.1)
         assert "StorePermissionDenied" not in cluster.log("noded")

@@ -27,23 +27,23 @@ SWEPT_S = 5.0  # until nothing is left of a launch that is being ended, on a bus
 
 @pytest_asyncio.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path, start=False) as made:
-        made.noded.start(stop_groups=False)
-        yield made
+    async with node_cluster(tmp_path, start=False) as cluster:
+        cluster.noded.start(stop_groups=False)
+        yield cluster
 
 
 @pytest_asyncio.fixture
 async def unstarted(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path, start=False) as made:
-        yield made
+    async with node_cluster(tmp_path, start=False) as cluster:
+        yield cluster
 
 
 @pytest_asyncio.fixture
-async def patient(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def long_lease(tmp_path: Path) -> AsyncIterator[Cluster]:
     """With a lease that a busy machine cannot use up while a daemon starts: nine seconds were seen."""
-    async with node_cluster(tmp_path, start=False, lease=30.0) as made:
-        made.noded.start(stop_groups=False)
-        yield made
+    async with node_cluster(tmp_path, start=False, lease=30.0) as cluster:
+        cluster.noded.start(stop_groups=False)
+        yield cluster
 
 
 async def lease_of(cluster: Cluster, key: str) -> int:
@@ -51,7 +51,7 @@ async def lease_of(cluster: Cluster, key: str) -> int:
     return kv.lease if kv else 0
 
 
-async def again(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> None:
+async def restart_daemon(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> None:
     """End the daemon, see that its engines live, start the next one."""
     before = cluster.noded.known("a").processes
     cluster.noded.signal(number)
@@ -60,8 +60,8 @@ async def again(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> No
     cluster.noded.start(stop_groups=False)
 
 
-async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Cluster) -> None:
-    cluster = patient
+async def test_adopted_launch_reports_its_own_spec(long_lease: Cluster) -> None:
+    cluster = long_lease
     old = cluster.spec(template_hash="old")
     new = cluster.spec(template_hash="new", max_queued=9)
     await cluster.put(cluster.keys.controller_pause, ControllerPause())  # it would remove a replica without a template
@@ -73,10 +73,10 @@ async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Clust
     before = await cluster.status()
     cluster.noded.start(stop_groups=False)
 
-    async def adopted() -> bool:
+    async def is_adopted() -> bool:
         return (await cluster.status(phase="ready")).spec_revision > before.spec_revision
 
-    await until(adopted, 60, "the next daemon reports on the launch")
+    await until(is_adopted, 60, "the next daemon reports on the launch")
     assert (await cluster.status()).launch_hash == launch_hash(old, "tiny")
     assert first.template_hash == (await cluster.ready()).template_hash == "old"
     os.kill(cluster.noded.known("a").processes[0].pid, signal.SIGKILL)
@@ -89,30 +89,28 @@ async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Clust
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_a_daemon_that_comes_back_in_time_keeps_launch_generation_and_lease(
-    patient: Cluster, number: signal.Signals
-) -> None:
-    cluster = patient
+async def test_quick_restart_keeps_generation_and_lease(long_lease: Cluster, number: signal.Signals) -> None:
+    cluster = long_lease
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     pids = {p.pid for p in cluster.noded.known("a").processes}
     lease = await lease_of(cluster, cluster.keys.endpoint("a"))
     before = cluster.footprint()
-    await again(cluster, number)
+    await restart_daemon(cluster, number)
 
-    await until(lambda: _logged(cluster, "launch.adopted"), 20, "the launch is adopted")
+    await until(lambda: _is_logged(cluster, "launch.adopted"), 20, "the launch is adopted")
     status = await cluster.status(phase="ready")
-    left = await cluster.store.time_to_live(lease)
+    ttl = await cluster.store.time_to_live(lease)
 
-    async def renewed() -> bool:
-        nonlocal left
-        before = left
-        left = await cluster.store.time_to_live(lease)
-        return left > before
+    async def is_renewed() -> bool:
+        nonlocal ttl
+        before = ttl
+        ttl = await cluster.store.time_to_live(lease)
+        return ttl > before
 
-    await until(renewed, 45, "the next life keeps the lease")
-    now = await cluster.endpoint()
-    assert now is not None and (now.launch, now.generation) == (first.launch, first.generation)
+    await until(is_renewed, 45, "the next life keeps the lease")
+    endpoint = await cluster.endpoint()
+    assert endpoint is not None and (endpoint.launch, endpoint.generation) == (first.launch, first.generation)
     assert (
         await lease_of(cluster, cluster.keys.endpoint("a"))
         == lease
@@ -127,27 +125,27 @@ async def test_a_daemon_that_comes_back_in_time_keeps_launch_generation_and_leas
     await cluster.nothing_left(before, SWEPT_S + 5.0)
 
 
-async def _logged(cluster: Cluster, words: str) -> bool:
-    return words in cluster.noded.log.read_text()
+async def _is_logged(cluster: Cluster, text: str) -> bool:
+    return text in cluster.noded.log.read_text()
 
 
-async def test_a_lease_that_ran_out_meanwhile_brings_a_new_generation_of_the_same_launch(cluster: Cluster) -> None:
+async def test_expired_lease_raises_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     cluster.noded.signal(signal.SIGKILL)
     await cluster.noded.ended()
 
-    async def gone() -> bool:
+    async def is_gone() -> bool:
         return await cluster.endpoint() is None
 
-    await until(gone, 20, "the lease takes the endpoint with it")
+    await until(is_gone, 20, "the lease takes the endpoint with it")
     cluster.noded.start(stop_groups=False)
     second = await cluster.ready()
     assert (second.launch, second.generation) == (first.launch, first.generation + 1)
     assert (await cluster.store.range(cluster.keys.faults)).kvs == ()
 
 
-async def test_a_rank_that_died_while_no_daemon_was_there_is_told_at_once(cluster: Cluster) -> None:
+async def test_rank_death_during_downtime_is_reported(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -169,7 +167,7 @@ async def test_a_rank_that_died_while_no_daemon_was_there_is_told_at_once(cluste
     assert second.generation == first.generation + 1
 
 
-async def test_a_launch_that_ended_whole_while_no_daemon_was_there_leaves_nothing(cluster: Cluster) -> None:
+async def test_launch_death_during_downtime_is_cleaned_up(cluster: Cluster) -> None:
     """Nobody is left who could be asked what he had mapped: the record says it."""
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
@@ -190,7 +188,7 @@ async def test_a_launch_that_ended_whole_while_no_daemon_was_there_leaves_nothin
     await cluster.nothing_left(before, SWEPT_S)
 
 
-async def test_a_rank_that_dies_after_the_adoption_is_seen_although_the_store_is_away(cluster: Cluster) -> None:
+async def test_adopted_launch_is_supervised_without_store(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -198,20 +196,20 @@ async def test_a_rank_that_dies_after_the_adoption_is_seen_although_the_store_is
     cluster.noded.signal(signal.SIGKILL)
     await cluster.noded.ended()
     cluster.noded.start(stop_groups=False)
-    await until(lambda: _logged(cluster, "launch.adopted"), 20, "adopted without a store")
+    await until(lambda: _is_logged(cluster, "launch.adopted"), 20, "adopted without a store")
     os.kill(cluster.noded.pid("a", "scheduler_TP0"), signal.SIGKILL)
 
-    async def dead() -> bool:
+    async def is_dead() -> bool:
         return not before.living and not before.in_shm
 
-    await until(dead, SWEPT_S, "the whole launch is killed")
+    await until(is_dead, SWEPT_S, "the whole launch is killed")
     cluster.etcd.thaw()
     assert (await cluster.fault(first.launch)).reason == "process-exited"
     await cluster.nothing_left(before, SWEPT_S)
     await cluster.ready(not_launch=first.launch)
 
 
-async def test_a_group_that_was_deleted_while_no_daemon_was_there_is_stopped(cluster: Cluster) -> None:
+async def test_group_deleted_during_downtime_is_stopped(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     await cluster.ready()
     before = cluster.footprint()
@@ -222,7 +220,7 @@ async def test_a_group_that_was_deleted_while_no_daemon_was_there_is_stopped(clu
     await cluster.nothing_left(before, 30.0)
 
 
-async def test_a_launch_of_another_boot_is_only_told_of(cluster: Cluster) -> None:
+async def test_launch_of_earlier_boot_is_reported(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -239,54 +237,52 @@ async def test_a_launch_of_another_boot_is_only_told_of(cluster: Cluster) -> Non
     await cluster.nothing_left(before, SWEPT_S)
 
 
-async def test_two_daemons_of_one_name_do_not_share_it(cluster: Cluster, tmp_path: Path) -> None:
+async def test_duplicate_node_name_waits_for_lease(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     second = Noded(tmp_path / "n1-again", cluster.etcd.endpoint)
     second.start()
     try:
-        await until(lambda: _has(second, "another daemon has, or just had, this node's name"), 20, "it says so")
+        await until(lambda: _has_logged(second, "another daemon has, or just had, this node's name"), 20, "it says so")
         await asyncio.sleep(cluster.noded.limits["leaseTtlSeconds"] + 1.0)
-        now = await cluster.endpoint()
-        assert now is not None and now.launch == first.launch and second.state.groups() == []
-        assert {e.partition("-")[0] for e in _marks(second.folder)} == set(), "nothing was started"
+        endpoint = await cluster.endpoint()
+        assert endpoint is not None and endpoint.launch == first.launch and second.state.groups() == []
+        assert {e.partition("-")[0] for e in _find_launches(second.folder)} == set(), "nothing was started"
         cluster.noded.signal(signal.SIGKILL)
         await cluster.noded.ended()
-        await until(lambda: _has(second, "lease held"), 30, "the first one's lease runs out")
-        again = await cluster.ready(not_launch=first.launch)
-        assert again.generation > first.generation
-        taken = footprint(second.folder / "state", second.folder / "run", "a")
+        await until(lambda: _has_logged(second, "lease held"), 30, "the first one's lease runs out")
+        relaunched = await cluster.ready(not_launch=first.launch)
+        assert relaunched.generation > first.generation
+        second_footprint = footprint(second.folder / "state", second.folder / "run", "a")
         second.signal(signal.SIGTERM)
         assert await second.ended() == 0
-        await cluster.nothing_left(taken, 0.0)
+        await cluster.nothing_left(second_footprint, 0.0)
     finally:
         await second.close()
 
 
-async def _has(noded: object, words: str) -> bool:
-    return words in noded.log.read_text()  # type: ignore[attr-defined]
+async def _has_logged(noded: object, text: str) -> bool:
+    return text in noded.log.read_text()  # type: ignore[attr-defined]
 
 
-POINTS = ["claim", "claimed", "spawn", "spawned", "recorded", "checked", "published"]
+CRASH_POINTS = ["claim", "claimed", "spawn", "spawned", "recorded", "checked", "published"]
 
 
-@pytest.mark.parametrize("point", POINTS)
-async def test_a_daemon_that_dies_at_any_point_of_a_start_leaves_one_launch_in_the_end(
-    unstarted: Cluster, point: str
-) -> None:
+@pytest.mark.parametrize("point", CRASH_POINTS)
+async def test_daemon_crash_during_start_leaves_one_launch(unstarted: Cluster, point: str) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at=point)
     await cluster.apply(cluster.spec())
     assert await cluster.noded.ended(40.0) == -signal.SIGKILL
-    dead = _marks(cluster.noded.folder)
+    launches_at_crash = _find_launches(cluster.noded.folder)
     cluster.noded.start(stop_groups=False)
-    await _one_launch(cluster)
-    assert dead <= {(await cluster.status()).launch} or point in ("spawn", "spawned"), "what ran was taken over"
+    await _assert_single_launch(cluster)
+    assert launches_at_crash <= {(await cluster.status()).launch} or point in ("spawn", "spawned"), (
+        "what ran was taken over"
+    )
 
 
-async def test_a_port_whose_daemon_died_while_the_engine_loads_is_given_to_no_other_engine(
-    unstarted: Cluster, tmp_path: Path
-) -> None:
+async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_path: Path) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="recorded")
     slow = ["--sim-load-seconds", "6"]
@@ -298,8 +294,8 @@ async def test_a_port_whose_daemon_died_while_the_engine_loads_is_given_to_no_ot
     other.start()
     try:
         await cluster.apply(cluster.spec("b", node="n2", port=port))
-        await until(lambda: _has(other, f"port {port} is taken"), 30, "the other daemon sees whose it is")
-        (launch,) = _marks(cluster.noded.folder)
+        await until(lambda: _has_logged(other, f"port {port} is taken"), 30, "the other daemon sees whose it is")
+        (launch,) = _find_launches(cluster.noded.folder)
         cluster.noded.start(stop_groups=False)
         assert (await cluster.ready()).launch == launch
     finally:
@@ -310,7 +306,7 @@ async def test_a_port_whose_daemon_died_while_the_engine_loads_is_given_to_no_ot
 
 
 @pytest.mark.parametrize("point", ["kill", "killed", "fault"])
-async def test_a_daemon_that_dies_at_any_point_of_an_end_finishes_it(unstarted: Cluster, point: str) -> None:
+async def test_daemon_crash_during_kill_is_recovered(unstarted: Cluster, point: str) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at=point)
     await cluster.apply(cluster.spec())
@@ -321,11 +317,11 @@ async def test_a_daemon_that_dies_at_any_point_of_an_end_finishes_it(unstarted: 
     cluster.noded.start(stop_groups=False)
     await cluster.nothing_left(before, 20.0)
     await cluster.ready(not_launch=first.launch)
-    await _one_launch(cluster)
+    await _assert_single_launch(cluster)
     assert (await cluster.fault(first.launch)).launch == first.launch
 
 
-async def test_no_key_file_outlives_the_record_of_its_launch(unstarted: Cluster) -> None:
+async def test_key_file_is_removed_before_record(unstarted: Cluster) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="swept")
     await cluster.apply(cluster.spec())
@@ -336,36 +332,38 @@ async def test_no_key_file_outlives_the_record_of_its_launch(unstarted: Cluster)
     assert not key.exists()
 
 
-async def _one_launch(cluster: Cluster) -> None:
+async def _assert_single_launch(cluster: Cluster) -> None:
     """Ready, registered, one set of processes, and nothing of any other launch: no process, key file, record."""
 
-    async def agreed() -> EndpointRecord | None:
+    async def read_matching_endpoint() -> EndpointRecord | None:
         """The status follows the endpoint, and may still be that of the daemon's earlier life."""
         status = await cluster.status(phase="ready", seconds=40.0)
-        found = await cluster.endpoint()
-        same = found is not None and (found.launch, found.generation) == (status.launch, status.generation)
-        return found if same else None
+        endpoint = await cluster.endpoint()
+        same = endpoint is not None and (endpoint.launch, endpoint.generation) == (status.launch, status.generation)
+        return endpoint if same else None
 
-    found = await until(agreed, 40.0, "status and endpoint tell of one launch")
-    assert procfs.marked("INFCTL_LAUNCH", found.launch)
-    assert _marks(cluster.noded.folder) == {found.launch}
+    endpoint = await until(read_matching_endpoint, 40.0, "status and endpoint tell of one launch")
+    assert procfs.marked("INFCTL_LAUNCH", endpoint.launch)
+    assert _find_launches(cluster.noded.folder) == {endpoint.launch}
     keys = [p.name for p in (cluster.noded.folder / "run" / "keys").iterdir()]
-    assert keys == [f"{found.launch}.yaml"]
+    assert keys == [f"{endpoint.launch}.yaml"]
     launches = (await cluster.store.range(f"{cluster.keys.group('a')}launches/")).kvs
-    assert [kv.key.rpartition("/")[2] for kv in launches] == [found.launch]
+    assert [kv.key.rpartition("/")[2] for kv in launches] == [endpoint.launch]
 
 
-def _marks(folder: Path) -> set[str]:
+def _find_launches(folder: Path) -> set[str]:
     """Launches that any process of the daemon with this folder carries in its environment."""
-    found = set()
+    launches = set()
     for name in os.listdir("/proc"):
         if not name.isdigit():
             continue
         try:
-            words = Path(f"/proc/{name}/environ").read_bytes().split(b"\0")
+            variables = Path(f"/proc/{name}/environ").read_bytes().split(b"\0")
             line = Path(f"/proc/{name}/cmdline").read_bytes()
         except OSError:
             continue
         if f"{folder}/".encode() in line:
-            found |= {w.partition(b"=")[2].decode() for w in words if w.startswith(b"INFCTL_LAUNCH=")}
-    return found
+            launches |= {
+                variable.partition(b"=")[2].decode() for variable in variables if variable.startswith(b"INFCTL_LAUNCH=")
+            }
+    return launches

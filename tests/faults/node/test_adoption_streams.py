@@ -19,24 +19,24 @@ SLOW = ("--sim-decode-seconds", "0.05")
 
 
 @pytest.mark.parametrize("away", [0.0, 13.0], ids=["back at once", "away for longer than its lease"])
-async def test_no_stream_breaks_and_none_moves_while_the_daemon_is_replaced(tmp_path: Path, away: float) -> None:
+async def test_daemon_restart_leaves_streams_alone(tmp_path: Path, away: float) -> None:
     timers = lenient_timers(tmp_path, SHORT_LEASE if away else LIMITS)  # a slow restart must not outlast the lease
     async with running(tmp_path, groups=("a",), sim=SLOW, stops_groups=False, **timers) as cluster:
         (before,) = await cluster.ready("a")
-        seen = [Seen() for _ in range(6)]
+        outputs = [Seen() for _ in range(6)]
         tokens = 120 if not away else 400
         tasks = [
-            asyncio.create_task(watch(cluster.url, body(f"stream {n}", tokens=tokens), one))
-            for n, one in enumerate(seen)
+            asyncio.create_task(watch(cluster.url, body(f"stream {n}", tokens=tokens), output))
+            for n, output in enumerate(outputs)
         ]
-        await until(lambda: all(len(one.ids) > 5 for one in seen), 20, "every stream runs")
+        await until(lambda: all(len(output.ids) > 5 for output in outputs), 20, "every stream runs")
         os.kill(cluster.processes["noded"].pid, signal.SIGKILL)
         cluster.processes["noded"].wait(5)
         await asyncio.sleep(away)
         cluster.start_daemon()
         await asyncio.gather(*tasks)
-        for one in seen:
-            assert (len(one.ids), one.broken, one.error, one.done) == (tokens, [], None, True)
+        for output in outputs:
+            assert (len(output.ids), output.broken, output.error, output.done) == (tokens, [], None, True)
         moved = list(await cluster.events("stream.resumed"))
         assert moved == []
         (after,) = await cluster.ready("a")

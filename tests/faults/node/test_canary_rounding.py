@@ -8,7 +8,7 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.records import KnownAnswer
-from tests.faults.node.test_health import FAST, ask, break_it, generation, health_steps
+from tests.faults.node.test_health import FAST, ask, generation, health_steps, inject_fault
 from tests.support.clusters.noded import CALM, node_cluster, until
 from tests.support.network.net import free_ports
 
@@ -69,7 +69,7 @@ async def test_rounding_neither_ends_nor_withholds_a_launch(cluster, args):
     admin = await apply_group(cluster, *args)
     first = await cluster.ready()
     known = await read_known_answer(cluster)
-    await break_it(admin, kind="wrong_token", mode="rounding")
+    await inject_fault(admin, kind="wrong_token", mode="rounding")
     await wait_for_canaries(cluster, 3)
     _, answer = await ask(cluster, "/generate", generation(0, 8) | {"input_ids": known.input_ids})
     assert answer["output_ids"] != known.output_ids
@@ -95,7 +95,7 @@ async def test_damage_ends_a_busy_launch(cluster, args, fault, evidence):
     endpoint = await cluster.ready()
     async with keep_busy(cluster):
         await wait_for_canaries(cluster, 1)
-        await break_it(admin, kind="wrong_token", **fault)
+        await inject_fault(admin, kind="wrong_token", **fault)
         notice = await cluster.fault(endpoint.launch, seconds=180)  # without logprobs, it takes hundreds of draws
     assert notice.reason == "canary-failed"
     assert evidence in notice.evidence

@@ -28,16 +28,18 @@ GROUPS = {  # engine arguments, capabilities, problem
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    async with running(tmp_path_factory.mktemp("capabilities"), ()) as made:
-        own = {name: arguments for name, (arguments, _, _) in GROUPS.items()}
-        await made.apply_groups(list(GROUPS)[:-1], tp=1, sim=(), own=own, restart={"firstDelaySeconds": 0.1})
-        await made.apply_groups(["off"], tp=1, sim=(), enginePlugin=False)
-        await made.ready(*GROUPS, timeout=120)
-        yield made
+    async with running(tmp_path_factory.mktemp("capabilities"), ()) as cluster:
+        arguments_by_group = {name: arguments for name, (arguments, _, _) in GROUPS.items()}
+        await cluster.apply_groups(
+            list(GROUPS)[:-1], tp=1, sim=(), own=arguments_by_group, restart={"firstDelaySeconds": 0.1}
+        )
+        await cluster.apply_groups(["off"], tp=1, sim=(), enginePlugin=False)
+        await cluster.ready(*GROUPS, timeout=120)
+        yield cluster
 
 
 @pytest.mark.parametrize("group", GROUPS)
-async def test_the_endpoint_lists_what_was_proved_and_the_group_serves(cluster, group):
+async def test_endpoint_lists_proved_capabilities(cluster, group):
     _, capabilities, problem = GROUPS[group]
     endpoint = await cluster.endpoint(group)
     assert endpoint.capabilities == capabilities
@@ -45,19 +47,19 @@ async def test_the_endpoint_lists_what_was_proved_and_the_group_serves(cluster, 
     assert len((await watch(cluster.url, body([100, 101], tokens=2), group=group)).ids) == 2
 
 
-async def test_doctor_and_describe_say_why(cluster):
+async def test_doctor_and_describe_show_capabilities(cluster):
     _, out, _ = await cluster.cli("doctor", "-o", "json")
-    found = {c["message"].split()[0]: c for c in json.loads(out)["checks"] if c["check"] == "plugin"}
+    checks = {check["message"].split()[0]: check for check in json.loads(out)["checks"] if check["check"] == "plugin"}
     answers = {"group/missing": "warn", "group/forgetful": "warn", "group/crashing": "warn", "group/off": "ok"}
-    assert {name: check["answer"] for name, check in found.items()} == answers
-    assert "did not load" in found["group/missing"]["message"]
-    assert "tool calls" in found["group/off"]["message"]
-    assert "tool calls" not in found["group/forgetful"]["message"]
+    assert {name: check["answer"] for name, check in checks.items()} == answers
+    assert "did not load" in checks["group/missing"]["message"]
+    assert "tool calls" in checks["group/off"]["message"]
+    assert "tool calls" not in checks["group/forgetful"]["message"]
     _, out, _ = await cluster.cli("describe", "group/usual")
     assert ", ".join(USUAL) in out
 
 
-async def test_a_restarted_daemon_publishes_the_same(cluster):
+async def test_capabilities_survive_adoption(cluster):
     before = await cluster.ready("usual", "missing")
     cluster.processes["noded"].kill()
     cluster.processes["noded"].wait()

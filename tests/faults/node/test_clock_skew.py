@@ -34,7 +34,7 @@ async def test_intents_are_timed_by_etcd(tmp_path):
         key = cluster.keys.intent_status("istale", "n1")
         assert (await until(lambda: cluster.one(key, IntentStatus), 30, "the daemon answers")).state == "expired"
 
-        words = ["drain", "group/a", "--yes", "--allow-below-min"]
-        cli = await asyncio.create_subprocess_exec(sys.executable, "-c", SLOW_CLOCK, *words, env=cluster.env)
+        arguments = ["drain", "group/a", "--yes", "--allow-below-min"]
+        cli = await asyncio.create_subprocess_exec(sys.executable, "-c", SLOW_CLOCK, *arguments, env=cluster.env)
         assert await asyncio.wait_for(cli.wait(), 120) == 0
         assert await cluster.endpoint("a") is None

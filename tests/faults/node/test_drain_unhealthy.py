@@ -28,20 +28,20 @@ SIM = ("--sim-decode-seconds", "0.02", "--sim-load-seconds", "0.1")
 
 
 @contextlib.asynccontextmanager
-async def busy(cluster: Cluster) -> AsyncIterator[None]:
+async def keep_busy(cluster: Cluster) -> AsyncIterator[None]:
     """A request that runs on the engine of group a and came past every gateway: the drain waits for it."""
     endpoint = await cluster.endpoint("a")
     kv = await cluster.store.get(cluster.keys.secret("a"))
     assert endpoint is not None and kv is not None
     headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
-    asked = {"input_ids": [7, 8], "sampling_params": {"max_new_tokens": 20_000, "ignore_eos": True}}
+    request = {"input_ids": [7, 8], "sampling_params": {"max_new_tokens": 20_000, "ignore_eos": True}}
 
-    async def ask() -> None:
+    async def send() -> None:
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
             async with aiohttp.ClientSession(headers=headers) as http:
-                await http.post(f"{endpoint.url}/generate", json=asked)
+                await http.post(f"{endpoint.url}/generate", json=request)
 
-    task = asyncio.create_task(ask())
+    task = asyncio.create_task(send())
     try:
         yield
     finally:
@@ -54,15 +54,15 @@ async def reason_is(cluster: Cluster, reason: str) -> bool:
 
 
 async def state_is(cluster: Cluster, state: str) -> bool:
-    found = await cluster.endpoint("a")
-    return found is not None and found.state == state
+    endpoint = await cluster.endpoint("a")
+    return endpoint is not None and endpoint.state == state
 
 
-async def test_a_draining_group_in_doubt_stays_draining_and_is_not_ready_when_it_is_undrained(tmp_path: Path) -> None:
+async def test_stalled_group_is_suspect_after_undrain(tmp_path: Path) -> None:
     async with running(tmp_path, tp=1, sim=SIM) as cluster:
         (before,) = await cluster.ready("a")
         pids = cluster.footprint("a").idents
-        async with busy(cluster):
+        async with keep_busy(cluster):
             draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=120))
             await until(lambda: state_is(cluster, "draining"), 20, "it is being drained")
             frozen = (await cluster.tree("a"))[0]
@@ -84,13 +84,13 @@ async def test_a_draining_group_in_doubt_stays_draining_and_is_not_ready_when_it
         assert cluster.footprint("a").idents == pids and await cluster.faults() == []
 
 
-async def test_a_draining_group_that_hangs_is_ended_and_the_drain_with_it(tmp_path: Path) -> None:
+async def test_hang_completes_drain(tmp_path: Path) -> None:
     async with running(tmp_path, sim=SIM) as cluster:
         before = cluster.footprint("a")
-        seen = Seen()
-        task = asyncio.create_task(watch(cluster.url, body(tokens=300), seen, group="a", timeout=200))
-        await until(lambda: len(seen.ids) > 5, 20, "the stream runs")
-        async with busy(cluster):
+        output = Seen()
+        task = asyncio.create_task(watch(cluster.url, body(tokens=300), output, group="a", timeout=200))
+        await until(lambda: len(output.ids) > 5, 20, "the stream runs")
+        async with keep_busy(cluster):
             draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=120))
             await until(lambda: state_is(cluster, "draining"), 20, "it is being drained")
             (await cluster.rank("a", 1)).send_signal(signal.SIGSTOP)
@@ -98,8 +98,8 @@ async def test_a_draining_group_that_hangs_is_ended_and_the_drain_with_it(tmp_pa
         assert code == 0 and out.startswith("group/a drained"), out + err
         assert [f.reason for f in await cluster.faults()] == ["hang"]
         await cluster.nothing_left(before)
-        whole = await task
-        assert whole.done and whole.broken == [] and len(whole.ids) == 300
+        finished = await task
+        assert finished.done and finished.broken == [] and len(finished.ids) == 300
         kv = await cluster.store.get(cluster.keys.group_hold("a"))
         assert kv is not None and decode(Hold, kv.value).state == "drained"
         await asyncio.sleep(4.0)  # longer than the delay before a launch

@@ -38,8 +38,8 @@ ENDLESS = 20_000
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """Two groups, either of which may go."""
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, SHORT_LEASE), **QUICK) as made:
-        yield made
+    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder, SHORT_LEASE), **QUICK) as cluster:
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -48,21 +48,21 @@ async def cluster(shared: Cluster) -> AsyncIterator[Cluster]:
     keys = shared.keys
     pool = PoolSpec(name="tiny", model="tiny")
     await shared.store.txn([], [Delete(keys.intents, prefix=True), Put(keys.pool_spec("tiny"), encode(pool))])
-    gone = [keys.node_spec("n1"), keys.disruption("tiny"), *(keys.group_hold(g) for g in ("a", "b"))]
-    await shared.store.txn([], [Delete(key) for key in gone])
+    stale_keys = [keys.node_spec("n1"), keys.disruption("tiny"), *(keys.group_hold(g) for g in ("a", "b"))]
+    await shared.store.txn([], [Delete(key) for key in stale_keys])
     await shared.healthy("a", "b")
     yield shared
 
 
-async def start(cluster: Cluster, tokens: int, group: str = "a", at: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:
-    seen = Seen()
-    task = asyncio.create_task(watch(cluster.url, body(tokens=tokens), seen, group=group, timeout=200))
-    await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
-    await recorded(cluster, seen, group)  # a drain counts the streams that have a record
-    return seen, task
+async def start_stream(cluster: Cluster, tokens: int, group: str = "a", at: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:
+    output = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(tokens=tokens), output, group=group, timeout=200))
+    await until(lambda: len(output.ids) >= at or task.done(), 20, f"{at} tokens")
+    await recorded(cluster, output, group)  # a drain counts the streams that have a record
+    return output, task
 
 
-async def said(cluster: Cluster, intent: str = "") -> IntentStatus | None:
+async def read_intent_status(cluster: Cluster, intent: str = "") -> IntentStatus | None:
     """The last word about the only intent, or about this one."""
     for kv in (await cluster.store.range(cluster.keys.intents)).kvs:
         parts = cluster.keys.parts(kv.key)
@@ -71,39 +71,39 @@ async def said(cluster: Cluster, intent: str = "") -> IntentStatus | None:
     return None
 
 
-async def stage(cluster: Cluster, wanted: str, **fields: object) -> None:
+async def wait_for_stage(cluster: Cluster, wanted: str, **fields: object) -> None:
     """Wait for this progress. Counts lag, and for a moment they include the daemon's canary."""
     fields["stage"] = wanted
 
-    async def look() -> bool:
-        status = await said(cluster)
+    async def has_reached() -> bool:
+        status = await read_intent_status(cluster)
         return bool(status) and any(msgspec.structs.asdict(g).items() >= fields.items() for g in status.groups)
 
-    await until(look, 30, f"a group with {fields}")
+    await until(has_reached, 30, f"a group with {fields}")
 
 
 async def no_disruptions(cluster: Cluster) -> bool:
-    found = await cluster.one(cluster.keys.disruption("tiny"), Disruptions)
-    return found is None or found.groups == {}
+    disruptions = await cluster.one(cluster.keys.disruption("tiny"), Disruptions)
+    return disruptions is None or disruptions.groups == {}
 
 
-async def waits(cluster: Cluster, what: str) -> bool:
+async def is_waiting_for(cluster: Cluster, prefix: str) -> bool:
     """Some open intent waits for this."""
     for kv in (await cluster.store.range(cluster.keys.intents)).kvs:
         if len(cluster.keys.parts(kv.key)) == 4:
             status = decode(IntentStatus, kv.value)
-            if status.state == "running" and any(g.waits_for.startswith(what) for g in status.groups):
+            if status.state == "running" and any(g.waits_for.startswith(prefix) for g in status.groups):
                 return True
     return False
 
 
-async def hold(cluster: Cluster, group: str = "a") -> Hold | None:
+async def read_hold(cluster: Cluster, group: str = "a") -> Hold | None:
     kv = await cluster.store.get(cluster.keys.group_hold(group))
     return decode(Hold, kv.value) if kv else None
 
 
-async def test_an_idle_group_is_drained_stays_stopped_and_comes_back_when_it_is_undrained(cluster: Cluster) -> None:
-    print_of_a = cluster.footprint("a")
+async def test_drained_group_stays_stopped_until_undrain(cluster: Cluster) -> None:
+    footprint = cluster.footprint("a")
     before = await cluster.endpoint("a")
     assert before is not None
 
@@ -111,9 +111,9 @@ async def test_an_idle_group_is_drained_stays_stopped_and_comes_back_when_it_is_
 
     assert (code, out) == (0, "group/a drained\n"), err
     assert "SIGTERM" in err
-    await cluster.nothing_left(print_of_a, 0.5)
-    held = await hold(cluster)
-    assert held is not None and (held.state, held.reason) == ("drained", "new fan")
+    await cluster.nothing_left(footprint, 0.5)
+    hold = await read_hold(cluster)
+    assert hold is not None and (hold.state, hold.reason) == ("drained", "new fan")
     assert await cluster.store.get(cluster.keys.disruption("tiny"))
     await until(lambda: no_disruptions(cluster), 20, "its permission is released")
 
@@ -128,21 +128,21 @@ async def test_an_idle_group_is_drained_stays_stopped_and_comes_back_when_it_is_
     code, out, _ = await cluster.cli("get", "groups", "--no-headers")
     assert next(line for line in out.splitlines() if line.startswith("a ")).split()[1] == "Drained"
 
-    assert (await cluster.cli("drain", "group/a", "--yes"))[:2] == (0, f"group/a already drained by {held.actor}\n")
+    assert (await cluster.cli("drain", "group/a", "--yes"))[:2] == (0, f"group/a already drained by {hold.actor}\n")
     code, out, err = await cluster.cli("undrain", "group/a")
     assert (code, out) == (0, "group/a undrained\n"), err
     (after,) = await cluster.ready("a", above=before.generation)
     assert after.state == "ready"
-    assert await hold(cluster) is None
+    assert await read_hold(cluster) is None
     assert (await cluster.cli("undrain", "group/a"))[:2] == (0, "group/a is not drained\n")
 
 
-async def test_streams_of_a_drained_group_finish_there_and_no_new_request_comes(cluster: Cluster) -> None:
+async def test_drain_finishes_streams_and_stops_routing(cluster: Cluster) -> None:
     (launch,) = [e.launch for e in await cluster.ready("a")]
     tokens = await cluster.outlasts(3, TOKEN_S)
-    _seen, task = await start(cluster, tokens)
+    _, task = await start_stream(cluster, tokens)
     draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=60))
-    await stage(cluster, "finishing", streams=1, waits_for="streams of gw1", next="SIGTERM")
+    await wait_for_stage(cluster, "finishing", streams=1, waits_for="streams of gw1", next="SIGTERM")
 
     launches = await cluster.get(cluster.admin + "/v1/launches")
     dispatched = launches[launch]["dispatched"]  # type: ignore[index]
@@ -156,17 +156,17 @@ async def test_streams_of_a_drained_group_finish_there_and_no_new_request_comes(
 
     code, out, err = await draining
     assert (code, out) == (0, "group/a drained\n"), err
-    whole = await task
-    assert whole.done and whole.error is None and len(whole.ids) == tokens
-    record = await cluster.stream(whole.stream)
+    finished = await task
+    assert finished.done and finished.error is None and len(finished.ids) == tokens
+    record = await cluster.stream(finished.stream)
     assert record is not None and record.migrations == 0
     assert [f.reason for f in await cluster.faults() if f.launch == launch] == ["drained"]
 
 
-async def test_an_endless_stream_is_cut_at_the_deadline_with_an_error_that_names_the_drain(tmp_path: Path) -> None:
+async def test_drain_deadline_cuts_stream(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], tp=1, sim=SIM, **QUICK) as cluster:
         before = cluster.footprint("a")
-        _seen, task = await start(cluster, ENDLESS)
+        _, task = await start_stream(cluster, ENDLESS)
         began = time.monotonic()
         arguments = ("drain", "group/a", "--yes", "--deadline", "8s", "--allow-below-min")
         code, out, err = await cluster.cli(*arguments, timeout=60)
@@ -183,27 +183,27 @@ async def test_an_endless_stream_is_cut_at_the_deadline_with_an_error_that_names
         assert "drained" in cut.error["message"]
 
 
-async def test_an_endless_stream_moves_to_another_group_when_its_own_is_stopped(cluster: Cluster) -> None:
+async def test_drain_deadline_migrates_stream(cluster: Cluster) -> None:
     before = cluster.footprint("a")
-    seen, task = await start(cluster, ENDLESS)
+    output, task = await start_stream(cluster, ENDLESS)
     code, out, err = await cluster.cli("drain", "group/a", "--yes", "--deadline", "6s", timeout=60)
     assert (code, out) == (0, "group/a drained (1 moved to other groups)\n"), err
     await cluster.nothing_left(before, 0.5)
-    record = await cluster.stream(seen.stream)
+    record = await cluster.stream(output.stream)
     assert record is not None and record.group == "b"
-    count = len(seen.ids)
-    await until(lambda: len(seen.ids) > count + 20, 10, "it goes on")
-    assert seen.broken == []
+    count = len(output.ids)
+    await until(lambda: len(output.ids) > count + 20, 10, "it goes on")
+    assert output.broken == []
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_drain_is_taken_back_in_the_middle_and_nothing_was_lost(cluster: Cluster) -> None:
+async def test_undrain_during_drain_loses_nothing(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
     tokens = await cluster.outlasts(4, TOKEN_S)
-    _seen, task = await start(cluster, tokens)
+    _, task = await start_stream(cluster, tokens)
     draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=60))
-    await stage(cluster, "finishing")
+    await wait_for_stage(cluster, "finishing")
     endpoint = await cluster.endpoint("a")
     assert endpoint is not None and endpoint.state == "draining"
     _, out, _ = await cluster.cli("get", "groups", "--no-headers")
@@ -217,26 +217,28 @@ async def test_a_drain_is_taken_back_in_the_middle_and_nothing_was_lost(cluster:
     (after,) = await cluster.ready("a")
     assert (after.launch, after.generation, after.state) == (before.launch, before.generation, "ready")
 
-    async def served() -> bool:
+    async def is_served() -> bool:
         return (await watch(cluster.url, body(tokens=3), group="a")).done
 
-    await until(served, 20, "the gateway routes to it again")
-    whole = await task
-    assert whole.done and len(whole.ids) == tokens
+    await until(is_served, 20, "the gateway routes to it again")
+    finished = await task
+    assert finished.done and len(finished.ids) == tokens
     # it is wanted again: a fault is followed by a new launch
     (await cluster.tree("a"))[0].kill()
     await cluster.ready("a", above=before.generation)
 
 
-async def test_a_drain_waits_for_min_ready_says_so_and_ends_when_the_rule_never_allows_it(cluster: Cluster) -> None:
+async def test_drain_waits_for_min_ready(cluster: Cluster) -> None:
     pool = PoolSpec(name="tiny", model="tiny", min_ready=2)
     await cluster.store.put(cluster.keys.pool_spec("tiny"), encode(pool))
     (before,) = await cluster.ready("a")
     engine = cluster.footprint("a")
-    _seen, task = await start(cluster, 200)
+    _, task = await start_stream(cluster, 200)
     began = time.monotonic()
     draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", "--deadline", "12s", timeout=60))
-    await until(lambda: waits(cluster, "MinReady: pool/tiny needs 2 ready, 1 would be left"), 10, "it says what for")
+    await until(
+        lambda: is_waiting_for(cluster, "MinReady: pool/tiny needs 2 ready, 1 would be left"), 10, "it says what for"
+    )
     code, out, err = await draining
     assert (code, out) == (6, ""), err
     assert "MinReady" in err
@@ -245,12 +247,12 @@ async def test_a_drain_waits_for_min_ready_says_so_and_ends_when_the_rule_never_
     await until(lambda: no_disruptions(cluster), 20, "it stands in nobody's way any more")
     endpoint = await cluster.endpoint("a")
     assert endpoint is not None and (endpoint.launch, endpoint.state) == (before.launch, "ready")
-    assert await hold(cluster) is None
+    assert await read_hold(cluster) is None
     assert (await task).done
 
     # as soon as the rule allows it the drain goes on, without being asked again
     draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=60))
-    await until(lambda: waits(cluster, "MinReady"), 10, "it waits again")
+    await until(lambda: is_waiting_for(cluster, "MinReady"), 10, "it waits again")
     spec = msgspec.structs.replace(pool, min_ready=1)
     await cluster.store.put(cluster.keys.pool_spec("tiny"), encode(spec))
     code, out, err = await draining
@@ -258,47 +260,47 @@ async def test_a_drain_waits_for_min_ready_says_so_and_ends_when_the_rule_never_
     await cluster.nothing_left(engine, 0.5)
 
 
-async def test_a_frozen_gateway_holds_a_drain_only_as_long_as_its_lease(cluster: Cluster) -> None:
+async def test_frozen_gateway_delays_drain_until_lease_expires(cluster: Cluster) -> None:
     """Asked from here: a command line may take longer to start than the lease lives."""
     cluster.processes["gateway"].send_signal(signal.SIGSTOP)
     try:
         await write_intent(cluster.store, cluster.keys, IntentKind.DRAIN, "group/a", parameters={"deadline_s": 900.0})
-        await stage(cluster, "seeing", waits_for="gateways to stop routing: gw1")
+        await wait_for_stage(cluster, "seeing", waits_for="gateways to stop routing: gw1")
 
-        async def over() -> IntentStatus | None:
-            status = await said(cluster)
+        async def read_final_status() -> IntentStatus | None:
+            status = await read_intent_status(cluster)
             return status if status and status.state == "done" else None
 
-        assert (await until(over, 60, "the drain is over")).outcome == "drained"
-        assert (held := await hold(cluster)) is not None and held.state == "drained"
+        assert (await until(read_final_status, 60, "the drain is over")).outcome == "drained"
+        assert (hold := await read_hold(cluster)) is not None and hold.state == "drained"
     finally:
         cluster.processes["gateway"].send_signal(signal.SIGCONT)
 
 
-async def test_a_drain_goes_on_after_its_daemon_was_killed_in_the_middle(cluster: Cluster) -> None:
+async def test_drain_resumes_after_daemon_kill(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
-    print_of_a = cluster.footprint("a")
+    footprint = cluster.footprint("a")
     tokens = await cluster.outlasts(4, TOKEN_S)
-    _seen, task = await start(cluster, tokens)
+    _, task = await start_stream(cluster, tokens)
     draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=90))
-    await stage(cluster, "finishing")
+    await wait_for_stage(cluster, "finishing")
     cluster.processes["noded"].kill()
     cluster.processes["noded"].wait(45)
     cluster.start_daemon()
     code, out, err = await draining
     assert code == 0 and out.startswith("group/a drained"), err
-    await cluster.nothing_left(print_of_a, 0.5)
-    held = await hold(cluster)
-    assert held is not None and held.state == "drained"
-    whole = await asyncio.wait_for(task, 60)
-    assert whole.done and len(whole.ids) == tokens
-    record = await cluster.stream(whole.stream)
+    await cluster.nothing_left(footprint, 0.5)
+    hold = await read_hold(cluster)
+    assert hold is not None and hold.state == "drained"
+    finished = await asyncio.wait_for(task, 60)
+    assert finished.done and len(finished.ids) == tokens
+    record = await cluster.stream(finished.stream)
     assert record is not None and (record.launch, record.migrations) == (before.launch, 0), "it finished where it was"
     await asyncio.sleep(1.0)
     assert await cluster.endpoint("a") is None
 
 
-async def test_an_intent_of_two_days_ago_and_one_for_another_generation_are_expired(cluster: Cluster) -> None:
+async def test_stale_intents_expire(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
     two_days = now_ms() - 2 * 86_400_000.0
     old = Intent(
@@ -313,7 +315,7 @@ async def test_an_intent_of_two_days_ago_and_one_for_another_generation_are_expi
         await cluster.store.txn([], [Put(cluster.keys.intent(intent.intent), encode(intent))])
 
     async def expired(name: str) -> IntentStatus | None:
-        status = await said(cluster, name)
+        status = await read_intent_status(cluster, name)
         return status if status is not None and status.state == "expired" else None
 
     assert "2 d ago" in (await until(lambda: expired("iold"), 10, "the old one expires")).message
@@ -325,7 +327,7 @@ async def test_an_intent_of_two_days_ago_and_one_for_another_generation_are_expi
     assert after is not None and (after.launch, after.state) == (before.launch, "ready")
 
 
-async def test_a_node_is_drained_cordoned_and_brought_back_with_its_groups(cluster: Cluster) -> None:
+async def test_node_drain_and_undrain(cluster: Cluster) -> None:
     a, b = await cluster.ready("a", "b")
     arguments = ("drain", "node/n1", "--yes", "--allow-below-min", "-m", "new kernel")
     code, out, err = await cluster.cli(*arguments, timeout=60)
@@ -346,7 +348,7 @@ async def test_a_node_is_drained_cordoned_and_brought_back_with_its_groups(clust
     assert kv is not None and not decode(NodeSpec, kv.value).cordoned
 
 
-async def test_a_cordoned_node_starts_no_new_group_but_one_that_died_again(cluster: Cluster) -> None:
+async def test_cordon_blocks_new_groups_but_not_relaunches(cluster: Cluster) -> None:
     (before,) = await cluster.ready("a")
     assert (await cluster.cli("cordon", "node/n1", "-m", "fan"))[:2] == (0, "node/n1 cordoned\n")
     assert (await cluster.cli("cordon", "node/n1"))[:2] == (0, "node/n1 already cordoned\n")
@@ -362,83 +364,83 @@ async def test_a_cordoned_node_starts_no_new_group_but_one_that_died_again(clust
     await cluster.store.txn([], [Delete(cluster.keys.group_spec("c"))])
 
 
-async def message_is(cluster: Cluster, group: str, words: str) -> bool:
-    found = await cluster.one(cluster.keys.group_status(group), GroupStatus)
-    return found is not None and found.message == words
+async def message_is(cluster: Cluster, group: str, message: str) -> bool:
+    status = await cluster.one(cluster.keys.group_status(group), GroupStatus)
+    return status is not None and status.message == message
 
 
-async def test_a_restart_drains_and_launches_anew_and_now_kills(cluster: Cluster) -> None:
+async def test_restart_with_and_without_drain(cluster: Cluster) -> None:
     (first,) = await cluster.ready("a")
-    _seen, task = await start(cluster, 150)
+    _, task = await start_stream(cluster, 150)
     code, out, err = await cluster.cli("restart", "group/a", "--yes", timeout=60)
     assert code == 0 and out.startswith("group/a restarted"), err
-    whole = await task
-    assert whole.done and len(whole.ids) == 150
-    record = await cluster.stream(whole.stream)
+    finished = await task
+    assert finished.done and len(finished.ids) == 150
+    record = await cluster.stream(finished.stream)
     assert record is not None and record.migrations == 0
     (second,) = await cluster.ready("a", above=first.generation)
     assert second.launch in out and second.state == "ready"
 
     tokens = await cluster.outlasts(2, TOKEN_S)
-    _seen, task = await start(cluster, tokens)
+    _, task = await start_stream(cluster, tokens)
     code, out, err = await cluster.cli("restart", "group/a", "--now", "--yes", timeout=60)
     assert code == 0 and "1 moved to other groups" in out, out + err
     await cluster.ready("a", above=second.generation)
-    whole = await task
-    assert whole.done and len(whole.ids) == tokens and whole.broken == []
+    finished = await task
+    assert finished.done and len(finished.ids) == tokens and finished.broken == []
 
 
 async def test_a_restart_clears_failed(tmp_path: Path) -> None:
-    few = {"restart": {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1}}
-    async with running(tmp_path, ["a"], tp=1, sim=SIM, **few) as cluster:
+    one_attempt = {"restart": {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1}}
+    async with running(tmp_path, ["a"], tp=1, sim=SIM, **one_attempt) as cluster:
         for _ in range(2):
             (endpoint,) = await cluster.ready("a")
             (await cluster.tree("a"))[0].kill()
-            await until(lambda e=endpoint: changed(cluster, e.launch), 20, "the endpoint goes")
-        await until(lambda: phase(cluster, "failed"), 20, "given up")
+            await until(lambda e=endpoint: is_replaced(cluster, e.launch), 20, "the endpoint goes")
+        await until(lambda: phase_is(cluster, "failed"), 20, "given up")
         code, out, err = await cluster.cli("restart", "group/a", "--yes", timeout=60)
         assert code == 0 and out.startswith("group/a restarted"), err
         await cluster.ready("a")
 
 
-async def changed(cluster: Cluster, launch: str) -> bool:
-    found = await cluster.endpoint("a")
-    return found is None or found.launch != launch
+async def is_replaced(cluster: Cluster, launch: str) -> bool:
+    endpoint = await cluster.endpoint("a")
+    return endpoint is None or endpoint.launch != launch
 
 
-async def phase(cluster: Cluster, wanted: str) -> bool:
+async def phase_is(cluster: Cluster, wanted: str) -> bool:
     return (await cluster.status("a")).phase == wanted
 
 
-async def test_ctrl_c_detaches_and_the_drain_goes_on(cluster: Cluster) -> None:
-    _seen, task = await start(cluster, await cluster.outlasts(2, TOKEN_S))
+async def test_ctrl_c_detaches_from_drain(cluster: Cluster) -> None:
+    _, task = await start_stream(cluster, await cluster.outlasts(2, TOKEN_S))
     process = await asyncio.create_subprocess_exec(
         *DEFAULT_SIGINT, "infctl", "drain", "group/a", "--yes",
         env={**cluster.env, "PATH": f"{BIN}:{cluster.env['PATH']}"},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     await asyncio.wait_for(process.stderr.readuntil(b"Ctrl-C stops watching; the drain continues."), 45)
-    await stage(cluster, "finishing")
+    await wait_for_stage(cluster, "finishing")
     process.send_signal(signal.SIGINT)
     _, err = await asyncio.wait_for(process.communicate(), 45)
     assert process.returncode == 130
     assert b"the drain continues" in err and b"infctl undrain group/a" in err
     assert (await task).done
 
-    async def drained() -> bool:
-        held = await hold(cluster)
-        return held is not None and held.state == "drained"
+    async def is_drained() -> bool:
+        hold = await read_hold(cluster)
+        return hold is not None and hold.state == "drained"
 
-    await until(drained, 30, "it is drained all the same")
+    await until(is_drained, 30, "it is drained all the same")
 
 
-async def test_several_groups_restart_in_turn_and_keep_their_age(cluster: Cluster) -> None:
-    async def shown() -> list[tuple[str, int]]:
+async def test_restart_of_several_groups_keeps_age(cluster: Cluster) -> None:
+    async def read_age_and_restarts() -> list[tuple[str, int]]:
         items = json.loads((await cluster.cli("get", "group/a", "group/b", "-o", "json"))[1])["items"]
         return [(item["metadata"]["createdAt"], item["status"]["restarts"]) for item in items]
 
-    before = await shown()
+    before = await read_age_and_restarts()
     code, out, err = await cluster.cli("restart", "group/b", "group/a", "--yes", timeout=120)
     assert code == 0, err
     assert [line.split()[:2] for line in out.splitlines()] == [["group/b", "restarted"], ["group/a", "restarted"]]
-    assert await shown() == [(created, restarts + 1) for created, restarts in before]
+    assert await read_age_and_restarts() == [(created, restarts + 1) for created, restarts in before]

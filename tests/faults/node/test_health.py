@@ -32,10 +32,10 @@ FAST = ["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path, start=False) as made:
-        made.noded.limits |= {"loadsPollSeconds": 0.2}  # and with it the canary every three seconds
-        made.noded.start()
-        yield made
+    async with node_cluster(tmp_path, start=False) as cluster:
+        cluster.noded.limits |= {"loadsPollSeconds": 0.2}  # and with it the canary every three seconds
+        cluster.noded.start()
+        yield cluster
 
 
 async def ask(cluster: Cluster, path: str, body: Any = None) -> tuple[int, Any]:
@@ -57,26 +57,26 @@ def generation(prompt: int, tokens: int) -> dict[str, Any]:
     return {"input_ids": [7] * prompt, "sampling_params": sampling, "stream": False}
 
 
-async def break_it(port: int, **fault: Any) -> None:
+async def inject_fault(port: int, **fault: Any) -> None:
     async with aiohttp.ClientSession() as http, http.post(f"http://127.0.0.1:{port}/fault", json=fault) as answer:
         assert answer.status == 200, await answer.text()
 
 
-async def endpoint_is(cluster: Cluster, state: str, seconds: float = 30.0) -> EndpointRecord:
-    async def look() -> EndpointRecord | None:
-        found = await cluster.endpoint()
-        return found if found is not None and found.state == state else None
+async def wait_for_endpoint(cluster: Cluster, state: str, seconds: float = 30.0) -> EndpointRecord:
+    async def read_endpoint() -> EndpointRecord | None:
+        endpoint = await cluster.endpoint()
+        return endpoint if endpoint is not None and endpoint.state == state else None
 
-    return await until(look, seconds, f"endpoint is {state}")
+    return await until(read_endpoint, seconds, f"endpoint is {state}")
 
 
-async def condition(cluster: Cluster, kind: str, status: str, seconds: float = 15.0) -> Condition:
-    async def look() -> Condition | None:
+async def wait_for_condition(cluster: Cluster, kind: str, status: str, seconds: float = 15.0) -> Condition:
+    async def read_condition() -> Condition | None:
         kv = await cluster.store.get(cluster.keys.group_status("a"))
         conditions = decode(GroupStatus, kv.value).conditions if kv else []
         return next((c for c in conditions if (c.type, c.status) == (kind, status)), None)
 
-    return await until(look, seconds, f"condition {kind} is {status}")
+    return await until(read_condition, seconds, f"condition {kind} is {status}")
 
 
 def health_steps(cluster: Cluster, kind: str) -> list[dict[str, Any]]:
@@ -84,60 +84,60 @@ def health_steps(cluster: Cluster, kind: str) -> list[dict[str, Any]]:
     files = cluster.noded.record.glob("*.jsonl")
     lines = [msgspec.json.decode(line) for file in files for line in whole_lines(file).splitlines() if kind in line]
     steps = [line for line in lines if line["machine"] == "health" and "event" in line]
-    return [s for s in steps if s["event"]["type"] == kind or any(e["type"] == kind for e in s["effects"])]
+    return [step for step in steps if step["event"]["type"] == kind or any(e["type"] == kind for e in step["effects"])]
 
 
-async def test_wrong_tokens_while_serving_leave_routing_at_once_and_are_confirmed_before_the_end(
+async def test_wrong_answers_stop_routing_then_end_launch(
     cluster: Cluster,
 ) -> None:
     (admin,) = free_ports(1)
     await cluster.apply(cluster.spec(engine_args=[*FAST, "--sim-admin-port", str(admin)]))
     first = await cluster.ready()
-    assert (await condition(cluster, "AnswersRight", "True")).since
+    assert (await wait_for_condition(cluster, "AnswersRight", "True")).since
 
-    await break_it(admin, kind="wrong_token", on=True)
+    await inject_fault(admin, kind="wrong_token", on=True)
     notice = await cluster.fault(first.launch, seconds=30.0)
     assert notice.reason == "canary-failed"
     assert "2 wrong answers while serving" in notice.evidence
     doubts = health_steps(cluster, "Doubt")
-    assert Reason.WRONG in [e["reason"] for s in doubts for e in s["effects"] if e["type"] == "Doubt"]
+    assert Reason.WRONG in [e["reason"] for step in doubts for e in step["effects"] if e["type"] == "Doubt"]
     second = await cluster.ready(not_launch=first.launch)
     assert second.generation == first.generation + 1
 
 
-async def test_silent_canaries_make_a_group_the_last_resort_and_kill_nothing(cluster: Cluster) -> None:
+async def test_silent_canaries_mark_suspect_without_kill(cluster: Cluster) -> None:
     """A frozen detokenizer: the scheduler moves on, and no answer comes out."""
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     alive = len(cluster.noded.known("a").processes)
     os.kill(cluster.noded.pid("a", "detokenizer"), signal.SIGSTOP)
 
-    async def silent() -> GroupStatus | None:
+    async def read_silent_status() -> GroupStatus | None:
         """A pause of a busy machine adds other doubts for a moment, and restarts the deadline."""
         status = await cluster.status(phase="ready", reason=Reason.CANARY_SILENT)
         reasons = {c.type: (c.status, c.reason) for c in status.conditions}
         wanted = {"Ready": ("False", Reason.CANARY_SILENT), "Live": ("True", Reason.ANSWERS)}
         return status if reasons.items() >= wanted.items() and status.kill_at else None
 
-    assert (await until(silent, why="not ready, but live, and with a deadline")).launch == first.launch
-    suspect = await endpoint_is(cluster, "suspect")
+    assert (await until(read_silent_status, why="not ready, but live, and with a deadline")).launch == first.launch
+    suspect = await wait_for_endpoint(cluster, "suspect")
     assert (suspect.launch, suspect.generation) == (first.launch, first.generation)
     await asyncio.sleep(4.0)
     assert len(cluster.noded.alive()) == alive
     assert await cluster.store.get(cluster.keys.fault("a", first.launch)) is None
 
     os.kill(cluster.noded.pid("a", "detokenizer"), signal.SIGCONT)
-    again = await endpoint_is(cluster, "ready")
-    assert (again.launch, again.generation) == (first.launch, first.generation)
-    await condition(cluster, "Ready", "True")
+    recovered = await wait_for_endpoint(cluster, "ready")
+    assert (recovered.launch, recovered.generation) == (first.launch, first.generation)
+    await wait_for_condition(cluster, "Ready", "True")
 
 
-async def test_a_frozen_rank_is_found_while_health_says_200(cluster: Cluster) -> None:
+async def test_frozen_rank_is_found_despite_health_200(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     stream = asyncio.ensure_future(ask(cluster, "/generate", generation(prompt=4, tokens=4000)))
-    at = urlsplit(first.url)
-    reader, writer = await asyncio.open_connection(at.hostname, at.port)
+    url = urlsplit(first.url)
+    reader, writer = await asyncio.open_connection(url.hostname, url.port)
     with contextlib.closing(writer):
         writer.write(b"GET /health HTTP/1.0\r\n\r\n")
         # tokens come out after the call began: that is all it asks for when it answers, a second later
@@ -151,33 +151,33 @@ async def test_a_frozen_rank_is_found_while_health_says_200(cluster: Cluster) ->
     await cluster.ready(not_launch=first.launch)
 
 
-async def test_a_full_engine_sheds_its_canaries_and_is_no_fault(cluster: Cluster) -> None:
+async def test_shed_canaries_are_no_fault(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(max_running=1, max_queued=1))
     first = await cluster.ready()
     streams: list[asyncio.Future[Any]] = []
 
-    async def shed() -> bool:
+    async def are_two_shed() -> bool:
         # the engine refuses one of two that arrive within the same step, or beside a canary
         streams[:] = [stream for stream in streams if not stream.done()]
         if len(streams) < 2:
             streams.append(asyncio.ensure_future(ask(cluster, "/generate", generation(4, 4000))))
         return len(health_steps(cluster, "CanaryShed")) >= 2
 
-    await until(shed, 30.0, "two canaries were shed")
-    doubts = [e.get("reason") for s in health_steps(cluster, "Doubt") for e in s["effects"]]
+    await until(are_two_shed, 30.0, "two canaries were shed")
+    doubts = [e.get("reason") for step in health_steps(cluster, "Doubt") for e in step["effects"]]
     assert Reason.CANARY_SILENT not in doubts and Reason.WRONG not in doubts
-    assert (await endpoint_is(cluster, "ready")).launch == first.launch
+    assert (await wait_for_endpoint(cluster, "ready")).launch == first.launch
     for stream in streams:
         stream.cancel()
     await asyncio.gather(*streams, return_exceptions=True)
 
 
-async def test_a_crash_loop_ends_in_failed_and_a_changed_spec_clears_it(cluster: Cluster) -> None:
-    few = Restart(first_delay=0.1, max_delay=0.2, attempts=2, load_deadline=30.0, canary_deadline=20.0)
-    await cluster.apply(cluster.spec(restart=few, max_running=3))
+async def test_crash_loop_fails_until_spec_changes(cluster: Cluster) -> None:
+    restart = Restart(first_delay=0.1, max_delay=0.2, attempts=2, load_deadline=30.0, canary_deadline=20.0)
+    await cluster.apply(cluster.spec(restart=restart, max_running=3))
     first = None
     launch = ""
-    for _ in range(1 + few.attempts):
+    for _ in range(1 + restart.attempts):
         launch = (await cluster.ready(not_launch=launch)).launch
         first = first or cluster.footprint()
         os.kill(cluster.noded.pid("a", "scheduler_TP0"), signal.SIGKILL)
@@ -189,34 +189,34 @@ async def test_a_crash_loop_ends_in_failed_and_a_changed_spec_clears_it(cluster:
     assert {c.type: c.status for c in failed.conditions} == {"Live": "False", "Ready": "False"}
     await asyncio.sleep(1.0)
     await cluster.nothing_left(first)
-    assert await nothing_at_all(cluster)
+    assert await is_cleaned_up(cluster)
 
-    await cluster.apply(cluster.spec(restart=few))
+    await cluster.apply(cluster.spec(restart=restart))
     ready = await cluster.ready()
     assert ready.generation == failed.generation + 1
     assert (await cluster.status(phase="ready")).hint == ""
 
 
-async def test_a_missing_model_is_given_up_after_few_tries(cluster: Cluster) -> None:
+async def test_missing_model_is_given_up(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(model_path="/nonexistent/model"))
     failed = await cluster.status(phase="failed", reason="model-missing", seconds=30.0)
     assert failed.generation == 3
     assert "that a restart does not fix" in failed.message
     assert "spec.modelPath" in failed.hint and "infctl restart group/a" in failed.hint
-    assert await nothing_at_all(cluster)
+    assert await is_cleaned_up(cluster)
 
 
-async def nothing_at_all(cluster: Cluster) -> bool:
+async def is_cleaned_up(cluster: Cluster) -> bool:
     """No launch of the group has a process, a key or a key file now."""
     keys = cluster.keys
     run = cluster.noded.folder / "run"
-    found = [await cluster.store.get(key) for key in (keys.endpoint("a"), keys.secret("a"))]
+    kvs = [await cluster.store.get(key) for key in (keys.endpoint("a"), keys.secret("a"))]
     ranks = (await cluster.store.range(f"{keys.group('a')}ranks/")).kvs
     status = await cluster.status()
-    return not (any(found) or ranks or list(run.glob("keys/*")) or procfs.marked(MARK, status.launch))
+    return not (any(kvs) or ranks or list(run.glob("keys/*")) or procfs.marked(MARK, status.launch))
 
 
-async def test_an_exit_code_0_that_nobody_asked_for_is_a_crash(cluster: Cluster) -> None:
+async def test_unrequested_exit_0_is_a_crash(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -228,16 +228,16 @@ async def test_an_exit_code_0_that_nobody_asked_for_is_a_crash(cluster: Cluster)
     assert second.generation == first.generation + 1
 
 
-async def test_a_rank_that_exits_with_code_0_ends_its_launch_at_once(cluster: Cluster) -> None:
+async def test_rank_exit_0_ends_launch(cluster: Cluster) -> None:
     """The engine's own watchdog takes no notice of such an end."""
     (admin,) = free_ports(1)
     await cluster.apply(cluster.spec(engine_args=[*FAST, "--sim-admin-port", str(admin)]))
     first = await cluster.ready()
     before = cluster.footprint()
-    left_ms = time.time() * 1000
-    await break_it(admin, kind="leave", rank="1")
+    exited_ms = time.time() * 1000
+    await inject_fault(admin, kind="leave", rank="1")
     notice = await cluster.fault(first.launch, seconds=15.0)
-    assert notice.reason == "process-exited" and notice.at_ms - left_ms < 30_000
+    assert notice.reason == "process-exited" and notice.at_ms - exited_ms < 30_000
     assert "scheduler_TP1" in notice.evidence and "exit code 0, unexpectedly" in notice.evidence
     await cluster.nothing_left(before)
     second = await cluster.ready(not_launch=first.launch)

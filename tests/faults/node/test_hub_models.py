@@ -30,20 +30,20 @@ UNNEEDED = dict.fromkeys(("README.md", "pytorch_model.bin", "consolidated.safete
 async def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hub]:
     """Daemons started after this use the stand-in and an empty cache."""
     write_model(tmp_path / "upstream")
-    async with hub_serving(REPO) as made:
-        made.push(tmp_path / "upstream", {"model.safetensors": b"first", **UNNEEDED})
+    async with hub_serving(REPO) as hub:
+        hub.push(tmp_path / "upstream", {"model.safetensors": b"first", **UNNEEDED})
         for name in ("HF_TOKEN", "HF_TOKEN_PATH", "HF_HUB_OFFLINE", "HF_HUB_CACHE"):
             monkeypatch.delenv(name, raising=False)
-        monkeypatch.setenv("HF_ENDPOINT", made.url)
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
         monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
-        yield made
+        yield hub
 
 
 def commit_of(endpoint: EndpointRecord) -> str:
     return Path(endpoint.tokenizer).parent.name
 
 
-async def test_a_pool_serves_one_commit_until_the_operator_names_another(hub: Hub, tmp_path: Path) -> None:
+async def test_pool_stays_on_one_commit(hub: Hub, tmp_path: Path) -> None:
     first = hub.main
     hub.token = TOKEN
     (tmp_path / "token").touch(0o600)
@@ -53,8 +53,11 @@ async def test_a_pool_serves_one_commit_until_the_operator_names_another(hub: Hu
     spec = {"modelPath": REPO, "health": {"warmup": False}}
     async with running(tmp_path, ("a",), tp=1, daemon=["--config", str(tmp_path / "node.yaml")], **spec) as cluster:
         chat = {"model": "tiny", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 2}
-        async with aiohttp.ClientSession() as http, http.post(f"{cluster.url}/v1/chat/completions", json=chat) as got:
-            assert got.status == 200
+        async with (
+            aiohttp.ClientSession() as http,
+            http.post(f"{cluster.url}/v1/chat/completions", json=chat) as response,
+        ):
+            assert response.status == 200
         assert "model.safetensors" in hub.sent and not UNNEEDED.keys() & set(hub.sent)
 
         second = hub.push(tmp_path / "upstream", {"model.safetensors": b"second"})
@@ -70,11 +73,11 @@ async def test_a_pool_serves_one_commit_until_the_operator_names_another(hub: Hu
 
         stored = (await cluster.store.range(cluster.keys.root)).kvs
         engine = (await cluster.tree("a"))[0]
-        seen = [cluster.log("noded"), *(kv.value.decode() for kv in stored), str(engine.environ())]
-        assert not any(TOKEN in text for text in seen)
+        texts = [cluster.log("noded"), *(kv.value.decode() for kv in stored), str(engine.environ())]
+        assert not any(TOKEN in text for text in texts)
 
 
-async def test_a_cached_model_starts_in_a_new_cluster_while_the_hub_is_down(hub: Hub, tmp_path: Path) -> None:
+async def test_cached_model_starts_while_hub_is_down(hub: Hub, tmp_path: Path) -> None:
     for name in ("online", "offline"):
         async with node_cluster(tmp_path / name) as cluster:
             await cluster.apply(cluster.spec(model_path=REPO, tp=1))
@@ -82,33 +85,33 @@ async def test_a_cached_model_starts_in_a_new_cluster_while_the_hub_is_down(hub:
         await hub.runner.cleanup()
 
 
-async def test_what_the_hub_refuses_is_explained_and_not_retried(hub: Hub, tmp_path: Path) -> None:
+async def test_hub_refusal_is_not_retried(hub: Hub, tmp_path: Path) -> None:
     async with node_cluster(tmp_path) as cluster:
 
-        async def refused(group: str, model: str, why: str) -> None:
+        async def assert_refused(group: str, model: str, why: str) -> None:
             await cluster.apply(cluster.spec(group, model_path=model))
             status = await cluster.status(group, phase="failed")
             assert (status.reason, status.restarts) == ("model-refused", 0)
             assert model in status.message and why in status.message
 
-        await refused("a", "acme/typo", "does not exist")
-        await refused("b", f"{REPO}@v9", "no such branch, tag or commit")
+        await assert_refused("a", "acme/typo", "does not exist")
+        await assert_refused("b", f"{REPO}@v9", "no such branch, tag or commit")
         hub.token = TOKEN
-        await refused("c", REPO, "gated, and the daemon has no token")
+        await assert_refused("c", REPO, "gated, and the daemon has no token")
 
 
 @pytest.mark.cold_start
-async def test_deleting_a_group_ends_its_download_and_leaves_no_partial_file(hub: Hub, tmp_path: Path) -> None:
+async def test_delete_cancels_download(hub: Hub, tmp_path: Path) -> None:
     hub.push(tmp_path / "upstream", {"model.safetensors": bytes(20 * CHUNK)})
     hub.flowing.clear()
     async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec(model_path=REPO))
 
-        async def downloading() -> bool:
+        async def is_downloading() -> bool:
             message = (await cluster.status(phase="spawning")).message
             return "of 210 MB" in message and ": 0%" not in message
 
-        await until(downloading)
+        await until(is_downloading)
         assert cluster.noded.process is not None
         (child,) = psutil.Process(cluster.noded.process.pid).children()
         await cluster.delete("a")
@@ -117,9 +120,7 @@ async def test_deleting_a_group_ends_its_download_and_leaves_no_partial_file(hub
         assert not list((tmp_path / "hf").rglob("*.incomplete"))
 
 
-async def test_a_host_may_download_for_longer_than_the_load_deadline(
-    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_download_may_outlast_load_deadline(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pinned = hub.push(tmp_path / "upstream", {"model.safetensors": bytes(12 * CHUNK)})
     async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
         await cluster.apply(cluster.spec("alone", node="a", model_path=REPO, tp=1))
@@ -133,10 +134,10 @@ async def test_a_host_may_download_for_longer_than_the_load_deadline(
         deadline = msgspec.structs.replace(QUICK, load_deadline=15.0)
         await cluster.apply(cluster.spread(over=("a", "b"), model_path=REPO, restart=deadline))
 
-        async def downloading() -> bool:
+        async def is_downloading() -> bool:
             return f"b is waiting (downloading {REPO}@{pinned[:12]}" in (await cluster.status("g")).message
 
-        await until(downloading)
+        await until(is_downloading)
         await asyncio.sleep(deadline.load_deadline)
         hub.flowing.set()
         assert commit_of(await cluster.ready("g")) == pinned

@@ -44,12 +44,12 @@ async def test_a_stream_moves_from_a_multi_host_group_to_a_pair(tmp_path):
             code, out, err = await cluster.cli("logs", "group/a")
             assert code == 0 and "all ranks have joined" in out, err
 
-            rank, seen = await cluster.rank("a", 0), Seen()
-            task = asyncio.create_task(watch(cluster.url, body(tokens=100), seen, group="a"))
-            await until(lambda: seen.ids, 30, "the stream runs")
+            rank, output = await cluster.rank("a", 0), Seen()
+            task = asyncio.create_task(watch(cluster.url, body(tokens=100), output, group="a"))
+            await until(lambda: output.ids, 30, "the stream runs")
             rank.kill()
-            whole = await task
-            assert (len(whole.ids), whole.broken, whole.done) == (100, [], True)
+            finished = await task
+            assert (len(finished.ids), finished.broken, finished.done) == (100, [], True)
         finally:
             await cluster.close()
             await proxy.close()

@@ -49,35 +49,35 @@ async def shared(tmp_path_factory):
     """Groups a and b share KV; c has an arrangement of its own."""
     folder, (port,) = tmp_path_factory.mktemp("cluster"), free_ports(1)
     (path := folder / "kv").mkdir()
-    own = {"a": ("--sim-admin-port", str(port)), "c": ("--disable-radix-cache",)}
+    arguments_by_group = {"a": ("--sim-admin-port", str(port)), "c": ("--disable-radix-cache",)}
     spec = {"pool": pool_with_store(path), "restart": {"firstDelaySeconds": 0.1}, **lenient_timers(folder)}
-    async with running(folder, "abc", tp=1, sim=SIM, own=own, **spec) as cluster:
+    async with running(folder, "abc", tp=1, sim=SIM, own=arguments_by_group, **spec) as cluster:
         await until(lambda: any(path.iterdir()), 60, "the pool's folder is created")
         yield cluster, path, f"http://127.0.0.1:{port}/fault"
 
 
-async def order(url, **fault):
+async def inject_fault(url, **fault):
     async with aiohttp.ClientSession(raise_for_status=True) as http:
         await http.post(url, json=fault)
 
 
-async def counted(cluster, name, word, least):
+async def wait_for_count(cluster, name, label, minimum):
     url = await address(cluster.store, cluster.keys)
 
-    async def reached():
-        return (await scrape(url)).get((f"infctl_node_kv_store_{name}_total", "tiny", word), 0) >= least
+    async def is_reached():
+        return (await scrape(url)).get((f"infctl_node_kv_store_{name}_total", "tiny", label), 0) >= minimum
 
-    await until(reached, 60, f"{least} {name} are counted as {word}", every=0.2)
+    await until(is_reached, 60, f"{minimum} {name} are counted as {label}", every=0.2)
 
 
 async def test_damaged_blocks_are_misses_and_are_counted(shared):
     cluster, path, _ = shared
     await damaged_blocks_are_misses(cluster, path, "a", "b")
-    await counted(cluster, "rejected_blocks", "corrupt", 2)
-    await counted(cluster, "tokens", "reused", (8 + 5 + 6) * 64)
-    await counted(cluster, "tokens", "recomputed", (3 + 2) * 64)
-    listed = await cluster.store.range(cluster.keys.pools.rpartition("pools")[0])
-    assert not any(block.parent.name.encode() in kv.value for block in blocks_in(path) for kv in listed.kvs)
+    await wait_for_count(cluster, "rejected_blocks", "corrupt", 2)
+    await wait_for_count(cluster, "tokens", "reused", (8 + 5 + 6) * 64)
+    await wait_for_count(cluster, "tokens", "recomputed", (3 + 2) * 64)
+    listing = await cluster.store.range(cluster.keys.pools.rpartition("pools")[0])
+    assert not any(block.parent.name.encode() in kv.value for block in blocks_in(path) for kv in listing.kvs)
 
 
 async def test_running_prompt_is_evicted_last(shared):
@@ -85,7 +85,7 @@ async def test_running_prompt_is_evicted_last(shared):
     await check_running_prompt_is_evicted_last(cluster, path, "a")
 
 
-async def test_the_commands_find_and_delete_a_corrupt_block(shared):
+async def test_verify_and_gc_delete_corrupt_block(shared):
     cluster, path, _ = shared
     _, chain = await published(cluster, path, "b", prompt_of("commands"))
     flip_a_byte(chain[0])
@@ -100,60 +100,60 @@ async def test_the_commands_find_and_delete_a_corrupt_block(shared):
     assert (await cluster.cli("kv", "gc", "tiny", "--all", "--yes"))[0] == 0 and not blocks_in(path)
 
 
-async def test_a_replay_loads_what_a_dead_launch_published_and_its_orphan_is_swept(shared):
+async def test_replay_reuses_blocks_and_orphan_is_swept(shared):
     cluster, path, faults = shared
     (first,) = await cluster.ready("a")
     request = body(prompt_of("replay"), 30)
-    seen = Seen()
+    output = Seen()
     count = len(blocks_in(path))
-    right = await watch(cluster.url, request, group="c")
-    await order(faults, kind="hold", at=10)
-    stream = asyncio.create_task(watch(cluster.url, request, seen, group="a"))
-    await until(lambda: len(seen.ids) == 10 and len(blocks_in(path)) == count + PAGES, 60, "the prompt is published")
+    expected = await watch(cluster.url, request, group="c")
+    await inject_fault(faults, kind="hold", at=10)
+    stream = asyncio.create_task(watch(cluster.url, request, output, group="a"))
+    await until(lambda: len(output.ids) == 10 and len(blocks_in(path)) == count + PAGES, 60, "the prompt is published")
     orphan = folder_of(str(path), "default", "tiny") / "staging" / f"{first.launch}.{'0' * 16}.{NO_PARENT}.kv"
     orphan.write_bytes(b"half a block")
     (await cluster.tree("a"))[0].kill()
     await stream
-    assert (seen.ids, seen.broken) == (right.ids, [])
-    await counted(cluster, "removed_blocks", "orphan", 1)
+    assert (output.ids, output.broken) == (expected.ids, [])
+    await wait_for_count(cluster, "removed_blocks", "orphan", 1)
     assert not orphan.exists()
     await cluster.ready("a", above=first.generation)
     assert (await watch(cluster.url, request, group="a")).cached == STORED
 
 
 @pytest.mark.long  # it waits for the periodic canary
-async def test_a_launch_that_gave_wrong_answers_loses_its_blocks(shared):
+async def test_wrong_answers_drop_blocks(shared):
     cluster, path, faults = shared
     await cluster.healthy("a", "b")
     _, suspect = await published(cluster, path, "a", prompt_of("wrong"))
     _, sound = await published(cluster, path, "b", prompt_of("sound"))
-    await order(faults, kind="wrong_token", on=True)
+    await inject_fault(faults, kind="wrong_token", on=True)
     await until(lambda: not blocks_in(path) & set(suspect), 120, "its blocks are deleted", every=0.2)
     assert blocks_in(path) >= set(sound)
 
 
 @pytest.mark.parametrize(("group", "words", "launches"), [("d", 'File "mem_cache/pool_host/base.py"', 2), ("e", "", 3)])
-async def test_an_engine_that_cannot_start_with_the_store_serves_without_it(shared, group, words, launches):
+async def test_failed_start_falls_back_without_store(shared, group, words, launches):
     cluster, path, _ = shared
     (python := cluster.folder / f"python-{group}").write_text(FAILING.replace("$LAST_WORDS", words))
     python.chmod(0o755)
     spec = {"python": str(python), "restart": {"firstDelaySeconds": 0.1}}
     await cluster.apply_groups(group, tp=1, sim=SIM, pool=pool_with_store(path), **spec)
-    assert [(one.kv_identity, one.generation) for one in await cluster.ready(group)] == [("", launches)]
+    assert [(endpoint.kv_identity, endpoint.generation) for endpoint in await cluster.ready(group)] == [("", launches)]
 
 
 async def test_a_changed_option_makes_groups_outdated(shared):
     cluster, path, _ = shared
 
-    async def outdated():
+    async def is_outdated():
         return json.loads((await cluster.cli("get", "group/b", "-o", "json"))[1])["items"][0]["status"]["outdated"]
 
-    assert not await outdated()
+    assert not await is_outdated()
     await cluster.apply_groups((), tp=1, sim=SIM, pool=pool_with_store(path, sizeMib=100))
-    assert await outdated()
+    assert await is_outdated()
 
 
-async def test_every_host_of_a_launch_uses_the_store_as_its_plan_says(tmp_path):
+async def test_members_use_store_from_plan(tmp_path):
     async with hosts_cluster(tmp_path, "ab", lease=30.0) as cluster:
         pool = PoolSpec(name="p", model="tiny", kv_store=KvStore(path=str(tmp_path)))
         await cluster.store.put(cluster.keys.pool_spec("p"), encode(pool))

@@ -24,11 +24,11 @@ LAUNCH = "g-aaaaaaaa"
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
-    async with hosts_cluster(tmp_path, ("a",), lease=3.0) as found:
-        yield found
+    async with hosts_cluster(tmp_path, ("a",), lease=3.0) as cluster:
+        yield cluster
 
 
-async def plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0, revision: str = "") -> LaunchPlan:
+async def write_plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0, revision: str = "") -> LaunchPlan:
     """Node `z` owns a launch of two hosts; its engine never answers. Ours is the second."""
     spec: GroupSpec = cluster.spec(
         "g",
@@ -37,7 +37,7 @@ async def plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0, revi
         restart=msgspec.structs.replace(QUICK, load_deadline=load),
     )
     revision = revision or identify(spec.model_path, "", "", 0).legacy
-    made = LaunchPlan(
+    plan = LaunchPlan(
         launch=launch, group="g", owner="z", spec=spec, served_model="tiny", revision=revision, leader="127.0.0.1",
         rendezvous=1, url="http://127.0.0.1:1",
     )  # fmt: skip
@@ -45,53 +45,53 @@ async def plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0, revi
     store = cluster.store
     await store.put(keys.group_generation("g"), encode(Generation(generation=1, launch=launch, owner="z")))
     await store.put(keys.group_launch("g", launch), encode(LaunchRecord(launch=launch, group="g", node="z")))
-    await store.put(keys.launch_plan("g", launch), encode(made))
-    return made
+    await store.put(keys.launch_plan("g", launch), encode(plan))
+    return plan
 
 
-async def begun(cluster: Hosts, launch: str = LAUNCH) -> None:
-    async def look() -> bool:
+async def wait_for_start(cluster: Hosts, launch: str = LAUNCH) -> None:
+    async def has_started() -> bool:
         return (await cluster.parts(launch)).get("a") is not None and bool(cluster.daemons["a"].living("g"))
 
-    await until(look, 20, "the part has begun")
+    await until(has_started, 20, "the part has begun")
 
 
-async def test_another_model_than_the_owners_is_refused_before_anything_is_started(cluster: Hosts) -> None:
-    await plan(cluster, revision="another")
+async def test_member_refuses_other_model(cluster: Hosts) -> None:
+    await write_plan(cluster, revision="another")
     notice = await cluster.fault(LAUNCH, "g")
     assert notice.reason == "weights-wrong" and "another" in notice.evidence and notice.by == "node/a"
     assert not cluster.daemons["a"].part("g")
 
 
-async def test_a_part_that_does_not_load_in_time_ends_the_launch(cluster: Hosts) -> None:
-    await plan(cluster, load=2.0)
+async def test_member_load_timeout_ends_launch(cluster: Hosts) -> None:
+    await write_plan(cluster, load=2.0)
     notice = await cluster.fault(LAUNCH, "g")
     assert notice.reason == "load-timeout" and notice.evidence.startswith("node/a: ")
     await cluster.gone("g")
 
 
-async def test_a_launch_that_is_replaced_is_left_and_the_next_one_begun(cluster: Hosts) -> None:
-    await plan(cluster)
-    await begun(cluster)
+async def test_member_follows_replaced_launch(cluster: Hosts) -> None:
+    await write_plan(cluster)
+    await wait_for_start(cluster)
     old = cluster.daemons["a"].part("g")
-    await plan(cluster, "g-bbbbbbbb")
-    await begun(cluster, "g-bbbbbbbb")
+    await write_plan(cluster, "g-bbbbbbbb")
+    await wait_for_start(cluster, "g-bbbbbbbb")
     assert not {p.pid for p in old} & {p.pid for p in cluster.daemons["a"].living("g")}
     assert await cluster.store.get(cluster.keys.fault("g", LAUNCH)) is None
 
 
-async def test_a_launch_that_is_over_when_its_plan_is_seen_is_not_begun(cluster: Hosts) -> None:
+async def test_member_skips_ended_launch(cluster: Hosts) -> None:
     daemon = cluster.daemons["a"]
     notice = FaultNotice(fault_id="f1", group="g", launch=LAUNCH, generation=1, reason="process-exited", at_ms=1.0)
     await cluster.put(cluster.keys.fault("g", LAUNCH), notice)
-    await plan(cluster)
+    await write_plan(cluster)
     await asyncio.sleep(1.5)
     assert not daemon.part("g") and not await cluster.parts(LAUNCH)
 
 
-async def test_a_planned_end_waits_for_node_rank_0_and_then_ends_the_part(cluster: Hosts) -> None:
-    await plan(cluster)
-    await begun(cluster)
+async def test_planned_stop_waits_for_owner(cluster: Hosts) -> None:
+    await write_plan(cluster)
+    await wait_for_start(cluster)
     owner_part = cluster.keys.group_rank("g", LAUNCH, "z")
     await cluster.store.put(owner_part, encode(msgspec.structs.replace((await cluster.parts(LAUNCH))["a"], node="z")))
     notice = FaultNotice(fault_id="f1", group="g", launch=LAUNCH, generation=1, reason="drained", at_ms=1.0)
@@ -102,9 +102,9 @@ async def test_a_planned_end_waits_for_node_rank_0_and_then_ends_the_part(cluste
     await cluster.gone("g", 5.0)
 
 
-async def test_etcd_frozen_ends_nothing_and_a_dead_rank_is_killed_and_told_later(cluster: Hosts) -> None:
-    await plan(cluster)
-    await begun(cluster)
+async def test_member_supervises_while_etcd_is_frozen(cluster: Hosts) -> None:
+    await write_plan(cluster)
+    await wait_for_start(cluster)
     daemon = cluster.daemons["a"]
     cluster.etcd.freeze()
     try:

@@ -28,8 +28,8 @@ FAST = ("--sim-decode-seconds", "0.001")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("revisions"), (), stops_groups=False) as made:
-        yield made
+    async with running(tmp_path_factory.mktemp("revisions"), (), stops_groups=False) as cluster:
+        yield cluster
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -40,13 +40,13 @@ async def cluster(shared: Cluster) -> AsyncIterator[Cluster]:
         if kv.key.endswith("/spec"):
             await shared.store.txn([], [Delete(kv.key)])
 
-    async def gone() -> bool:
+    async def is_empty() -> bool:
         return not (await shared.get(shared.admin + "/v1/status"))["routable"]
 
-    await until(gone, 30, "no group serves")
+    await until(is_empty, 30, "no group serves")
 
 
-def sharded(folder: Path, weights: bytes, config: dict[str, Any] | None = None) -> str:
+def write_sharded_model(folder: Path, weights: bytes, config: dict[str, Any] | None = None) -> str:
     write_model(folder)
     (folder / "model.safetensors.index.json").write_text("{}")
     (folder / "model-00001-of-00001.safetensors").write_bytes(weights)
@@ -59,41 +59,39 @@ async def start(cluster: Cluster, group: str, model: str, arguments: Sequence[st
     await cluster.apply_groups([group], tp=1, sim=[*FAST, *arguments], modelPath=model, **spec)
 
 
-async def chat(cluster: Cluster, **more: Any) -> tuple[int, Any]:
-    body = {"model": "tiny", "messages": [{"role": "user", "content": "hello"}], "temperature": 0, **more}
-    async with aiohttp.ClientSession() as http, http.post(f"{cluster.url}/v1/chat/completions", json=body) as got:
-        return got.status, await got.json()
+async def chat(cluster: Cluster, **fields: Any) -> tuple[int, Any]:
+    body = {"model": "tiny", "messages": [{"role": "user", "content": "hello"}], "temperature": 0, **fields}
+    async with aiohttp.ClientSession() as http, http.post(f"{cluster.url}/v1/chat/completions", json=body) as response:
+        return response.status, await response.json()
 
 
 async def test_a_fine_tune_serves_beside_its_base(cluster: Cluster, tmp_path: Path) -> None:
-    await cluster.apply_groups(["a", "b"], tp=1, sim=FAST, modelPath=sharded(tmp_path / "base", b"base"))
+    await cluster.apply_groups(["a", "b"], tp=1, sim=FAST, modelPath=write_sharded_model(tmp_path / "base", b"base"))
     base, _ = await cluster.ready("a", "b")
-    await start(cluster, "tuned", sharded(tmp_path / "tuned", b"tune"), ["--sim-seed", "7"])  # it answers differently
+    await start(
+        cluster, "tuned", write_sharded_model(tmp_path / "tuned", b"tune"), ["--sim-seed", "7"]
+    )  # it answers differently
     (tuned,) = await cluster.ready("tuned")
     assert tuned.revision != base.revision and tuned.legacy_revision == base.legacy_revision
     assert not await cluster.events("answer.differs")
 
 
-async def test_a_configuration_without_the_usual_keys_gets_the_engines_context(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_context_length_comes_from_engine(cluster: Cluster, tmp_path: Path) -> None:
     configs = {
         "gemma": {"vocab_size": 1364, "text_config": {"model_type": "sim_text"}},
         "seq": {"vocab_size": 1364, "seq_length": 32768},
         "nested": {"llm_config": {"vocab_size": 1364, "max_position_embeddings": 32768}},
     }
     for name, config in configs.items():
-        await start(cluster, name, sharded(tmp_path / name, b"w", config))
+        await start(cluster, name, write_sharded_model(tmp_path / name, b"w", config))
     endpoints = await cluster.ready(*configs)
     assert [(e.context_length, e.vocab_size) for e in endpoints] == [(2048, 1364), (32768, 1364), (32768, 1364)]
     assert (await chat(cluster, max_tokens=2))[0] == 200
 
 
-async def test_a_chat_without_a_limit_fits_a_small_kv_pool_and_a_speculative_reserve(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_unlimited_chat_fits_small_kv_pool(cluster: Cluster, tmp_path: Path) -> None:
     arguments = ["--max-total-tokens", "200", "--speculative-algorithm", "EAGLE"]
-    await start(cluster, "small", sharded(tmp_path, b"w"), arguments)
+    await start(cluster, "small", write_sharded_model(tmp_path, b"w"), arguments)
     (endpoint,) = await cluster.ready("small")
     status, answer = await chat(cluster)
     assert (endpoint.context_length, status) == (196, 200)
@@ -101,21 +99,21 @@ async def test_a_chat_without_a_limit_fits_a_small_kv_pool_and_a_speculative_res
 
 
 async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster, tmp_path: Path) -> None:
-    base = sharded(tmp_path / "base", b"base")
-    tuned = sharded(tmp_path / "tuned", b"tune")
+    base = write_sharded_model(tmp_path / "base", b"base")
+    tuned = write_sharded_model(tmp_path / "tuned", b"tune")
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "adapter_model.safetensors").write_text(name)
     copy = str(shutil.copytree(base, tmp_path / "copy"))
     storage = ["--hicache-storage-backend", "file"]
-    one, two = (["--lora-paths", f"sql={tmp_path / name}"] for name in ("one", "two"))
+    adapter, other_adapter = (["--lora-paths", f"sql={tmp_path / name}"] for name in ("one", "two"))
     groups = {
-        "first": (base, [*storage, *one]),
-        "same": (copy, [*storage, *one]),
-        "weights": (tuned, [*storage, *one]),
-        "adapter": (base, [*storage, *two]),
-        "dtype": (base, [*storage, *one, "--dtype", "float16"]),
-        "private": (base, one),
+        "first": (base, [*storage, *adapter]),
+        "same": (copy, [*storage, *adapter]),
+        "weights": (tuned, [*storage, *adapter]),
+        "adapter": (base, [*storage, *other_adapter]),
+        "dtype": (base, [*storage, *adapter, "--dtype", "float16"]),
+        "private": (base, adapter),
     }
     for name, (model, arguments) in groups.items():
         await start(cluster, name, model, arguments, revision="one-label")
@@ -125,7 +123,7 @@ async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster
     # The daemon's probes are in the prefix cache under the salt, and only there.
     body = {"input_ids": WARMUP_PROMPT, "sampling_params": {"max_new_tokens": 1}}
     cached = [await post(cluster, "first", "/generate", body | salt) for salt in ({}, {"cache_salt": first})]
-    assert [one["meta_info"]["cached_tokens"] > 0 for one in cached] == [False, True]
+    assert [reply["meta_info"]["cached_tokens"] > 0 for reply in cached] == [False, True]
 
 
 async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any]) -> Any:
@@ -134,15 +132,13 @@ async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any]) ->
     kv = await cluster.store.get(cluster.keys.secret(group))
     assert endpoint is not None and kv is not None
     headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
-    async with aiohttp.ClientSession(headers=headers) as http, http.post(endpoint.url + path, json=body) as got:
-        assert got.status == 200
-        return await got.json()
+    async with aiohttp.ClientSession(headers=headers) as http, http.post(endpoint.url + path, json=body) as response:
+        assert response.status == 200
+        return await response.json()
 
 
-async def test_a_launch_of_the_first_release_is_adopted_with_its_content_revision_and_real_limit(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    await start(cluster, "old", sharded(tmp_path, b"old"), ["--max-total-tokens", "300"])
+async def test_adopted_0_1_0_launch_learns_revision_and_limit(cluster: Cluster, tmp_path: Path) -> None:
+    await start(cluster, "old", write_sharded_model(tmp_path, b"old"), ["--max-total-tokens", "300"])
     (before,) = await cluster.ready("old")
     cluster.processes["noded"].send_signal(signal.SIGKILL)
     cluster.processes["noded"].wait(5)
@@ -157,11 +153,11 @@ async def test_a_launch_of_the_first_release_is_adopted_with_its_content_revisio
     await cluster.store.txn([], [Delete(cluster.keys.endpoint("old"))])
     cluster.start_daemon()
 
-    async def complete() -> EndpointRecord | None:
-        found = await cluster.endpoint("old")
-        return found if found and found.legacy_revision else None
+    async def read_complete_endpoint() -> EndpointRecord | None:
+        endpoint = await cluster.endpoint("old")
+        return endpoint if endpoint and endpoint.legacy_revision else None
 
-    after = await until(complete, 60, "the endpoint has both revisions")
+    after = await until(read_complete_endpoint, 60, "the endpoint has both revisions")
     assert (after.launch, after.context_length) == (before.launch, 300)
     assert (after.revision, after.legacy_revision) == (before.revision, before.legacy_revision)
     await cluster.ready("old")

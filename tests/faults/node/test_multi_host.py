@@ -20,12 +20,12 @@ pytestmark = [pytest.mark.faults]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
-    async with hosts_cluster(tmp_path) as found:
-        yield found
+    async with hosts_cluster(tmp_path) as cluster:
+        yield cluster
 
 
 @pytest.mark.parametrize("host", ["a", "c"], ids=["owner", "member"])
-async def test_a_dead_rank_on_any_host_ends_the_launch_everywhere_and_brings_one_new(cluster: Hosts, host: str) -> None:
+async def test_dead_rank_relaunches_on_all_hosts(cluster: Hosts, host: str) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     parts = await cluster.parts(first.launch)
@@ -63,14 +63,14 @@ async def test_a_group_is_deleted_on_every_host(cluster: Hosts) -> None:
 
 
 @pytest.fixture
-async def patient(tmp_path: Path) -> AsyncIterator[Hosts]:
+async def lenient_cluster(tmp_path: Path) -> AsyncIterator[Hosts]:
     """A stall while a host is lost ends the launch, so a pause of a busy machine must not count as one."""
-    async with hosts_cluster(tmp_path, stallSeconds=7.0) as found:
-        yield found
+    async with hosts_cluster(tmp_path, stallSeconds=7.0) as cluster:
+        yield cluster
 
 
-async def test_a_members_daemon_is_killed_and_takes_its_part_over(patient: Hosts) -> None:
-    cluster = patient
+async def test_member_is_adopted(lenient_cluster: Hosts) -> None:
+    cluster = lenient_cluster
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     daemon = cluster.daemons["b"]
@@ -78,40 +78,40 @@ async def test_a_members_daemon_is_killed_and_takes_its_part_over(patient: Hosts
     daemon.signal(signal.SIGKILL)
     await daemon.ended()
 
-    async def unfit() -> bool:
-        found = await cluster.endpoint("g")
-        return found is not None and found.state == "unfit"
+    async def is_unfit() -> bool:
+        endpoint = await cluster.endpoint("g")
+        return endpoint is not None and endpoint.state == "unfit"
 
-    await until(unfit, 15, "the endpoint is out of routing when the host's lease is over")
+    await until(is_unfit, 15, "the endpoint is out of routing when the host's lease is over")
     daemon.start()
 
-    async def fit() -> bool:
-        found = await cluster.endpoint("g")
-        return found is not None and found.state == "ready" and found.launch == first.launch
+    async def is_ready() -> bool:
+        endpoint = await cluster.endpoint("g")
+        return endpoint is not None and endpoint.state == "ready" and endpoint.launch == first.launch
 
-    await until(fit, 20, "the endpoint is back")
+    await until(is_ready, 20, "the endpoint is back")
     assert daemon.part("g") == processes and len(daemon.living("g")) == len(processes)
     await asyncio.sleep(1.0)
     assert (await cluster.parts(first.launch))["b"].state == "loaded"
 
 
-async def test_a_frozen_rank_of_a_member_is_a_hang_that_ends_the_launch_everywhere(cluster: Hosts) -> None:
+async def test_frozen_member_rank_is_a_hang(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     old = {p.pid for daemon in cluster.daemons.values() for p in daemon.part("g")}
     os.kill(cluster.daemons["c"].rank("g"), signal.SIGSTOP)
 
-    async def told() -> bool:
+    async def is_hang_reported() -> bool:
         # a rank that dies of the member's kill may be told of first; the cause takes its place
         notice = await cluster.fault(first.launch, "g", seconds=40.0)
         return (notice.by, notice.reason) == ("node/c", "hang")
 
-    await until(told, 40.0, "the notice says why")
+    await until(is_hang_reported, 40.0, "the notice says why")
     await cluster.ready("g", not_launch=first.launch)
     assert not old & {p.pid for daemon in cluster.daemons.values() for p in daemon.living("g")}
 
 
-async def test_the_owners_daemon_is_killed_and_members_go_on_while_its_engine_answers(cluster: Hosts) -> None:
+async def test_members_survive_owner_daemon_kill(cluster: Hosts) -> None:
     """Its lease ends, but its engine answers the members' probes, so nothing is killed."""
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
@@ -120,19 +120,19 @@ async def test_the_owners_daemon_is_killed_and_members_go_on_while_its_engine_an
     owner.signal(signal.SIGKILL)
     await owner.ended()
 
-    async def withdrawn() -> bool:
+    async def is_withdrawn() -> bool:
         return await cluster.endpoint("g") is None
 
-    await until(withdrawn, 15, "the endpoint went with the lease")
+    await until(is_withdrawn, 15, "the endpoint went with the lease")
     await asyncio.sleep(5.0)  # longer than the probes that would end it
     owner.start()
-    again = await cluster.ready("g")
-    assert again.launch == first.launch and again.generation > first.generation
+    adopted = await cluster.ready("g")
+    assert adopted.launch == first.launch and adopted.generation > first.generation
     assert {node: daemon.part("g") for node, daemon in cluster.daemons.items()} == parts
     assert all(len(daemon.living("g")) == len(parts[node]) for node, daemon in cluster.daemons.items())
 
 
-async def test_the_owners_host_dies_and_a_member_ends_the_launch(cluster: Hosts) -> None:
+async def test_member_ends_launch_of_lost_owner(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     owner = cluster.daemons["a"]
@@ -152,16 +152,16 @@ async def test_the_owners_host_dies_and_a_member_ends_the_launch(cluster: Hosts)
     assert set(await cluster.parts(second.launch)) == {"a", "b", "c"}
 
 
-async def test_a_host_that_cannot_load_in_time_ends_the_launch_everywhere(cluster: Hosts) -> None:
+async def test_load_timeout_ends_launch_on_all_hosts(cluster: Hosts) -> None:
     """Its rank is frozen while it loads; whoever's deadline is first ends it for all."""
     slow = msgspec.structs.replace(QUICK, load_deadline=12.0, attempts=0)  # its ranks are there before that
     args = ["--sim-load-seconds", "60", "--sim-decode-seconds", "0.01"]
     await cluster.apply(cluster.spread(restart=slow, engine_args=args))
 
-    async def loading() -> bool:
+    async def is_loading() -> bool:
         return any("::scheduler" in p.title for p in cluster.daemons["b"].part("g"))
 
-    await until(loading, 15, "the rank on b is there")
+    await until(is_loading, 15, "the rank on b is there")
     os.kill(cluster.daemons["b"].rank("g"), signal.SIGSTOP)
     status = await cluster.status("g", phase="failed", seconds=30.0)
     assert status.reason == "load-timeout"
@@ -169,20 +169,18 @@ async def test_a_host_that_cannot_load_in_time_ends_the_launch_everywhere(cluste
 
 
 @pytest.mark.parametrize("point", ["spawn", "spawned", "recorded", "part-loaded"])
-async def test_a_members_daemon_that_dies_at_any_point_of_a_start_leaves_one_launch_in_the_end(
-    tmp_path: Path, point: str
-) -> None:
+async def test_member_daemon_crash_during_start(tmp_path: Path, point: str) -> None:
     async with hosts_cluster(tmp_path, ("a", "b"), crash_at={"b": point}) as cluster:
         await cluster.apply(cluster.spread(over=("a", "b")))
         daemon = cluster.daemons["b"]
         assert await daemon.ended() != 0
-        for one in cluster.daemons.values():
-            one.part("g")
+        for noded in cluster.daemons.values():
+            noded.part("g")
         daemon.start()
-        found = await cluster.ready("g", seconds=40.0)
-        parts = await cluster.parts(found.launch)
+        endpoint = await cluster.ready("g", seconds=40.0)
+        parts = await cluster.parts(endpoint.launch)
         assert {node: part.state for node, part in parts.items()} == {"a": "loaded", "b": "loaded"}
-        mains = {node: one.part("g")[0] for node, one in cluster.daemons.items()}
+        mains = {node: noded.part("g")[0] for node, noded in cluster.daemons.items()}
         running = {
             p.pid for p in psutil.process_iter() if "--node-rank" in _argv(p) and str(tmp_path) in " ".join(_argv(p))
         }
@@ -196,11 +194,11 @@ def _argv(process: psutil.Process) -> list[str]:
         return []
 
 
-async def test_a_host_that_is_not_there_is_waited_for_and_named(cluster: Hosts) -> None:
+async def test_missing_host_is_named_in_status(cluster: Hosts) -> None:
     await cluster.apply(cluster.spread(over=("a", "b", "d")))
 
-    async def said() -> bool:
+    async def is_host_named() -> bool:
         return "node/d" in (await cluster.status("g")).message
 
-    await until(said, 10, "the status names the host")
+    await until(is_host_named, 10, "the status names the host")
     assert await cluster.endpoint("g") is None

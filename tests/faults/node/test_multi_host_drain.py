@@ -65,34 +65,34 @@ class TwoHosts:
     async def statuses(self) -> dict[str, IntentStatus]:
         """Of the only intent, by executor."""
         keys = self.cluster.keys
-        found = {}
+        by_node = {}
         for kv in (await self.cluster.store.range(keys.intents)).kvs:
             if len(parts := keys.parts(kv.key)) == 4:
-                found[parts[3]] = decode(IntentStatus, kv.value)
-        return found
+                by_node[parts[3]] = decode(IntentStatus, kv.value)
+        return by_node
 
     async def stage(self, wanted: str) -> IntentStatus:
-        async def look() -> IntentStatus | None:
+        async def read_status() -> IntentStatus | None:
             status = (await self.statuses()).get("n1")
             return status if status and any(g.stage == wanted for g in status.groups) else None
 
-        found: IntentStatus = await until(look, 15, f"the group is {wanted}")
-        return found
+        reached: IntentStatus = await until(read_status, 15, f"the group is {wanted}")
+        return reached
 
-    async def member_is_done(self) -> None:
+    async def wait_for_member(self) -> None:
         """The member has no group of its own to drain, and says so when it comes to it: nobody waits for that."""
 
-        async def look() -> bool:
+        async def is_done() -> bool:
             status = (await self.statuses()).get("n2")
             return status is not None and status.state == "done"
 
-        await until(look, 15, "n2 has closed the intent")
+        await until(is_done, 15, "n2 has closed the intent")
 
     async def stream(self, tokens: int) -> tuple[Seen, asyncio.Task[Seen]]:
-        seen = Seen()
-        task = asyncio.create_task(watch(self.cluster.url, body(tokens=tokens), seen, group="g", timeout=200))
-        await until(lambda: len(seen.ids) >= 3 or task.done(), 20, "3 tokens")
-        return seen, task
+        output = Seen()
+        task = asyncio.create_task(watch(self.cluster.url, body(tokens=tokens), output, group="g", timeout=200))
+        await until(lambda: len(output.ids) >= 3 or task.done(), 20, "3 tokens")
+        return output, task
 
     async def hold(self) -> Hold | None:
         kv = await self.cluster.store.get(self.cluster.keys.group_hold("g"))
@@ -134,32 +134,32 @@ async def hosts(shared: TwoHosts) -> AsyncIterator[TwoHosts]:
     keys = shared.cluster.keys
     pool = PoolSpec(name="tiny", model="tiny")
     await cluster.store.txn([], [Delete(keys.intents, prefix=True), Put(keys.pool_spec("tiny"), encode(pool))])
-    gone = [keys.node_spec("n1"), keys.node_spec("n2"), keys.disruption("tiny"), keys.group_hold("g")]
-    await cluster.store.txn([], [Delete(key) for key in gone])
+    stale_keys = [keys.node_spec("n1"), keys.node_spec("n2"), keys.disruption("tiny"), keys.group_hold("g")]
+    await cluster.store.txn([], [Delete(key) for key in stale_keys])
     await shared.apply()
     await cluster.healthy("g")
     yield shared
 
 
-def left(processes: list[psutil.Process]) -> list[int]:
+def living_pids(processes: list[psutil.Process]) -> list[int]:
     return [p.pid for p in processes if p.is_running() and p.status() != psutil.STATUS_ZOMBIE]
 
 
-async def test_a_node_is_drained_of_its_part_and_the_owner_lets_the_streams_finish(hosts: TwoHosts) -> None:
+async def test_member_node_drain_finishes_streams(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     keys = hosts.cluster.keys
     (before,) = await cluster.ready("g")
     processes = hosts.processes()
     tokens = await cluster.outlasts(3, TOKEN_S)
-    _seen, task = await hosts.stream(tokens)
+    _, task = await hosts.stream(tokens)
     draining = asyncio.create_task(cluster.cli(*DRAIN, "-m", "new fan", timeout=60))
 
     await hosts.stage("finishing")
-    await hosts.member_is_done()
-    said = await hosts.statuses()
-    assert {node: status.state for node, status in said.items()} == {"n1": "running", "n2": "done"}
-    held = await hosts.hold()
-    assert held is not None and (held.by, held.state, held.reason) == ("node/n2", "draining", "new fan")
+    await hosts.wait_for_member()
+    statuses = await hosts.statuses()
+    assert {node: status.state for node, status in statuses.items()} == {"n1": "running", "n2": "done"}
+    hold = await hosts.hold()
+    assert hold is not None and (hold.by, hold.state, hold.reason) == ("node/n2", "draining", "new fan")
     intents = [kv for kv in (await cluster.store.range(keys.intents)).kvs if len(keys.parts(kv.key)) == 2]
     assert [decode(Intent, kv.value).executors for kv in intents] == [["n2", "n1"]]
     assert [kv.lease for kv in intents] == [0], "one of two has closed it: it stays"
@@ -168,10 +168,10 @@ async def test_a_node_is_drained_of_its_part_and_the_owner_lets_the_streams_fini
     code, out, err = await draining
     assert (code, out) == (0, "node/n2 drained\n"), err
     assert "group/g on node/n1: ready" in err and "group/g finishing" in err
-    assert left(processes) == [], "on neither host"
-    whole = await task
-    assert whole.done and whole.error is None and len(whole.ids) == tokens
-    record = await cluster.stream(whole.stream)
+    assert living_pids(processes) == [], "on neither host"
+    finished = await task
+    assert finished.done and finished.error is None and len(finished.ids) == tokens
+    record = await cluster.stream(finished.stream)
     assert record is not None and record.migrations == 0
     assert all(kv.lease for kv in (await cluster.store.range(keys.intents)).kvs), "what all have closed fades"
     assert await hosts.nodes() == {"n1": "Ready", "n2": "Drained"}
@@ -185,31 +185,31 @@ async def test_a_node_is_drained_of_its_part_and_the_owner_lets_the_streams_fini
     assert (await cluster.cli("undrain", "node/n2"))[:2] == (0, "node/n2 is not drained\n")
 
 
-async def test_a_drain_goes_on_after_the_owners_daemon_was_killed_and_is_no_end_for_the_others(hosts: TwoHosts) -> None:
+async def test_member_node_drain_survives_owner_daemon_kill(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     processes = hosts.processes()
     tokens = await cluster.outlasts(3, TOKEN_S)
-    _seen, task = await hosts.stream(tokens)
+    _, task = await hosts.stream(tokens)
     draining = asyncio.create_task(cluster.cli(*DRAIN, timeout=100))
     await hosts.stage("finishing")
-    await hosts.member_is_done()
+    await hosts.wait_for_member()
     cluster.processes["noded"].kill()
     cluster.processes["noded"].wait(45)
     cluster.start_daemon()
     code, out, err = await draining
     assert code == 0 and out.startswith("node/n2 drained"), err
-    assert left(processes) == []
-    whole = await asyncio.wait_for(task, 60)
-    assert whole.done and len(whole.ids) == tokens
-    held = await hosts.hold()
-    assert held is not None and held.state == "drained"
+    assert living_pids(processes) == []
+    finished = await asyncio.wait_for(task, 60)
+    assert finished.done and len(finished.ids) == tokens
+    hold = await hosts.hold()
+    assert hold is not None and hold.state == "drained"
 
 
-async def test_a_drain_of_the_members_node_is_taken_back_and_nothing_was_lost(hosts: TwoHosts) -> None:
+async def test_member_node_undrain_loses_nothing(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
     tokens = await cluster.outlasts(3, TOKEN_S)
-    _seen, task = await hosts.stream(tokens)
+    _, task = await hosts.stream(tokens)
     draining = asyncio.create_task(cluster.cli(*DRAIN, timeout=60))
     await hosts.stage("finishing")
     code, out, err = await cluster.cli("undrain", "node/n2")
@@ -219,11 +219,11 @@ async def test_a_drain_of_the_members_node_is_taken_back_and_nothing_was_lost(ho
     (after,) = await cluster.ready("g")
     assert (after.launch, after.generation, after.state) == (before.launch, before.generation, "ready")
     assert (await hosts.nodes(), await hosts.hold()) == ({"n1": "Ready", "n2": "Ready"}, None)
-    whole = await task
-    assert whole.done and len(whole.ids) == tokens
+    finished = await task
+    assert finished.done and len(finished.ids) == tokens
 
 
-async def test_a_rule_that_keeps_the_group_is_named_with_the_owner_that_asked_it(hosts: TwoHosts) -> None:
+async def test_blocked_drain_names_rule_and_owner(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     pool = PoolSpec(name="tiny", model="tiny", min_ready=1)
     await cluster.store.put(cluster.keys.pool_spec("tiny"), encode(pool))
@@ -236,7 +236,7 @@ async def test_a_rule_that_keeps_the_group_is_named_with_the_owner_that_asked_it
     assert await hosts.hold() is None
 
 
-async def test_on_a_cordoned_member_a_group_is_not_begun_but_one_that_died_starts_again(hosts: TwoHosts) -> None:
+async def test_cordoned_member_blocks_only_new_groups(hosts: TwoHosts) -> None:
     cluster = hosts.cluster
     (before,) = await cluster.ready("g")
     assert (await cluster.cli("cordon", "node/n2", "-m", "fan"))[:2] == (0, "node/n2 cordoned\n")
@@ -244,11 +244,11 @@ async def test_on_a_cordoned_member_a_group_is_not_begun_but_one_that_died_start
     hosts.processes()[-1].send_signal(signal.SIGKILL)
     await cluster.ready("g", above=before.generation)
 
-    async def waits() -> bool:
-        found = await cluster.one(cluster.keys.group_status("new"), GroupStatus)
-        return found is not None and found.message == "waiting: node/n2 is cordoned"
+    async def is_waiting() -> bool:
+        status = await cluster.one(cluster.keys.group_status("new"), GroupStatus)
+        return status is not None and status.message == "waiting: node/n2 is cordoned"
 
-    await until(waits, 20, "it says what it waits for")
+    await until(is_waiting, 20, "it says what it waits for")
     assert await cluster.endpoint("new") is None
     code, _, err = await cluster.cli("restart", "group/g", "--yes", timeout=30)
     assert code == 6 and "node/n2 is cordoned" in err

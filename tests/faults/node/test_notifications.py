@@ -15,7 +15,7 @@ from tests.support.clusters.templated import templated
 pytestmark = pytest.mark.faults
 
 
-async def test_a_paused_or_frozen_controller_delays_no_hand_written_group(tmp_path: Path) -> None:
+async def test_groups_start_without_controller(tmp_path: Path) -> None:
     async with templated(tmp_path, limits={"stallSeconds": 20, "leaseTtlSeconds": 300}) as cluster:
         keys = cluster.keys
         store = cluster.store

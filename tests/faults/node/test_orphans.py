@@ -34,16 +34,16 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         limits = LIMITS | {"leaseTtlSeconds": 3.0 if kind == "Gateway" else 60.0}  # only gw2 is to lose its lease
         document = {"apiVersion": "infctl/v1", "kind": f"{kind}Config", "limits": limits}
         (folder / f"{kind}.yaml").write_text(yaml.safe_dump(document))
-    async with running(folder, ("a",), tp=1, sim=SIM, daemon=["--config", str(folder / "Node.yaml")]) as made:
-        made.spawn(
+    async with running(folder, ("a",), tp=1, sim=SIM, daemon=["--config", str(folder / "Node.yaml")]) as cluster:
+        cluster.spawn(
             "gw2",
             [
                 str(BIN / "infctl-gateway"), "--name", "gw2", "--state-dir", str(folder / "gw2"),
                 "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--config", str(folder / "Gateway.yaml"),
             ],
         )  # fmt: skip
-        await until(lambda: "gateway.listening" in made.log("gw2"), 20, "the second gateway listens")
-        yield made
+        await until(lambda: "gateway.listening" in cluster.log("gw2"), 20, "the second gateway listens")
+        yield cluster
 
 
 async def has(cluster: Cluster, count: int) -> bool:
@@ -54,51 +54,53 @@ async def has(cluster: Cluster, count: int) -> bool:
     headers = {"authorization": "Bearer " + json.loads(key.value)["api_key"]}
     async with aiohttp.ClientSession() as http, http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
         loads = (await answer.json())["loads"]
-    return sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in loads) == count
+    return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads) == count
 
 
-async def test_the_work_of_a_frozen_gateway_is_ended_and_what_was_taken_over_is_not(cluster: Cluster) -> None:
-    (line,) = [one for one in cluster.log("gw2").splitlines() if "gateway.listening" in one]
-    theirs = json.loads(line)["url"]
+async def test_orphans_are_aborted_unless_taken_over(cluster: Cluster) -> None:
+    (line,) = [text for text in cluster.log("gw2").splitlines() if "gateway.listening" in text]
+    frozen_url = json.loads(line)["url"]
 
-    async def routes() -> bool:
+    async def is_ready() -> bool:
         with contextlib.suppress(aiohttp.ClientError):
-            async with aiohttp.ClientSession() as http, http.get(theirs + "/ready") as answer:
+            async with aiohttp.ClientSession() as http, http.get(frozen_url + "/ready") as answer:
                 return answer.status == 200
         return False
 
-    await until(routes, 20, "the second gateway routes")
-    left = Seen()
-    taken = Seen()
+    await until(is_ready, 20, "the second gateway routes")
+    orphan = Seen()
+    taken_over = Seen()
     alive = Seen()
     clients = [
-        asyncio.create_task(watch(url, body(tokens=4000), seen, timeout=200))
-        for url, seen in ((theirs, left), (theirs, taken), (cluster.url, alive))
+        asyncio.create_task(watch(url, body(tokens=4000), output, timeout=200))
+        for url, output in ((frozen_url, orphan), (frozen_url, taken_over), (cluster.url, alive))
     ]
     process = cluster.processes["gw2"]
     try:
-        await until(lambda: all(len(s.ids) >= 10 for s in (left, taken, alive)), 20, "all of them speak")
-        await until(lambda: _recorded(cluster, left.stream), 20, "the record says DECODING")
+        await until(
+            lambda: all(len(output.ids) >= 10 for output in (orphan, taken_over, alive)), 20, "all of them speak"
+        )
+        await until(lambda: _is_decoding(cluster, orphan.stream), 20, "the record says DECODING")
         process.send_signal(signal.SIGSTOP)
 
-        async def gone() -> bool:
+        async def has_lease_expired() -> bool:
             return await cluster.store.get(cluster.keys.gateway("gw2")) is None
 
-        await until(gone, 15, "its lease ran out")
-        record = await cluster.stream(taken.stream)
+        await until(has_lease_expired, 15, "its lease ran out")
+        record = await cluster.stream(taken_over.stream)
         assert record is not None
-        heir = msgspec.structs.replace(record, term=2, owner="gw1")
+        takeover = msgspec.structs.replace(record, term=2, owner="gw1")
         # a lease of its own: the old one goes with its gateway
         lease = (await cluster.store.grant(60.0)).id
-        await cluster.store.txn([], [Put(cluster.keys.stream(taken.stream), encode(heir), lease)])
+        await cluster.store.txn([], [Put(cluster.keys.stream(taken_over.stream), encode(takeover), lease)])
         await until(lambda: has(cluster, 3), 20, "the frozen gateway's connections hold its work")
 
-        await until(lambda: _aborted(cluster, left.stream), 20, "the orphan was ended")
+        await until(lambda: _is_aborted(cluster, orphan.stream), 20, "the orphan was ended")
         await until(lambda: has(cluster, 2), 20, "the engine has one request fewer")
         await asyncio.sleep(1.5)
         await until(lambda: has(cluster, 2), 20, "what was taken over, and what has a living gateway, runs on")
-        assert not await _aborted(cluster, taken.stream) and not await _aborted(cluster, alive.stream)
-        ended = await cluster.stream(left.stream)
+        assert not await _is_aborted(cluster, taken_over.stream) and not await _is_aborted(cluster, alive.stream)
+        ended = await cluster.stream(orphan.stream)
         assert ended is not None
         assert (ended.state, ended.term, ended.owner) == ("FAILED", 2, "node/n1"), "who wakes up finds a higher term"
         before = len(alive.ids)
@@ -110,10 +112,10 @@ async def test_the_work_of_a_frozen_gateway_is_ended_and_what_was_taken_over_is_
         await asyncio.gather(*clients, return_exceptions=True)
 
 
-async def _recorded(cluster: Cluster, stream: str) -> bool:
+async def _is_decoding(cluster: Cluster, stream: str) -> bool:
     record = await cluster.stream(stream)
     return record is not None and record.state == "DECODING"
 
 
-async def _aborted(cluster: Cluster, stream: str) -> bool:
+async def _is_aborted(cluster: Cluster, stream: str) -> bool:
     return any(e.subject == f"stream/{stream}" for e in await cluster.events("stream.orphan-aborted"))

@@ -27,8 +27,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path, limits=CALM) as made:
-        yield made
+    async with node_cluster(tmp_path, limits=CALM) as cluster:
+        yield cluster
 
 
 async def key_of(cluster: Cluster, launch: str) -> str:
@@ -39,14 +39,14 @@ async def key_of(cluster: Cluster, launch: str) -> str:
     return secret.api_key
 
 
-async def launches(api: str) -> list[dict[str, Any]]:
-    status, said = await ask(f"{api}/v1/groups/a/launches")
+async def list_launches(api: str) -> list[dict[str, Any]]:
+    status, body = await ask(f"{api}/v1/groups/a/launches")
     assert status == 200
-    found: list[dict[str, Any]] = said["launches"]
-    return found
+    records: list[dict[str, Any]] = body["launches"]
+    return records
 
 
-async def test_a_killed_ranks_signal_and_the_output_before_it_are_still_there(cluster: Cluster) -> None:
+async def test_exit_record_and_log_of_killed_rank(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     api = await address(cluster.store, cluster.keys)
@@ -54,18 +54,18 @@ async def test_a_killed_ranks_signal_and_the_output_before_it_are_still_there(cl
     os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGKILL)
     second = await cluster.ready(not_launch=first.launch)
 
-    now, before = (await launches(api))[:2]
-    assert (now["launch"], now["state"], now["ended_at"]) == (second.launch, "running", "")
+    current, before = (await list_launches(api))[:2]
+    assert (current["launch"], current["state"], current["ended_at"]) == (second.launch, "running", "")
     assert (before["launch"], before["state"], before["reason"]) == (first.launch, "ended", "process-exited")
     assert (before["process"], before["signal"], before["exit_code"]) == ("sim::scheduler_TP1", 9, None)
     assert before["started_at"] < before["ended_at"]
     assert before["generation"] == first.generation
 
     _, text = await ask(f"{api}/v1/groups/a/launches/{first.launch}/log")
-    whole = Path(before["log"]).read_text()
-    assert "fired up and ready to roll" in text and text == "".join(whole.splitlines(keepends=True)[-200:])
-    _, two = await ask(f"{api}/v1/groups/a/launches/{first.launch}/log?lines=2")
-    assert two == "".join(whole.splitlines(keepends=True)[-2:])
+    full_log = Path(before["log"]).read_text()
+    assert "fired up and ready to roll" in text and text == "".join(full_log.splitlines(keepends=True)[-200:])
+    _, last_two = await ask(f"{api}/v1/groups/a/launches/{first.launch}/log?lines=2")
+    assert last_two == "".join(full_log.splitlines(keepends=True)[-2:])
 
     status, node = await ask(f"{api}/v1/status")
     assert (status, node["node"], node["lease"], node["listed"]) == (200, "n1", "held", True)
@@ -77,13 +77,13 @@ async def test_a_killed_ranks_signal_and_the_output_before_it_are_still_there(cl
     assert await key_of(cluster, second.launch) not in records[0].read_text()
 
 
-async def test_infctl_shows_what_the_engine_printed_before_its_rank_was_killed(cluster: Cluster) -> None:
+async def test_logs_previous_shows_killed_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGKILL)
     second = await cluster.ready(not_launch=first.launch)
 
-    async def logs(*words: str) -> tuple[int, str, str]:
+    async def logs(*arguments: str) -> tuple[int, str, str]:
         argv = [
             sys.executable,
             "-m",
@@ -92,7 +92,7 @@ async def test_infctl_shows_what_the_engine_printed_before_its_rank_was_killed(c
             "group/a",
             "--endpoints",
             cluster.etcd.endpoint,
-            *words,
+            *arguments,
         ]
         process = await asyncio.create_subprocess_exec(*argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         out, err = await asyncio.wait_for(process.communicate(), 60)
@@ -111,7 +111,7 @@ async def test_infctl_shows_what_the_engine_printed_before_its_rank_was_killed(c
     assert (code, out) == (1, "") and "is not responding" in err, "its lease is still there, the daemon is not"
 
 
-async def test_a_daemon_refuses_to_show_engine_output_to_everybody(tmp_path: Path) -> None:
+async def test_open_read_api_is_refused(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, start=False) as cluster:
         cluster.noded.read_api = {"listen": "0.0.0.0:0"}
         cluster.noded.start()
@@ -119,31 +119,31 @@ async def test_a_daemon_refuses_to_show_engine_output_to_everybody(tmp_path: Pat
         assert "ReadApiOpen" in cluster.noded.log.read_text()
 
 
-async def test_a_planned_end_and_a_start_that_failed_are_told_too(cluster: Cluster) -> None:
+async def test_planned_stop_and_failed_start_are_recorded(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
     await cluster.delete("a")
     await cluster.status(phase="idle")
     api = await address(cluster.store, cluster.keys)
-    (planned,) = await launches(api)
+    (planned,) = await list_launches(api)
     assert (planned["launch"], planned["state"], planned["reason"]) == (ready.launch, "ended", "deleted")
     assert (planned["exit_code"], planned["signal"], planned["process"]) == (0, None, "")
 
     await cluster.apply(cluster.spec(model_path="/nonexistent/model"))
     await cluster.status(reason="model-missing")
 
-    async def told() -> dict[str, Any] | None:
-        newest = (await launches(api))[0]
+    async def read_failed_launch() -> dict[str, Any] | None:
+        newest = (await list_launches(api))[0]
         return newest if newest["reason"] == "model-missing" else None
 
-    failed = await until(told, 10.0, "the failed start is told")
+    failed = await until(read_failed_launch, 10.0, "the failed start is told")
     assert "/nonexistent/model does not exist" in failed["message"]
     assert (failed["exit_code"], failed["signal"]) == (None, None)
     status, text = await ask(f"{api}/v1/groups/a/launches/{failed['launch']}/log")
     assert (status, text) == (200, "")
 
 
-async def test_a_followed_log_goes_on_until_the_launch_has_ended(cluster: Cluster) -> None:
+async def test_log_follow_ends_with_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
     api = await address(cluster.store, cluster.keys)
@@ -152,56 +152,56 @@ async def test_a_followed_log_goes_on_until_the_launch_has_ended(cluster: Cluste
     reading = asyncio.create_task(follow(f"{url}?lines=1&follow=1", lines))
     log = cluster.noded.folder / "state" / "logs" / f"{ready.launch}.log"
 
-    async def begun() -> bool:
+    async def has_lines() -> bool:
         return bool(lines)
 
-    await until(begun, 15, "the last line arrives")
+    await until(has_lines, 15, "the last line arrives")
     with open(log, "ab") as out:
         out.write(b"half a ")
         out.flush()
         await asyncio.sleep(0.6)
         out.write(b"line\nkey=k" + b"0123456789abcdef" * 3 + b".\n")
 
-    async def arrived() -> bool:
+    async def has_new_line() -> bool:
         return "half a line\n" in lines
 
-    await until(arrived, 15, "a new line arrives")
+    await until(has_new_line, 15, "a new line arrives")
     assert not reading.done()
     os.kill(cluster.noded.pid("a", "main"), signal.SIGKILL)
     await cluster.fault(ready.launch)
     await asyncio.wait_for(reading, 45.0)
-    whole = log.read_text().splitlines(keepends=True)
-    start = whole.index("half a line\n") - 1
-    wanted = [line.replace("k" + "0123456789abcdef" * 3, "***") for line in whole[start:]]
+    full_log = log.read_text().splitlines(keepends=True)
+    start = full_log.index("half a line\n") - 1
+    wanted = [line.replace("k" + "0123456789abcdef" * 3, "***") for line in full_log[start:]]
     assert "key=***.\n" in lines and lines == wanted
 
 
-async def test_only_the_launchs_own_key_learns_whether_it_serves(cluster: Cluster) -> None:
+async def test_serving_route_needs_launch_key(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     old_key = await key_of(cluster, first.launch)
     api = await address(cluster.store, cluster.keys)
     url = f"{api}/v1/groups/a/launches/{first.launch}/serving"
-    status, said = await ask(url, old_key)
+    status, body = await ask(url, old_key)
     assert status == 200
-    assert (said["serving"], said["over"], said["generation"]) == (True, False, first.generation)
-    assert (said["lease"], said["node"], said["launch"]) == ("held", "n1", first.launch)
-    for wrong in ("", "k" + "0" * 48):
-        status, said = await ask(url, wrong)
-        assert (status, said["error"]["type"]) == (401, "unauthorized")
+    assert (body["serving"], body["over"], body["generation"]) == (True, False, first.generation)
+    assert (body["lease"], body["node"], body["launch"]) == ("held", "n1", first.launch)
+    for wrong_key in ("", "k" + "0" * 48):
+        status, body = await ask(url, wrong_key)
+        assert (status, body["error"]["type"]) == (401, "unauthorized")
 
     os.kill(cluster.noded.pid("a", "main"), signal.SIGKILL)
     second = await cluster.ready(not_launch=first.launch)
-    status, said = await ask(url, old_key)
-    assert (status, said["serving"], said["over"]) == (200, False, True)
-    assert (said["current_launch"], said["generation"]) == (second.launch, second.generation)
+    status, body = await ask(url, old_key)
+    assert (status, body["serving"], body["over"]) == (200, False, True)
+    assert (body["current_launch"], body["generation"]) == (second.launch, second.generation)
     status, _ = await ask(f"{api}/v1/groups/a/launches/{second.launch}/serving", old_key)
     assert status == 401, "the old key says nothing of the new launch"
-    status, said = await ask(f"{api}/v1/groups/a/launches/a-zzzzzzzz/serving", old_key)
-    assert (status, said["error"]["code"]) == (404, "not_found")
+    status, body = await ask(f"{api}/v1/groups/a/launches/a-zzzzzzzz/serving", old_key)
+    assert (status, body["error"]["code"]) == (404, "not_found")
 
 
-async def test_the_next_daemon_speaks_for_the_launch_that_it_took_over(cluster: Cluster) -> None:
+async def test_api_reports_adopted_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
     key = await key_of(cluster, ready.launch)
@@ -210,30 +210,30 @@ async def test_the_next_daemon_speaks_for_the_launch_that_it_took_over(cluster: 
     await cluster.noded.ended()
     cluster.noded.start()
 
-    async def moved() -> str:
-        found = await address(cluster.store, cluster.keys)
-        return found if found != before else ""
+    async def read_new_address() -> str:
+        current = await address(cluster.store, cluster.keys)
+        return current if current != before else ""
 
-    api = await until(moved, 20.0, "the lease key says where the new daemon answers")
+    api = await until(read_new_address, 20.0, "the lease key says where the new daemon answers")
     url = f"{api}/v1/groups/a/launches/{ready.launch}"
 
-    async def serves() -> bool:
-        status, said = await ask(f"{url}/serving", key)
-        assert status != 200 or not said["over"], "it never calls over what it takes over"
-        return status == 200 and said["serving"]
+    async def is_serving() -> bool:
+        status, body = await ask(f"{url}/serving", key)
+        assert status != 200 or not body["over"], "it never calls over what it takes over"
+        return status == 200 and body["serving"]
 
-    await until(serves, 20.0, "it serves")
-    now = await cluster.ready()  # a lease that ended before the next daemon came has cost it a generation
-    (told,) = await launches(api)
-    assert (told["launch"], told["state"], told["generation"]) == (ready.launch, "running", now.generation)
-    assert told["started_at"] and "fired up" in (await ask(f"{url}/log"))[1]
+    await until(is_serving, 20.0, "it serves")
+    endpoint = await cluster.ready()  # a lease that ended before the next daemon came has cost it a generation
+    (record,) = await list_launches(api)
+    assert (record["launch"], record["state"], record["generation"]) == (ready.launch, "running", endpoint.generation)
+    assert record["started_at"] and "fired up" in (await ask(f"{url}/log"))[1]
     os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGKILL)
     await cluster.ready(not_launch=ready.launch)
-    ended = (await launches(api))[1]
+    ended = (await list_launches(api))[1]
     assert (ended["launch"], ended["process"], ended["signal"]) == (ready.launch, "sim::scheduler_TP1", 9)
 
 
-async def test_a_lease_that_is_uncertain_is_said_while_the_launch_goes_on_serving(tmp_path: Path) -> None:
+async def test_uncertain_lease_is_reported_while_serving(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, lease=3.0) as cluster:
         await cluster.apply(cluster.spec())
         ready = await cluster.ready()
@@ -242,42 +242,42 @@ async def test_a_lease_that_is_uncertain_is_said_while_the_launch_goes_on_servin
         cluster.etcd.freeze()
         try:
 
-            async def uncertain() -> dict[str, Any] | None:
-                _, said = await ask(f"{api}/v1/groups/a/launches/{ready.launch}/serving", key)
-                return said if said["lease"] == "uncertain" else None
+            async def read_if_uncertain() -> dict[str, Any] | None:
+                _, body = await ask(f"{api}/v1/groups/a/launches/{ready.launch}/serving", key)
+                return body if body["lease"] == "uncertain" else None
 
-            said = await until(uncertain, 10.0, "the lease is uncertain")
-            assert said["serving"] is True and said["over"] is False
+            body = await until(read_if_uncertain, 10.0, "the lease is uncertain")
+            assert body["serving"] is True and body["over"] is False
             assert (await ask(f"{api}/ready"))[0] == 200, "a store that goes away makes no daemon unready"
         finally:
             cluster.etcd.thaw()
 
 
-async def test_alive_and_ready_are_separate_answers(tmp_path: Path) -> None:
+async def test_health_and_ready_differ(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     async with node_cluster(tmp_path, start=False) as cluster:
         cluster.noded.read_api = {"listen": f"127.0.0.1:{port}"}
         cluster.etcd.freeze()
         cluster.noded.start()
 
-        async def alive() -> bool:
+        async def is_alive() -> bool:
             try:
                 return await ask(f"http://127.0.0.1:{port}/health") == (200, {"status": "ok"})
             except aiohttp.ClientError:
                 return False
 
-        await until(alive, 15.0, "alive")
-        status, said = await ask(f"http://127.0.0.1:{port}/ready")
-        assert (status, said["status"]) == (503, "waiting")
+        await until(is_alive, 15.0, "alive")
+        status, body = await ask(f"http://127.0.0.1:{port}/ready")
+        assert (status, body["status"]) == (503, "waiting")
         cluster.etcd.thaw()
 
-        async def ready() -> bool:
+        async def is_ready() -> bool:
             return (await ask(f"http://127.0.0.1:{port}/ready"))[0] == 200
 
-        await until(ready, 15.0, "ready")
+        await until(is_ready, 15.0, "ready")
 
 
-async def test_a_taken_port_costs_the_api_and_not_the_supervision(tmp_path: Path) -> None:
+async def test_taken_api_port_does_not_stop_supervision(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     async with node_cluster(tmp_path, start=False, limits=CALM) as cluster:
         with socket.create_server(("127.0.0.1", port)):

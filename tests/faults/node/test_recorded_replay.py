@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 def replay(lines: list[dict[str, Any]]) -> tuple[Group, list[str]]:
     """The last state, and the effects in order. Fails where the replay decides otherwise than the record."""
     group: Group | None = None
-    done: list[str] = []
+    effect_types: list[str] = []
     for line in lines:
         if "initial" in line:
             group = from_wire((Group,), line["initial"])
@@ -32,30 +32,30 @@ def replay(lines: list[dict[str, Any]]) -> tuple[Group, list[str]]:
         assert group is not None
         event = from_wire(get_args(GroupEvent), line["event"])
         group, effects = step(group, event, line["now"])
-        again = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
-        assert again == line["effects"], f"{line['event']} in {group.phase}"
-        done += [e["type"] for e in again]
+        replayed = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
+        assert replayed == line["effects"], f"{line['event']} in {group.phase}"
+        effect_types += [e["type"] for e in replayed]
     assert group is not None
-    return group, done
+    return group, effect_types
 
 
 def replay_health(lines: list[dict[str, Any]]) -> set[str]:
     """The kinds of effects. Fails where the replay decides otherwise than the record."""
     health: Health | None = None
-    done: set[str] = set()
+    effect_types: set[str] = set()
     for line in lines:
         if "initial" in line:
             health = from_wire((Health,), line["initial"])
             continue
         assert health is not None
         health, effects = judge(health, from_wire(get_args(HealthEvent), line["event"]), line["now"])
-        again = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
-        assert again == line["effects"], line["event"]
-        done |= {e["type"] for e in again}
-    return done
+        replayed = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
+        assert replayed == line["effects"], line["event"]
+        effect_types |= {e["type"] for e in replayed}
+    return effect_types
 
 
-async def test_the_record_of_a_killed_rank_replays_to_exactly_the_effects_that_were_executed(tmp_path: Path) -> None:
+async def test_recording_replays_to_same_effects(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, limits=CALM) as cluster:
         await cluster.apply(cluster.spec())
         first = await cluster.ready()
@@ -67,14 +67,14 @@ async def test_the_record_of_a_killed_rank_replays_to_exactly_the_effects_that_w
 
     assert len(files) == 1
     lines = [msgspec.json.decode(line) for line in files[0].read_bytes().splitlines()]
-    group, done = replay([line for line in lines if (line["machine"], line["key"]) == ("group", "a")])
+    group, effect_types = replay([line for line in lines if (line["machine"], line["key"]) == ("group", "a")])
     assert group.phase is Phase.IDLE
-    assert done.count("SpawnLaunch") == 2
-    assert done.count("PublishEndpoint") == 2
-    assert done.count("KillLaunch") == 1
-    assert done.count("StopLaunch") == 1
-    assert done.count("WriteFault") == 2
-    judged = replay_health([line for line in lines if line["machine"] == "health"])
-    assert {"Ask", "Wait"} <= judged
-    kill = done.index("KillLaunch")
-    assert done[kill + 1] == "WriteFault", "kill and notice leave in one step"
+    assert effect_types.count("SpawnLaunch") == 2
+    assert effect_types.count("PublishEndpoint") == 2
+    assert effect_types.count("KillLaunch") == 1
+    assert effect_types.count("StopLaunch") == 1
+    assert effect_types.count("WriteFault") == 2
+    health_effects = replay_health([line for line in lines if line["machine"] == "health"])
+    assert {"Ask", "Wait"} <= health_effects
+    kill = effect_types.index("KillLaunch")
+    assert effect_types[kill + 1] == "WriteFault", "kill and notice leave in one step"

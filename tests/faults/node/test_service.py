@@ -30,7 +30,7 @@ class Manager:
         self.config = folder / "daemon.yaml"
         self.log = folder / "daemon.log"
         self.endpoint = endpoint
-        self.heard: list[str] = []
+        self.messages: list[str] = []
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.bind(str(folder / "notify"))
         self.socket.setblocking(False)
@@ -50,30 +50,32 @@ class Manager:
     async def _read(self) -> None:
         while True:
             text = (await asyncio.get_running_loop().sock_recv(self.socket, 4096)).decode()
-            self.heard += [line for line in text.split("\n") if not line.startswith("MONOTONIC_USEC=")]
+            self.messages += [line for line in text.split("\n") if not line.startswith("MONOTONIC_USEC=")]
 
-    async def hears(self, *lines: str, seconds: float = 20.0) -> None:
+    async def expect(self, *lines: str, seconds: float = 20.0) -> None:
         """Wait until these came in this order, after what an earlier call waited for."""
 
-        async def all_of_them() -> int:
-            at = 0
+        async def find_end() -> int:
+            position = 0
             for line in lines:
-                at = next((i for i in range(at, len(self.heard)) if self.heard[i].startswith(line)), -1) + 1
-                if not at:
+                position = (
+                    next((i for i in range(position, len(self.messages)) if self.messages[i].startswith(line)), -1) + 1
+                )
+                if not position:
                     return 0
-            return at
+            return position
 
-        end = await until(all_of_them, seconds, f"{lines} in {self.heard}\n{self.log.read_text()[-2000:]}")
-        del self.heard[:end]
+        end = await until(find_end, seconds, f"{lines} in {self.messages}\n{self.log.read_text()[-2000:]}")
+        del self.messages[:end]
 
     def lines(self, event: str) -> list[dict[str, Any]]:
-        found = [json.loads(line) for line in whole_lines(self.log).splitlines() if line.startswith("{")]
-        return [line for line in found if line["event"] == event]
+        records = [json.loads(line) for line in whole_lines(self.log).splitlines() if line.startswith("{")]
+        return [line for line in records if line["event"] == event]
 
-    async def hup(self) -> None:
+    async def reload(self) -> None:
         assert self.process is not None
         self.process.send_signal(signal.SIGHUP)
-        await self.hears("RELOADING=1", "READY=1", "STATUS=")
+        await self.expect("RELOADING=1", "READY=1", "STATUS=")
 
     async def close(self) -> None:
         assert self.process is not None
@@ -94,76 +96,79 @@ async def managed(folder: Path) -> AsyncIterator[Manager]:
             await manager.close()
 
 
-async def test_the_manager_hears_ready_life_reload_and_stop_of_the_daemon(tmp_path: Path) -> None:
+async def test_sd_notify_life_cycle(tmp_path: Path) -> None:
     async with managed(tmp_path) as manager:
         manager.write()
         manager.start("infctl-noded", "--state-dir", str(tmp_path / "s"), "--run-dir", str(tmp_path / "r"))
-        await manager.hears("READY=1", "STATUS=supervising", "WATCHDOG=1", "WATCHDOG=1")
-        await manager.hup()
+        await manager.expect("READY=1", "STATUS=supervising", "WATCHDOG=1", "WATCHDOG=1")
+        await manager.reload()
         assert manager.process is not None
         environ = Path(f"/proc/{manager.process.pid}/environ").read_bytes()
         assert b"NOTIFY_SOCKET" in environ  # it was told; what it starts is not, its environment is chosen
         manager.process.terminate()
-        await manager.hears("STOPPING=1", "EXTEND_TIMEOUT_USEC=")
+        await manager.expect("STOPPING=1", "EXTEND_TIMEOUT_USEC=")
         assert await asyncio.to_thread(manager.process.wait, 45) == 0
 
 
-async def test_a_frozen_daemon_gives_no_sign_of_life(tmp_path: Path) -> None:
+async def test_frozen_daemon_misses_watchdog(tmp_path: Path) -> None:
     async with managed(tmp_path) as manager:
         manager.write()
         manager.start("infctl-noded", "--state-dir", str(tmp_path / "s"), "--run-dir", str(tmp_path / "r"))
-        await manager.hears("READY=1", "WATCHDOG=1")
+        await manager.expect("READY=1", "WATCHDOG=1")
         assert manager.process is not None
         manager.process.send_signal(signal.SIGSTOP)
         await asyncio.sleep(0.3)
-        manager.heard.clear()
+        manager.messages.clear()
         await asyncio.sleep(1.0)
-        assert manager.heard == []
+        assert manager.messages == []
         manager.process.send_signal(signal.SIGCONT)
-        await manager.hears("WATCHDOG=1")
+        await manager.expect("WATCHDOG=1")
 
 
-async def test_sighup_takes_over_what_can_change_and_names_the_rest(tmp_path: Path) -> None:
+async def test_sighup_applies_changes_or_asks_for_restart(tmp_path: Path) -> None:
     async with managed(tmp_path) as manager:
         folders = {"stateDir": str(tmp_path / "s"), "runDir": str(tmp_path / "r")}
         manager.write(**folders)
         manager.start("infctl-noded")
-        await manager.hears("READY=1")
+        await manager.expect("READY=1")
         limits = {"stallSeconds": 3, "leaseTtlSeconds": 20}
         manager.write(**folders, logLevel="debug", limits=limits, cluster="other", stopGroupsOnExit=True)
-        await manager.hup()
-        told = manager.lines("reloaded")[-1]
-        assert told["applied"] == {"logLevel": "debug", "limits.stallSeconds": 3.0, "stopGroupsOnExit": True}
-        assert told["needs_restart"] == ["cluster", "limits.leaseTtlSeconds"]
+        await manager.reload()
+        reloaded = manager.lines("reloaded")[-1]
+        assert reloaded["applied"] == {"logLevel": "debug", "limits.stallSeconds": 3.0, "stopGroupsOnExit": True}
+        assert reloaded["needs_restart"] == ["cluster", "limits.leaseTtlSeconds"]
 
         manager.config.write_text("endpoints: [\nlogLevel: error\n")
-        await manager.hup()
+        await manager.reload()
         assert "not valid YAML" in manager.lines("reload refused: nothing was changed")[-1]["problems"][0]
         assert len(manager.lines("reloaded")) == 1
         manager.write(**folders)
-        await manager.hup()
+        await manager.reload()
         assert manager.lines("reloaded")[-1]["applied"] == {
             "logLevel": "info", "limits.stallSeconds": 2.0, "stopGroupsOnExit": False
         }  # fmt: skip
         assert manager.process is not None
         manager.write(**folders, stopGroupsOnExit=True)
-        await manager.hup()
+        await manager.reload()
         manager.process.terminate()
         await asyncio.to_thread(manager.process.wait, 45)
         assert manager.lines("stopping")[-1]["groups"] == "stopped"
 
 
-async def test_a_timer_that_does_not_fit_the_lease_needs_a_restart(tmp_path: Path) -> None:
+async def test_timer_longer_than_lease_needs_restart(tmp_path: Path) -> None:
     """The file is right in itself, but the lease keeps the length that it was granted with."""
     async with managed(tmp_path) as manager:
         folders = {"stateDir": str(tmp_path / "s"), "runDir": str(tmp_path / "r")}
         manager.write(**folders)
         manager.start("infctl-noded")
-        await manager.hears("READY=1")
+        await manager.expect("READY=1")
         manager.write(**folders, limits={"stallSeconds": 15, "leaseTtlSeconds": 30})
-        await manager.hup()
-        told = manager.lines("reloaded")[-1]
-        assert (told["applied"], told["needs_restart"]) == ({}, ["limits.leaseTtlSeconds", "limits.stallSeconds"])
+        await manager.reload()
+        reloaded = manager.lines("reloaded")[-1]
+        assert (reloaded["applied"], reloaded["needs_restart"]) == (
+            {},
+            ["limits.leaseTtlSeconds", "limits.stallSeconds"],
+        )
 
 
 async def test_the_gateway_reloads_too(tmp_path: Path) -> None:
@@ -171,41 +176,41 @@ async def test_the_gateway_reloads_too(tmp_path: Path) -> None:
         fixed = {"listen": "127.0.0.1:0", "admin": "127.0.0.1:0", "stateDir": str(tmp_path / "s")}
         manager.write(**fixed)
         manager.start("infctl-gateway")
-        await manager.hears("READY=1", "STATUS=", "WATCHDOG=1", "WATCHDOG=1")
+        await manager.expect("READY=1", "STATUS=", "WATCHDOG=1", "WATCHDOG=1")
         manager.write(**fixed, limits={"migrations": 7}, keepAliveSeconds=3)
-        await manager.hup()
-        told = manager.lines("reloaded")[-1]
-        assert (told["applied"], told["needs_restart"]) == ({"limits.migrations": 7}, ["keepAliveSeconds"])
+        await manager.reload()
+        reloaded = manager.lines("reloaded")[-1]
+        assert (reloaded["applied"], reloaded["needs_restart"]) == ({"limits.migrations": 7}, ["keepAliveSeconds"])
         assert manager.process is not None
         manager.process.terminate()
-        await manager.hears("STOPPING=1")
+        await manager.expect("STOPPING=1")
         assert await asyncio.to_thread(manager.process.wait, 45) == 0
 
 
-async def test_lines_about_a_fault_say_pool_group_launch_generation_reason_and_fault(tmp_path: Path) -> None:
+async def test_fault_log_lines_share_fields(tmp_path: Path) -> None:
     """In the daemon's log and in the gateway's: one search finds all that was said of a fault."""
     async with running(tmp_path, ("a",), tp=1) as cluster:
         (before,) = await cluster.ready("a")
         launch = before.launch
         (await cluster.tree("a"))[0].kill()
 
-        async def noticed() -> list[Any]:
+        async def read_notices() -> list[Any]:
             return [notice for notice in await cluster.faults() if notice.launch == launch]
 
-        notice = (await until(noticed))[0]
-        words = {"pool": "tiny", "group": "a", "launch": launch, "generation": before.generation}
-        words |= {"reason": notice.reason, "fault_id": notice.fault_id}
+        notice = (await until(read_notices))[0]
+        fields = {"pool": "tiny", "group": "a", "launch": launch, "generation": before.generation}
+        fields |= {"reason": notice.reason, "fault_id": notice.fault_id}
         for name, event in (("noded", "fault written"), ("noded", "launch.failed"), ("gateway", "fault.seen")):
 
-            async def said(name: str = name, event: str = event) -> list[Any]:
+            async def read_lines(name: str = name, event: str = event) -> list[Any]:
                 lines = [json.loads(line) for line in cluster.log(name).splitlines() if line.startswith("{")]
                 return [line for line in lines if line["event"] == event and line.get("launch") == launch]
 
-            line = (await until(said, 10, f"{name} says {event!r}"))[0]
-            assert {word: line.get(word) for word in words} == words, (name, line)
+            line = (await until(read_lines, 10, f"{name} says {event!r}"))[0]
+            assert {field: line.get(field) for field in fields} == fields, (name, line)
 
 
-async def once(cluster: Cluster) -> tuple[int, str]:
+async def run_once(cluster: Cluster) -> tuple[int, str]:
     """`infctl-noded --once` over the same folders as the cluster's daemon."""
     argv = [str(BIN / "infctl-noded"), "--once", "--node", "n1", "--endpoints", cluster.etcd.endpoint]
     argv += ["--state-dir", str(cluster.noded.folder / "state"), "--run-dir", str(cluster.noded.folder / "run")]
@@ -214,41 +219,41 @@ async def once(cluster: Cluster) -> tuple[int, str]:
     return process.returncode or 0, out.decode()
 
 
-async def test_once_says_what_a_daemon_would_do_and_does_nothing(tmp_path: Path) -> None:
+async def test_once_plans_and_changes_nothing(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, start=False, limits=CALM) as cluster:
-        code, said = await once(cluster)
-        assert (code, said) == (0, "node n1, cluster default: 0 groups, no daemon running\n")
+        code, out = await run_once(cluster)
+        assert (code, out) == (0, "node n1, cluster default: 0 groups, no daemon running\n")
         await cluster.apply(cluster.spec())
         before = await cluster.store.range(cluster.keys.root)
-        code, said = await once(cluster)
+        code, out = await run_once(cluster)
         assert code == 1
-        assert said.splitlines()[1].split(None, 1) == ["group/a", "not running  claim and start a launch"]
+        assert out.splitlines()[1].split(None, 1) == ["group/a", "not running  claim and start a launch"]
         after = await cluster.store.range(cluster.keys.root)
         assert [kv.key for kv in after.kvs] == [kv.key for kv in before.kvs]
         assert not (cluster.noded.folder / "state").exists()
 
         cluster.noded.start()
-        found = await cluster.ready()
-        code, said = await once(cluster)
-        assert code == 0, said
-        assert "1 groups, daemon running" in said
-        assert f"launch {found.launch}, generation {found.generation}" in said and "nothing to do" in said
+        endpoint = await cluster.ready()
+        code, out = await run_once(cluster)
+        assert code == 0, out
+        assert "1 groups, daemon running" in out
+        assert f"launch {endpoint.launch}, generation {endpoint.generation}" in out and "nothing to do" in out
 
         cluster.noded.signal(signal.SIGKILL)
         await cluster.noded.ended()
         alive = cluster.noded.alive()
-        code, said = await once(cluster)
-        assert code == 1, said
-        assert "no daemon running" in said and f"take over {found.launch}, " in said
+        code, out = await run_once(cluster)
+        assert code == 1, out
+        assert "no daemon running" in out and f"take over {endpoint.launch}, " in out
         assert cluster.noded.alive() == alive != []
 
         await killed(cluster.noded.pid("a", "scheduler_TP1"))
-        code, said = await once(cluster)
-        assert code == 1, said
-        assert f"kill what is left of {found.launch}, write its fault notice, claim and start a launch" in said
+        code, out = await run_once(cluster)
+        assert code == 1, out
+        assert f"kill what is left of {endpoint.launch}, write its fault notice, claim and start a launch" in out
 
 
-async def test_once_without_the_store_is_no_plan(tmp_path: Path) -> None:
+async def test_once_without_store_exits_3(tmp_path: Path) -> None:
     argv = [str(BIN / "infctl-noded"), "--once", "--endpoints", "127.0.0.1:9", "--state-dir", str(tmp_path / "s")]
-    done = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True, timeout=90)
-    assert (done.returncode, done.stdout) == (3, "")
+    process = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True, timeout=90)
+    assert (process.returncode, process.stdout) == (3, "")

@@ -23,8 +23,8 @@ SPEC = {"tp": 1, "standby": True, "restart": {"attempts": 50, "firstDelaySeconds
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("standby"), ["a"], **SPEC) as made:
-        yield made
+    async with running(tmp_path_factory.mktemp("standby"), ["a"], **SPEC) as cluster:
+        yield cluster
 
 
 async def crash(cluster: Cluster) -> str:

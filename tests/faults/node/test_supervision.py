@@ -32,25 +32,25 @@ SWEPT_S = 3.0  # from the fault until nothing is left of the launch: a moment, a
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    async with node_cluster(tmp_path) as made:
-        yield made
+    async with node_cluster(tmp_path) as cluster:
+        yield cluster
 
 
-async def _nothing_alive(cluster: Cluster, pids: list[int], seconds: float = 10.0) -> None:
-    async def gone() -> bool:
+async def _wait_until_gone(cluster: Cluster, pids: list[int], seconds: float = 10.0) -> None:
+    async def are_gone() -> bool:
         return not [p for p in cluster.noded.alive() if p.pid in pids]
 
-    await until(gone, seconds, f"processes {pids} are gone")
+    await until(are_gone, seconds, f"processes {pids} are gone")
 
 
-async def _generation(cluster: Cluster) -> Generation:
+async def _read_generation(cluster: Cluster) -> Generation:
     kv = await cluster.store.get(cluster.keys.group_generation("a"))
     assert kv is not None
     return decode(Generation, kv.value)
 
 
 @pytest.mark.parametrize("victim", ["scheduler_TP1", "main", "detokenizer"])
-async def test_a_killed_process_withdraws_the_endpoint_and_brings_a_new_launch(cluster: Cluster, victim: str) -> None:
+async def test_killed_process_causes_relaunch(cluster: Cluster, victim: str) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -73,7 +73,7 @@ async def test_a_killed_process_withdraws_the_endpoint_and_brings_a_new_launch(c
     assert [decode(LaunchRecord, kv.value).launch for kv in records.kvs] == [second.launch]
 
 
-async def test_the_engine_key_is_in_the_store_and_in_a_private_file_only(cluster: Cluster) -> None:
+async def test_engine_key_stays_private(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     ready = await cluster.ready()
     kv = await cluster.store.get(cluster.keys.secret("a"))
@@ -85,8 +85,8 @@ async def test_the_engine_key_is_in_the_store_and_in_a_private_file_only(cluster
     assert secret.launch == ready.launch
 
     main = cluster.noded.pid("a", "main")
-    for what in ("cmdline", "environ"):
-        assert secret.api_key.encode() not in Path(f"/proc/{main}/{what}").read_bytes()
+    for file in ("cmdline", "environ"):
+        assert secret.api_key.encode() not in Path(f"/proc/{main}/{file}").read_bytes()
     files = list((cluster.noded.folder / "run" / "keys").iterdir())
     assert [stat.S_IMODE(f.stat().st_mode) for f in files] == [0o600]
     assert secret.api_key in files[0].read_text()
@@ -119,34 +119,34 @@ async def test_a_frozen_process_is_ended_as_a_hang(
 async def test_a_suspicion_of_a_gateway_kills_nothing(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
-    seen = Suspicion(group="a", launch=first.launch, gateway="g1", kind="silence", at=now_text())
-    await cluster.put(cluster.keys.suspicion("a", first.launch, "g1"), seen)
+    suspicion = Suspicion(group="a", launch=first.launch, gateway="g1", kind="silence", at=now_text())
+    await cluster.put(cluster.keys.suspicion("a", first.launch, "g1"), suspicion)
     await asyncio.sleep(3.0)
 
-    async def serves() -> str:
-        still = await cluster.endpoint()
-        return still.launch if still is not None and still.state == "ready" else ""
+    async def read_ready_launch() -> str:
+        endpoint = await cluster.endpoint()
+        return endpoint.launch if endpoint is not None and endpoint.state == "ready" else ""
 
-    assert await until(serves, why="it is ready") == first.launch
+    assert await until(read_ready_launch, why="it is ready") == first.launch
 
 
-async def test_a_lease_really_lost_is_followed_by_a_new_generation_of_the_same_launch(cluster: Cluster) -> None:
+async def test_lost_lease_raises_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     kv = await cluster.store.get(cluster.keys.node_lease("n1"))
     assert kv is not None
     await cluster.store.revoke(kv.lease)
 
-    async def raised() -> bool:
-        found = await cluster.endpoint()
-        return found is not None and found.generation == first.generation + 1
+    async def is_raised() -> bool:
+        endpoint = await cluster.endpoint()
+        return endpoint is not None and endpoint.generation == first.generation + 1
 
-    await until(raised, 15.0, "the same launch under the next generation")
-    found = await cluster.endpoint()
-    assert found is not None and found.launch == first.launch
+    await until(is_raised, 15.0, "the same launch under the next generation")
+    endpoint = await cluster.endpoint()
+    assert endpoint is not None and endpoint.launch == first.launch
 
 
-async def test_a_rank_that_dies_while_etcd_is_frozen_is_killed_at_once_and_told_later(cluster: Cluster) -> None:
+async def test_rank_death_while_etcd_is_frozen(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -155,7 +155,7 @@ async def test_a_rank_that_dies_while_etcd_is_frozen_is_killed_at_once_and_told_
     await asyncio.sleep(0.5)
 
     os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGKILL)
-    await _nothing_alive(cluster, old, seconds=10.0)
+    await _wait_until_gone(cluster, old, seconds=10.0)
     await asyncio.sleep(1.5)
     thawed_ms = time.time() * 1000
     cluster.etcd.thaw()
@@ -169,7 +169,7 @@ async def test_a_rank_that_dies_while_etcd_is_frozen_is_killed_at_once_and_told_
     assert second.generation > first.generation
 
 
-async def test_a_fault_notice_by_another_member_ends_the_launch(cluster: Cluster) -> None:
+async def test_member_fault_notice_ends_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     old = [p.pid for p in cluster.noded.known("a").processes]
@@ -177,12 +177,12 @@ async def test_a_fault_notice_by_another_member_ends_the_launch(cluster: Cluster
         fault_id="f-test", group="a", launch=first.launch, generation=first.generation, reason="device", by="node/n2"
     )
     await cluster.put(cluster.keys.fault("a", first.launch), notice)
-    await _nothing_alive(cluster, old, seconds=5.0)
+    await _wait_until_gone(cluster, old, seconds=5.0)
     second = await cluster.ready(not_launch=first.launch)
     assert second.generation == first.generation + 1
 
 
-async def test_sigterm_leaves_no_process_no_endpoint_and_no_key_file_behind(cluster: Cluster) -> None:
+async def test_sigterm_leaves_nothing_behind(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
@@ -195,17 +195,17 @@ async def test_sigterm_leaves_no_process_no_endpoint_and_no_key_file_behind(clus
     assert cluster.noded.known("a").processes == []
 
 
-async def test_a_second_sigterm_does_not_wait_for_an_engine_that_ignores_the_first(cluster: Cluster) -> None:
+async def test_second_sigterm_kills_engines(cluster: Cluster) -> None:
     spec = cluster.spec(engine_args=["--sim-load-seconds", "0.1", "--sim-fault", "ignore_sigterm:on=true"])
     await cluster.apply(msgspec.structs.replace(spec, drain=Drain(kill_grace=300.0)))
     await cluster.ready()
     before = cluster.footprint()
     cluster.noded.signal(signal.SIGTERM)
 
-    async def heard() -> bool:
+    async def is_stopping() -> bool:
         return '"event": "stopping"' in cluster.noded.log.read_text()
 
-    await until(heard, 20.0, "the daemon has heard the first one: two at once are one")
+    await until(is_stopping, 20.0, "the daemon has heard the first one: two at once are one")
     await asyncio.sleep(1.5)
     assert before.living
     cluster.noded.signal(signal.SIGTERM)
@@ -213,7 +213,7 @@ async def test_a_second_sigterm_does_not_wait_for_an_engine_that_ignores_the_fir
     await cluster.nothing_left(before, 0.0)
 
 
-async def test_a_group_that_ignores_sigterm_is_killed_whole_when_its_grace_is_over(cluster: Cluster) -> None:
+async def test_ignored_sigterm_is_followed_by_kill(cluster: Cluster) -> None:
     spec = cluster.spec(engine_args=["--sim-load-seconds", "0.1", "--sim-fault", "ignore_sigterm:on=true"])
     await cluster.apply(msgspec.structs.replace(spec, drain=Drain(hand_over=0.5, deadline=4.0, kill_grace=2.0)))
     await cluster.ready()
@@ -227,7 +227,7 @@ async def test_a_group_that_ignores_sigterm_is_killed_whole_when_its_grace_is_ov
     await cluster.nothing_left(before)
 
 
-async def test_sigterm_while_etcd_is_away_still_stops_the_engines_and_ends(cluster: Cluster) -> None:
+async def test_sigterm_stops_engines_without_etcd(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     await cluster.ready()
     cluster.etcd.freeze()
@@ -236,21 +236,21 @@ async def test_sigterm_while_etcd_is_away_still_stops_the_engines_and_ends(clust
     assert cluster.noded.alive() == []
 
 
-async def test_a_deleted_group_is_stopped_and_its_generation_stays(cluster: Cluster) -> None:
+async def test_deleted_group_keeps_generation(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     before = cluster.footprint()
     await cluster.delete("a")
     await cluster.status(phase="idle")
     await cluster.nothing_left(before, SWEPT_S)
-    assert (await _generation(cluster)).generation == first.generation
+    assert (await _read_generation(cluster)).generation == first.generation
 
 
-async def test_the_hold_of_a_group_goes_with_the_group(cluster: Cluster) -> None:
+async def test_hold_is_deleted_with_group(cluster: Cluster) -> None:
     """Also when the group was deleted while no daemon was there; another node's group keeps its own."""
     keys = cluster.keys
 
-    async def held() -> set[str]:
+    async def read_holds() -> set[str]:
         return {kv.key for kv in (await cluster.store.range(keys.groups)).kvs if kv.key.endswith("/hold")}
 
     def hold(group: str) -> Hold:
@@ -259,16 +259,16 @@ async def test_the_hold_of_a_group_goes_with_the_group(cluster: Cluster) -> None
     await cluster.put(keys.group_hold("a"), hold("a"))
     await cluster.apply(cluster.spec())
 
-    async def said() -> bool:
+    async def is_drain_shown() -> bool:
         return (await cluster.status()).message == "drained by amy"
 
-    await until(said, 15, "the status says who drained it")
+    await until(is_drain_shown, 15, "the status says who drained it")
     await cluster.delete("a")
 
-    async def nobody() -> bool:
-        return not await held()
+    async def has_no_holds() -> bool:
+        return not await read_holds()
 
-    await until(nobody, 15, "the hold of the deleted group is gone")
+    await until(has_no_holds, 15, "the hold of the deleted group is gone")
 
     cluster.noded.signal(signal.SIGKILL)
     await cluster.noded.ended()
@@ -277,22 +277,22 @@ async def test_the_hold_of_a_group_goes_with_the_group(cluster: Cluster) -> None
         await cluster.put(keys.group_hold(group), hold(group))
     cluster.noded.start()
 
-    async def one() -> bool:
-        return await held() == {keys.group_hold("elsewhere")}
+    async def has_only_foreign_hold() -> bool:
+        return await read_holds() == {keys.group_hold("elsewhere")}
 
-    await until(one, 40.0, "only the group that exists is held")
+    await until(has_only_foreign_hold, 40.0, "only the group that exists is held")
 
 
-async def test_a_taken_port_is_said_before_anything_is_loaded(cluster: Cluster) -> None:
+async def test_taken_port_fails_before_load(cluster: Cluster) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen(1)
         began = time.monotonic()
-        few = msgspec.structs.replace(QUICK, attempts=1)
-        await cluster.apply(cluster.spec(port=taken.getsockname()[1], restart=few))
-        found = await cluster.status(reason="port-taken", seconds=30.0)
+        restart = msgspec.structs.replace(QUICK, attempts=1)
+        await cluster.apply(cluster.spec(port=taken.getsockname()[1], restart=restart))
+        status = await cluster.status(reason="port-taken", seconds=30.0)
         assert time.monotonic() - began < PORT_WAIT + 25.0, "once the kernel had its time, before a model is loaded"
-        assert "is taken by another process" in found.message
+        assert "is taken by another process" in status.message
         failed = await cluster.status(phase="failed", seconds=30.0)
         assert failed.processes == 0 and procfs.marked(MARK, failed.launch) == []
         assert await cluster.endpoint() is None and await cluster.store.get(cluster.keys.secret("a")) is None
@@ -305,18 +305,18 @@ async def test_an_argument_that_breaks_recovery_is_refused(cluster: Cluster) -> 
     assert "breaks recovery" in refused.message
 
 
-async def test_a_wrong_canary_answer_keeps_the_endpoint_unpublished(cluster: Cluster) -> None:
+async def test_wrong_canary_prevents_publish(cluster: Cluster) -> None:
     model = identity.identify(str(cluster.model_path))
     prompt = identity.encode(model.tokenizer, "The quick brown fox jumps over")
     known = KnownAnswer(revision=model.revision, input_ids=prompt, output_ids=[1] * 8)
     await cluster.put(cluster.keys.pool_answer("p"), known)
     await cluster.apply(cluster.spec())
-    found = await cluster.status(reason="canary-failed")
-    assert "known answer" in found.message
+    status = await cluster.status(reason="canary-failed")
+    assert "known answer" in status.message
     assert await cluster.endpoint() is None
 
 
-async def test_a_daemon_without_a_store_waits_and_begins_when_it_is_there(tmp_path: Path) -> None:
+async def test_daemon_waits_for_store(tmp_path: Path) -> None:
     async with node_cluster(tmp_path, start=False) as cluster:
         cluster.etcd.freeze()
         cluster.noded.start()
@@ -327,7 +327,7 @@ async def test_a_daemon_without_a_store_waits_and_begins_when_it_is_there(tmp_pa
         await cluster.ready()
 
 
-async def test_deleting_an_unreadable_spec_stops_the_launch_that_was_adopted(cluster: Cluster) -> None:
+async def test_deleting_unreadable_spec_stops_adopted_launch(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     cluster.noded.signal(signal.SIGKILL)
@@ -335,9 +335,9 @@ async def test_deleting_an_unreadable_spec_stops_the_launch_that_was_adopted(clu
     await cluster.store.put(cluster.keys.group_spec("a"), b"not json")
     cluster.noded.start()
 
-    async def adopted() -> bool:
-        return all(words in cluster.noded.log.read_text() for words in ("launch.adopted", "cannot be decoded"))
+    async def is_adopted() -> bool:
+        return all(text in cluster.noded.log.read_text() for text in ("launch.adopted", "cannot be decoded"))
 
-    await until(adopted, 60, "the new daemon has the launch and has seen the spec")
+    await until(is_adopted, 60, "the new daemon has the launch and has seen the spec")
     await cluster.delete("a")
     assert (await cluster.fault(first.launch)).reason == "deleted"

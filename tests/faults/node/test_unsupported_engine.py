@@ -14,11 +14,11 @@ from tests.unit.engine.test_version import install
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(120)]
 
 
-async def test_what_a_restart_would_repeat_is_quoted_and_not_retried(tmp_path: Path) -> None:
+async def test_unsupported_engine_is_not_retried(tmp_path: Path) -> None:
     async with node_cluster(tmp_path) as cluster:
-        for name, number in (("old", "0.5.10"), ("new", "1.1.0")):
+        for name, version in (("old", "0.5.10"), ("new", "1.1.0")):
             (tmp_path / name).mkdir()
-            install(tmp_path / name, number)
+            install(tmp_path / name, version)
             await cluster.apply(cluster.spec(name, engine="sglang", env={"PYTHONPATH": str(tmp_path / name)}))
         await cluster.apply(cluster.spec(engine_args=["--max-total-tokens", "many"]))
         refused = await cluster.status(phase="failed", reason="arguments-refused")
@@ -27,10 +27,10 @@ async def test_what_a_restart_would_repeat_is_quoted_and_not_retried(tmp_path: P
         assert "SGLang 0.5.10" in old.message and "0.5.23 to 1.0.1" in old.message
         assert refused.generation == old.generation == 1
 
-        async def warned() -> bool:
+        async def has_warned() -> bool:
             events = [decode(EventRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.events)).kvs]
             return any(e.subject == "group/new" and "newer than tested" in e.message for e in events)
 
-        await until(warned, why="a warning about the newer version")
+        await until(has_warned, why="a warning about the newer version")
         await cluster.apply(cluster.spec(engine_args=["--tool-call-parser", "qwen25"]))  # a name that 1.0 removed
         await cluster.ready()

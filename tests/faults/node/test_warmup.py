@@ -28,8 +28,8 @@ FIRST_USES = (
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("warmup"), ()) as made:
-        yield made
+    async with running(tmp_path_factory.mktemp("warmup"), ()) as cluster:
+        yield cluster
 
 
 async def warnings(cluster: Cluster, group: str) -> list[str]:
@@ -41,39 +41,39 @@ async def restarts(cluster: Cluster, group: str) -> int:
     return (await cluster.status(group)).restarts
 
 
-def first_uses(cluster: Cluster, launch: str) -> int:
+def count_first_uses(cluster: Cluster, launch: str) -> int:
     """Count the pauses that the simulated engine has logged."""
     return Path(cluster.folder, "node", "logs", f"{launch}.log").read_text().count("first use")
 
 
-async def test_no_client_meets_a_first_use_and_the_canary_deadline_does_not_count_them(cluster: Cluster) -> None:
+async def test_warm_up_covers_first_uses(cluster: Cluster) -> None:
     pauses = ["--sim-first-use-seconds", "1.2"]
     await cluster.apply_groups(["a"], tp=1, sim=pauses, health=ON, restart={"canaryDeadlineSeconds": 5})
 
-    async def shown() -> bool:
-        found = await cluster.store.get(cluster.keys.group_status("a"))
-        return found is not None and "warming up: " in (await cluster.status("a")).message
+    async def is_shown() -> bool:
+        kv = await cluster.store.get(cluster.keys.group_status("a"))
+        return kv is not None and "warming up: " in (await cluster.status("a")).message
 
-    await until(shown, 60, "the status shows the warm-up")
+    await until(is_shown, 60, "the status shows the warm-up")
     (endpoint,) = await cluster.ready("a")
-    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    assert count_first_uses(cluster, endpoint.launch) == len(FIRST_USES)
     async with aiohttp.ClientSession(cluster.url) as http:
-        for more in FIRST_USES:
+        for fields in FIRST_USES:
             chat = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2, "temperature": 0}
-            async with http.post("/v1/chat/completions", json=chat | more) as response:
+            async with http.post("/v1/chat/completions", json=chat | fields) as response:
                 assert response.status == 200
-    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    assert count_first_uses(cluster, endpoint.launch) == len(FIRST_USES)
     assert (await cluster.status("a")).restarts == 0 and not await warnings(cluster, "a")
 
 
-async def test_the_switch_turns_it_off(tmp_path: Path) -> None:
+async def test_warm_up_can_be_disabled(tmp_path: Path) -> None:
     pauses = ["--sim-first-use-seconds", "600"]
     async with running(tmp_path, ["off"], tp=1, sim=pauses, health={"warmup": False}, enginePlugin=False) as cluster:
         (endpoint,) = await cluster.ready("off")
-        assert first_uses(cluster, endpoint.launch) == 0
+        assert count_first_uses(cluster, endpoint.launch) == 0
 
 
-async def test_an_engine_that_warm_up_crashes_serves_at_its_next_launch(cluster: Cluster) -> None:
+async def test_crashing_warm_up_is_skipped_next_launch(cluster: Cluster) -> None:
     restart = {"attempts": 1, "firstDelaySeconds": 0.1}
     await cluster.apply_groups(["b"], tp=1, sim=["--sim-poison-token", str(PROMPT[0])], health=ON, restart=restart)
     await cluster.ready("b")
@@ -86,7 +86,7 @@ async def test_advancing_warm_up_outlasts_load_deadline(cluster: Cluster) -> Non
     pauses = ["--sim-first-use-seconds", "4"]
     await cluster.apply_groups(["d"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
     (endpoint,) = await cluster.ready("d")
-    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    assert count_first_uses(cluster, endpoint.launch) == len(FIRST_USES)
     assert await warnings(cluster, "d") == []
 
 

@@ -37,46 +37,46 @@ async def gpus_of(cluster: Cluster) -> list[GpuRecord]:
 
 
 async def gpu_at(cluster: Cluster, index: int) -> GpuRecord | None:
-    return next((one for one in await gpus_of(cluster) if one.index == index), None)
+    return next((gpu for gpu in await gpus_of(cluster) if gpu.index == index), None)
 
 
 async def gpu_is(cluster: Cluster, index: int, state: str, seconds: float = 15.0) -> GpuRecord:
-    async def look() -> GpuRecord | None:
-        found = await gpu_at(cluster, index)
-        return found if found is not None and found.state == state else None
+    async def read_gpu() -> GpuRecord | None:
+        gpu = await gpu_at(cluster, index)
+        return gpu if gpu is not None and gpu.state == state else None
 
-    found: GpuRecord = await until(look, seconds, f"GPU {index} is {state}")
-    return found
+    gpu: GpuRecord = await until(read_gpu, seconds, f"GPU {index} is {state}")
+    return gpu
 
 
 async def start(cluster: Cluster, tokens: int, at: int, group: str) -> tuple[Seen, asyncio.Task[Seen]]:
     """A stream on `group` that has put out at least `at` tokens."""
-    seen = Seen()
-    task = asyncio.create_task(watch(cluster.url, body(tokens=tokens), seen, group=group))
-    await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
-    return seen, task
+    output = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(tokens=tokens), output, group=group))
+    await until(lambda: len(output.ids) >= at or task.done(), 20, f"{at} tokens")
+    return output, task
 
 
 async def ended(cluster: Cluster, launch: str) -> str:
     """The reason of the launch's notice."""
 
-    async def look() -> str:
+    async def read_reason() -> str:
         return next((notice.reason for notice in await cluster.faults() if notice.launch == launch), "")
 
-    reason: str = await until(look, 20, f"{launch} is ended")
+    reason: str = await until(read_reason, 20, f"{launch} is ended")
     return reason
 
 
-async def says(cluster: Cluster, group: str, *words: str, seconds: float = 15.0) -> str:
+async def says(cluster: Cluster, group: str, *phrases: str, seconds: float = 15.0) -> str:
     """The message of the group's status, once all the words are in it."""
 
-    async def look() -> str:
+    async def read_message() -> str:
         if await cluster.store.get(cluster.keys.group_status(group)) is None:
             return ""
         message = (await cluster.status(group)).message
-        return message if all(word in message for word in words) else ""
+        return message if all(phrase in message for phrase in phrases) else ""
 
-    message: str = await until(look, seconds, f"{group} says {words}")
+    message: str = await until(read_message, seconds, f"{group} says {phrases}")
     return message
 
 
@@ -88,10 +88,10 @@ async def heard(cluster: Cluster) -> str:
     """The daemon's address, once it is ready; the daemon is there then, and reads the kernel log."""
     url = await address(cluster.store, cluster.keys)
 
-    async def ready() -> bool:
+    async def is_ready() -> bool:
         return (await ask(f"{url}/ready"))[0] == 200
 
-    await until(ready, 20, "the daemon is ready")
+    await until(is_ready, 20, "the daemon is ready")
     return url
 
 
@@ -101,10 +101,10 @@ async def looked(cluster: Cluster) -> None:
     for _ in range(2):
         before = (await ask(f"{url}/v1/gpus"))[1]["sampled_at"]
 
-        async def again(before: str = before) -> bool:
+        async def has_new_sample(before: str = before) -> bool:
             return bool((await ask(f"{url}/v1/gpus"))[1]["sampled_at"] != before)
 
-        await until(again, 20, "another look at the GPUs")
+        await until(has_new_sample, 20, "another look at the GPUs")
 
 
 async def kill_daemon(cluster: Cluster) -> str:
@@ -115,41 +115,41 @@ async def kill_daemon(cluster: Cluster) -> str:
     return url
 
 
-async def next_daemon(cluster: Cluster, before: str) -> str:
+async def next_daemon(cluster: Cluster, old_url: str) -> str:
     """Start the daemon again; its log of the new life, so far, once it is ready."""
-    said = len(cluster.log("noded"))
+    log_offset = len(cluster.log("noded"))
     cluster.start_daemon()
 
-    async def back() -> bool:
+    async def is_registered() -> bool:
         kv = await cluster.store.get(cluster.keys.node_lease("n1"))
-        return kv is not None and decode(NodeLease, kv.value).address not in ("", before)
+        return kv is not None and decode(NodeLease, kv.value).address not in ("", old_url)
 
-    await until(back, 30, "the next daemon is there")
+    await until(is_registered, 30, "the next daemon is there")
     await heard(cluster)
-    return cluster.log("noded")[said:]
+    return cluster.log("noded")[log_offset:]
 
 
 @contextlib.asynccontextmanager
-async def extra(cluster: Cluster, name: str, *given: int | str) -> AsyncIterator[None]:
+async def extra(cluster: Cluster, name: str, *gpus: int | str) -> AsyncIterator[None]:
     """One more group, on these GPUs."""
     try:
-        await give(cluster, name, given)
+        await give(cluster, name, gpus)
         yield
     finally:
         await cluster.store.txn([], [Delete(cluster.keys.group_spec(name))])
 
-        async def away() -> bool:
+        async def is_gone() -> bool:
             return await cluster.endpoint(name) is None
 
-        await until(away, 20, f"{name} is gone")
+        await until(is_gone, 20, f"{name} is gone")
 
 
-async def give(cluster: Cluster, name: str, given: Sequence[int | str]) -> None:
-    await cluster.apply_groups([name], tp=len(given), sim=FAST, gpus={name: list(given)}, **SPEC)
+async def give(cluster: Cluster, name: str, gpus: Sequence[int | str]) -> None:
+    await cluster.apply_groups([name], tp=len(gpus), sim=FAST, gpus={name: list(gpus)}, **SPEC)
 
 
-async def shown(cluster: Cluster, *words: str) -> str:
+async def shown(cluster: Cluster, *arguments: str) -> str:
     """What the command prints, which has to go well."""
-    code, out, err = await cluster.cli(*words)
-    assert code == 0, f"{words}: {code} {out}{err}"
+    code, out, err = await cluster.cli(*arguments)
+    assert code == 0, f"{arguments}: {code} {out}{err}"
     return out

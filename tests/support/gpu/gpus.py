@@ -36,8 +36,8 @@ class KernelLog:
         return at
 
     def xid(self, index: int, number: int, text: str = "", pid: int = 0) -> float:
-        who = f"pid={pid}, name=sglang::schedul, " if pid else ""
-        return self.say(f"NVRM: Xid (PCI:{pci(index)}): {number}, {who}{text}")
+        process = f"pid={pid}, name=sglang::schedul, " if pid else ""
+        return self.say(f"NVRM: Xid (PCI:{pci(index)}): {number}, {process}{text}")
 
     def raw(self, record: bytes) -> None:
         """Write bytes that need not be a record; more than 4096 arrive as several."""
@@ -59,12 +59,12 @@ class FakeGpus:
         self.nvml = Scenario(folder, count=count)
         self.kernel = KernelLog()
 
-    def config(self, **more: Any) -> dict[str, Any]:
+    def config(self, **settings: Any) -> dict[str, Any]:
         gpu = {"watch": "on", "kernelLog": self.kernel.path, "nvmlLibrary": str(library()), "sampleSeconds": 1.0}
-        return {"apiVersion": "infctl/v1", "kind": "NodeConfig", "gpu": {**gpu, **more}}
+        return {"apiVersion": "infctl/v1", "kind": "NodeConfig", "gpu": {**gpu, **settings}}
 
-    def write(self, file: Path, **more: Any) -> Path:
-        file.write_text(json.dumps(self.config(**more)))
+    def write(self, file: Path, **settings: Any) -> Path:
+        file.write_text(json.dumps(self.config(**settings)))
         return file
 
     def close(self) -> None:

@@ -14,14 +14,14 @@ _FIELDS = {"gi": "gi", "ci": "ci", "by": "caused_by", "link": "link", "inj": "in
 
 def samples() -> list[tuple[str, dict[str, object]]]:
     """(line, its parts by the names of `KernelLine`; `kind` None where it does not concern a GPU)."""
-    found = []
+    pairs = []
     line = ""
     for text in PATH.read_text().splitlines():
         if text.startswith("L: "):
             line = text[3:]
         elif text.startswith("P: "):
-            found.append((line, _parts(text[3:])))
-    return found
+            pairs.append((line, _parse_expected(text[3:])))
+    return pairs
 
 
 def shown(line: KernelLine | None) -> dict[str, object]:
@@ -36,11 +36,11 @@ def shown(line: KernelLine | None) -> dict[str, object]:
     return parts
 
 
-def _parts(text: str) -> dict[str, object]:
+def _parse_expected(text: str) -> dict[str, object]:
     parts: dict[str, object] = {}
-    if told := re.search(r" msg='(.*)'$", text):
-        parts["text"] = told[1]
-        text = text[: told.start()]
+    if match := re.search(r" msg='(.*)'$", text):
+        parts["text"] = match[1]
+        text = text[: match.start()]
     for word in text.split():
         name, _, value = word.partition("=")
         if name == "kind":

@@ -29,10 +29,10 @@ def split(raw: bytes) -> PlainRecord | None:
 def parse(text: str) -> KernelLine | None:
     if "poison" in text:
         raise RuntimeError("a bug in the parser")
-    found = _XID.match(text)
-    if found is None:
+    match = _XID.match(text)
+    if match is None:
         return None
-    pci, number, pid, rest = found.groups()
+    pci, number, pid, rest = match.groups()
     verdict = _VERDICT.search(rest or "")
     return KernelLine(
         LineKind.XID,
@@ -86,8 +86,8 @@ class Heard:
         return sum(e.count for e in self.lines)
 
 
-async def until(true: Callable[[], object], seconds: float = 45.0) -> None:
-    end = time.monotonic() + seconds
-    while not true():
-        assert time.monotonic() < end, "it did not come true"
+async def until(condition: Callable[[], object], seconds: float = 45.0) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "it did not come true"
         await asyncio.sleep(0.005)

@@ -72,10 +72,10 @@ class Scenario:
 
     def __init__(self, folder: Path, *, count: int = 8) -> None:
         self.path = folder / "nvml-scenario"
-        self._words: dict[str, str] = {"count": str(count)}
+        self._settings: dict[str, str] = {"count": str(count)}
         self._gpus: dict[tuple[int, str], str] = {}
         self._events: list[str] = []
-        self._more: list[str] = []
+        self._extra_lines: list[str] = []
         self._instances = _FIRST_INSTANCE
         self._write()
 
@@ -83,9 +83,9 @@ class Scenario:
     def env(self) -> dict[str, str]:
         return {"INFCTL_NVML_STUB": str(self.path)}
 
-    def say(self, **words: str | int) -> None:
+    def say(self, **settings: str | int) -> None:
         """`count`, `driver`, `init` (a return code), `notsupported`, `wait` (a return code), `early`, `poll` (ms)."""
-        self._words |= {word: str(value) for word, value in words.items()}
+        self._settings |= {name: str(value) for name, value in settings.items()}
         self._write()
 
     def returns(self, function: str, code: int) -> None:
@@ -94,9 +94,11 @@ class Scenario:
     def sleeps(self, function: str, seconds: float) -> None:
         self.say(**{f"sleep {function}": round(seconds * 1000)})
 
-    def forget(self, *words: str) -> None:
+    def forget(self, *settings: str) -> None:
         """Take back what `say` (by its word), `returns` or `sleeps` (by the function) said."""
-        self._words = {key: value for key, value in self._words.items() if not {key, key.split()[-1]} & set(words)}
+        self._settings = {
+            key: value for key, value in self._settings.items() if not {key, key.split()[-1]} & set(settings)
+        }
         self._write()
 
     def gpu(self, index: int, **facts: str | int) -> None:
@@ -105,17 +107,17 @@ class Scenario:
         self._write()
 
     def field(self, index: int, number: int, value: int = 0, code: int = 0) -> None:
-        self._more.append(f"gpu {index} field {number} {code} {value}")
+        self._extra_lines.append(f"gpu {index} field {number} {code} {value}")
         self._write()
 
     def instance(self, index: int, uuid: str, **facts: str | int) -> int:
         """Add a MIG instance to a GPU, and return the index by which `gpu` changes it."""
-        at = self._instances
+        instance_index = self._instances
         self._instances = self._instances + 1
-        self._more.append(f"gpu {index} instance {at}")
+        self._extra_lines.append(f"gpu {index} instance {instance_index}")
         self.gpu(index, mig=1)
-        self.gpu(at, **{"uuid": uuid, "used": 0, **facts})
-        return at
+        self.gpu(instance_index, **{"uuid": uuid, "used": 0, **facts})
+        return instance_index
 
     def replay(self, report: dict[str, Any]) -> None:
         """Answer as the driver did in a report of `infctl node doctor --report`."""
@@ -141,18 +143,18 @@ class Scenario:
         rows = (int(gpu.get(f"rows_{name}") or 0) for name in ("corrected", "uncorrected", "pending", "failed"))
         lines += [f"rows {' '.join(map(str, rows))}", f"inforom {14 if gpu.get('inforom') is False else 0}"]
         for probe in FIELDS:
-            first, *others = (one for one in probe.ids if isinstance(one, int))
+            first, *others = (field_id for field_id in probe.ids if isinstance(field_id, int))
             code = codes.get(probe.field, 0)
             lines += [f"field {first} {code} {int(gpu.get(probe.field) or 0)}", *(f"field {n} 3 0" for n in others)]
-        self._more += [f"gpu {index} {line}" for line in lines]
+        self._extra_lines += [f"gpu {index} {line}" for line in lines]
 
     def event(self, index: int, kind: int, data: int, times: int = 1) -> None:
         self._events.append(f"event {index} {kind} {data} {times}")
         self._write()
 
     def _write(self) -> None:
-        lines = [f"{word} {value}" for word, value in self._words.items()]
+        lines = [f"{name} {value}" for name, value in self._settings.items()]
         lines += [f"gpu {index} {key} {value}" for (index, key), value in self._gpus.items()]
-        fresh = self.path.with_suffix(".new")
-        fresh.write_text("\n".join([*lines, *self._more, *self._events, ""]))
-        os.replace(fresh, self.path)
+        temporary = self.path.with_suffix(".new")
+        temporary.write_text("\n".join([*lines, *self._extra_lines, *self._events, ""]))
+        os.replace(temporary, self.path)

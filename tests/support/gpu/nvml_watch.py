@@ -26,9 +26,9 @@ class Watch:
         self.told: list[GpuEvent] = []
         self.pids: list[int] = []
         options = {"library": str(library()), "interval": 0.1, "init_deadline": 20.0, **options}
-        self.monitor = NvmlMonitor(self._hear, structlog.get_logger(), env=stub.env, **options)
+        self.monitor = NvmlMonitor(self._record, structlog.get_logger(), env=stub.env, **options)
 
-    def _hear(self, event: GpuEvent) -> None:
+    def _record(self, event: GpuEvent) -> None:
         self.told.append(event)
         if self.monitor.pid and self.monitor.pid not in self.pids:
             self.pids.append(self.monitor.pid)
@@ -52,24 +52,24 @@ class Watch:
     def changes(self) -> list[MonitorChanged]:
         return self.of(MonitorChanged)
 
-    async def until(self, true: Callable[[], object]) -> None:
-        end = time.monotonic() + PATIENCE
-        while not true():
-            assert time.monotonic() < end, f"it did not come: {self.told[-8:]}"
+    async def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + PATIENCE
+        while not condition():
+            assert time.monotonic() < deadline, f"it did not come: {self.told[-8:]}"
             await asyncio.sleep(0.01)
 
-    async def sample(self, true: Callable[[NodeSample], object] = lambda sample: True) -> NodeSample:
-        """The first one from now on of which `true` holds."""
+    async def sample(self, condition: Callable[[NodeSample], object] = lambda sample: True) -> NodeSample:
+        """The first one from now on of which `condition` holds."""
         begin = len(self.told)
 
-        def found() -> list[NodeSample]:
-            return [e.sample for e in self.told[begin:] if isinstance(e, SampleTaken) and true(e.sample)]
+        def list_matching() -> list[NodeSample]:
+            return [e.sample for e in self.told[begin:] if isinstance(e, SampleTaken) and condition(e.sample)]
 
-        await self.until(found)
-        return found()[0]
+        await self.until(list_matching)
+        return list_matching()[0]
 
-    async def gpu(self, index: int, true: Callable[[GpuSample], object] = lambda gpu: True) -> GpuSample:
-        sample = await self.sample(lambda s: len(s.gpus) > index and true(s.gpus[index]))
+    async def gpu(self, index: int, condition: Callable[[GpuSample], object] = lambda gpu: True) -> GpuSample:
+        sample = await self.sample(lambda s: len(s.gpus) > index and condition(s.gpus[index]))
         return sample.gpus[index]
 
 

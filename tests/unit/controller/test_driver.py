@@ -16,39 +16,39 @@ from infctl.store.records import Drain, FaultNotice, Generation, NodeSpec, PoolS
 from tests.support.fakes.memory_cluster import K, MemoryCluster, memory_cluster
 
 
-async def running(cluster: MemoryCluster, replicas: int) -> None:
+async def scale_and_settle(cluster: MemoryCluster, replicas: int) -> None:
     await cluster.apply(replicas)
     await cluster.until(cluster.is_complete, "the groups run")
     await cluster.plans("n1")
 
 
-async def rounds(cluster: MemoryCluster) -> None:
+async def wait_some_rounds(cluster: MemoryCluster) -> None:
     """Give a leader that should do nothing the chance to act."""
-    left = iter(range(50, -1, -1))
-    await cluster.until(lambda: not next(left), "some rounds")
+    countdown = iter(range(50, -1, -1))
+    await cluster.until(lambda: not next(countdown), "some rounds")
 
 
 async def test_a_settled_pool_causes_no_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
-        await running(cluster, 2)
+        await scale_and_settle(cluster, 2)
         revision = cluster.store.revision
         await cluster.plans("n1")
         assert cluster.store.revision == revision
         assert cluster.events()["rollout.complete"] == 1
 
 
-async def test_waiting_for_more_groups_is_not_reported_as_a_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scale_up_is_no_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
-        await running(cluster, 1)
-        await running(cluster, 2)
+        await scale_and_settle(cluster, 1)
+        await scale_and_settle(cluster, 2)
         events = cluster.events()
         assert (events["pool.scaled"], events["rollout.progressing"], events["rollout.complete"]) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("change", ["pause", "scale", "cordon"])
-async def test_a_write_that_the_operator_has_overtaken_fails(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+async def test_stale_write_fails(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
-        await running(cluster, 1)
+        await scale_and_settle(cluster, 1)
         connection = cluster.connections["n1"]
 
         def freeze_at_a_create(compares: Sequence[Compare], ops: Sequence[Op]) -> None:
@@ -66,17 +66,17 @@ async def test_a_write_that_the_operator_has_overtaken_fails(monkeypatch: pytest
             await cluster.store.put(K.node_spec("n1"), encode(NodeSpec(cordoned=True)))
         connection.before_write = lambda compares, ops: None
         connection.running.set()
-        await rounds(cluster)
+        await wait_some_rounds(cluster)
         assert cluster.events()["group.created"] == 1
         await cluster.store.txn([], [Delete(K.controller_pause), Delete(K.node_spec("n1"))])
         await cluster.until(cluster.is_complete, "the controller goes on")
 
 
-async def test_after_an_outage_and_a_compaction_everything_is_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relist_after_outage_and_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 3) as cluster:
-        await running(cluster, 1)
+        await scale_and_settle(cluster, 1)
         cluster.store.unavailable = True
-        await rounds(cluster)
+        await wait_some_rounds(cluster)
         cluster.store.unavailable = False
         await cluster.apply(3)
         await cluster.store.compact(cluster.store.revision)
@@ -87,7 +87,7 @@ async def test_after_an_outage_and_a_compaction_everything_is_read_again(monkeyp
 @pytest.mark.parametrize("record", ["pool", "group", "status", "node"])
 async def test_an_unreadable_record_changes_nothing(monkeypatch: pytest.MonkeyPatch, record: str) -> None:
     async with memory_cluster(monkeypatch, 3, 3) as cluster:
-        await running(cluster, 2)
+        await scale_and_settle(cluster, 2)
         group = next(iter(cluster.groups.values()))
         keys = {"pool": K.pool_spec("p"), "group": K.group_spec(group.name), "status": K.pool_status("p")}
         revision = await cluster.store.put(keys.get(record, K.node_status(group.node)), b"{broken")
@@ -96,13 +96,13 @@ async def test_an_unreadable_record_changes_nothing(monkeypatch: pytest.MonkeyPa
         assert [key for key in written if not key.startswith(K.events)] == []
         assert cluster.events()["controller.unreadable"] == 1
         if record in ("pool", "status"):
-            await running(cluster, 2)
+            await scale_and_settle(cluster, 2)
             assert cluster.events()["group.created"] == 2
 
 
 async def test_a_deleted_pool_leaves_only_generations(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
-        await running(cluster, 2)
+        await scale_and_settle(cluster, 2)
         await cluster.store.txn([], [Delete(K.pools, prefix=True)])
         await cluster.store.put(K.pool_answer("p"), b"{}")  # as a daemon may afterwards
         await cluster.until(lambda: not list(cluster.store.under(K.pools)), "the pool is gone")
@@ -112,7 +112,7 @@ async def test_a_deleted_pool_leaves_only_generations(monkeypatch: pytest.Monkey
 
 async def test_a_pool_that_loses_its_template_keeps_its_spec(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
-        await running(cluster, 1)
+        await scale_and_settle(cluster, 1)
         await cluster.store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
         await cluster.until(lambda: not cluster.groups and cluster.status is None, "groups and status are gone")
         assert await cluster.store.get(K.pool_spec("p"))
@@ -120,7 +120,7 @@ async def test_a_pool_that_loses_its_template_keeps_its_spec(monkeypatch: pytest
 
 async def test_drain_settings_change_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
-        await running(cluster, 1)
+        await scale_and_settle(cluster, 1)
         (before,), role = cluster.groups.values(), cluster.pool.roles["unified"]
         role = replace(role, template=replace(role.template, drain=Drain(deadline=77.0)))
         await cluster.apply(1, roles={"unified": role})
@@ -130,7 +130,7 @@ async def test_drain_settings_change_in_place(monkeypatch: pytest.MonkeyPatch) -
 async def test_a_group_on_a_lost_node_is_fenced_and_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "LOST_AFTER", 0.0)
     async with memory_cluster(monkeypatch, 0, 1, 0, 0) as cluster:
-        await running(cluster, 1)
+        await scale_and_settle(cluster, 1)
         (lost,) = cluster.groups
         await cluster.add_node("n5", 1)
         cluster.starts = False
@@ -145,13 +145,13 @@ async def test_a_group_on_a_lost_node_is_fenced_and_replaced(monkeypatch: pytest
         assert [(notice.group, notice.reason) for notice in cluster.all(FaultNotice, K.faults).values()] == [
             (lost, "host-lost")
         ]
-        assert [one.state for one in cluster.all(IntentStatus, K.intents).values()] == ["expired"]
+        assert [status.state for status in cluster.all(IntentStatus, K.intents).values()] == ["expired"]
 
 
-async def test_many_lost_nodes_are_reported_and_nothing_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_lost_nodes_block_replacement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "LOST_AFTER", 0.0)
     async with memory_cluster(monkeypatch, 0, 1, 1) as cluster:
-        await running(cluster, 2)
+        await scale_and_settle(cluster, 2)
         await cluster.add_node("n4", 2)
         await cluster.store.txn([], [Delete(K.node_lease("n2")), Delete(K.node_lease("n3"))])
         await cluster.until(lambda: cluster.events()["controller.blocked"], "it says so")
@@ -160,7 +160,7 @@ async def test_many_lost_nodes_are_reported_and_nothing_is_replaced(monkeypatch:
         assert cluster.events()["group.created"] == 2
 
 
-async def test_no_group_is_placed_on_a_daemon_of_the_first_release(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_placement_on_0_1_0_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 0) as cluster:
         await cluster.add_node("old", 1, current=False)
         await cluster.apply(1)

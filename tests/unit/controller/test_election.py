@@ -10,14 +10,14 @@ from infctl_daemon.controller import driver
 from tests.support.fakes.memory_cluster import K, memory_cluster
 
 
-async def test_a_stopped_leader_hands_over_without_waiting_for_its_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopped_leader_resigns(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1, 1) as cluster:
         cluster.start("n2")
         await cluster.stop("n1")
         await cluster.until(lambda: cluster.leader == "n2", "n2 leads")
 
 
-async def test_a_restarted_leader_does_not_wait_for_its_old_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restarted_leader_takes_over_own_key(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
         await cluster.stop("n1", kill=True)
         assert cluster.leader == "n1"
@@ -26,18 +26,18 @@ async def test_a_restarted_leader_does_not_wait_for_its_old_lease(monkeypatch: p
         await cluster.until(cluster.is_complete, "the group runs")
 
 
-async def test_a_lone_leader_that_lost_its_lease_leads_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lone_leader_is_reelected(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
         await cluster.expire_leader()
         await cluster.apply(1)
         await cluster.until(cluster.is_complete, "the group runs")
 
 
-async def test_without_templates_nothing_is_planned_until_one_appears(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_plans_without_templates(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
         planned_for = []
         plan = driver.plan
-        monkeypatch.setattr(driver, "plan", lambda *given: planned_for.append(given[0].pools) or plan(*given))
+        monkeypatch.setattr(driver, "plan", lambda *args: planned_for.append(args[0].pools) or plan(*args))
         await cluster.store.put(K.pool_spec("plain"), encode(PoolSpec(name="plain", model="m")))
         rounds = iter(range(50, -1, -1))
         await cluster.until(lambda: not next(rounds), "the leader has seen it")
@@ -46,7 +46,7 @@ async def test_without_templates_nothing_is_planned_until_one_appears(monkeypatc
         await cluster.until(cluster.is_complete, "the group runs")
 
 
-async def test_a_leader_with_a_bug_makes_way_and_keeps_running(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_gives_up_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1, 1) as cluster:
         cluster.connections["n1"].before_write = lambda compares, ops: 1 / 0
         cluster.start("n2")

@@ -17,7 +17,7 @@ MIN_READY = 2
 Write = tuple[Sequence[Compare], Sequence[Op]]
 
 
-def check(cluster: MemoryCluster) -> None:
+def check_invariants(cluster: MemoryCluster) -> None:
     groups = cluster.groups
     gpus = [(host.node, gpu) for group in groups.values() for host in group.hosts for gpu in host.gpus]
     assert len(gpus) == len(set(gpus)) == len(groups), "each group has a GPU of its own"
@@ -73,7 +73,7 @@ async def roll_out(monkeypatch: pytest.MonkeyPatch, gpus: tuple[int, ...], fault
                     raise StoreUnavailable("no response in time")
 
         connection.before_write = stop_at_the_point
-        cluster.check = lambda: check(cluster)
+        cluster.check = lambda: check_invariants(cluster)
         await cluster.apply(REPLICAS, "--new", min_ready=MIN_READY)
         await cluster.until(lambda: caught or cluster.is_complete(), f"write {point}")
         if caught:

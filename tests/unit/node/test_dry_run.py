@@ -23,24 +23,24 @@ LIVING = RecordedProcess(SELF.ident.pid, SELF.ident.start)
 DEAD = RecordedProcess(SELF.ident.pid, 1)
 
 
-def planned(launch: str) -> tuple[tuple[str, ...], bytes]:
+def plan_key(launch: str) -> tuple[tuple[str, ...], bytes]:
     plan = LaunchPlan(launch=launch, group="g", owner="a", spec=SPEC, served_model="m", revision="r", leader="10.0.0.1",
                       rendezvous=12260, url="http://10.0.0.1:12000")  # fmt: skip
     return ("groups", "g", "launches", launch, "plan"), encode(plan)
 
 
-def owner_there(launch: str) -> tuple[tuple[str, ...], bytes]:
+def owner_key(launch: str) -> tuple[tuple[str, ...], bytes]:
     part = RankPart(launch=launch, group="g", node="a", node_rank=0, state="loaded")
     return ("groups", "g", "ranks", launch, "a"), encode(part)
 
 
-def over(launch: str) -> tuple[tuple[str, ...], bytes]:
+def fault_key(launch: str) -> tuple[tuple[str, ...], bytes]:
     return ("faults", "g", launch), encode(
         FaultNotice(fault_id="f", group="g", launch=launch, generation=1, reason="hang")
     )
 
 
-def ended(launch: str) -> tuple[tuple[str, ...], bytes]:
+def ended_key(launch: str) -> tuple[tuple[str, ...], bytes]:
     record = LaunchRecord(launch=launch, group="g", node="a", ended_at="now", ended_why="deleted")
     return ("groups", "g", "launches", launch), encode(record)
 
@@ -48,47 +48,51 @@ def ended(launch: str) -> tuple[tuple[str, ...], bytes]:
 @pytest.mark.parametrize(
     ("keys", "left", "todo"),
     [
-        ([planned(NEW)], None, f"start its part of {NEW}"),
-        ([planned(NEW), over(NEW)], None, ""),
-        ([planned(NEW), ended(NEW)], None, ""),
-        ([planned(OLD), owner_there(OLD)], LIVING, f"take over its part of {OLD}"),
-        ([planned(OLD)], LIVING, f"take over its part of {OLD}, probe the owner's engine"),
-        ([planned(OLD), owner_there(OLD), over(OLD)], LIVING, f"take over its part of {OLD}, end its part of {OLD}"),
+        ([plan_key(NEW)], None, f"start its part of {NEW}"),
+        ([plan_key(NEW), fault_key(NEW)], None, ""),
+        ([plan_key(NEW), ended_key(NEW)], None, ""),
+        ([plan_key(OLD), owner_key(OLD)], LIVING, f"take over its part of {OLD}"),
+        ([plan_key(OLD)], LIVING, f"take over its part of {OLD}, probe the owner's engine"),
+        (
+            [plan_key(OLD), owner_key(OLD), fault_key(OLD)],
+            LIVING,
+            f"take over its part of {OLD}, end its part of {OLD}",
+        ),
         ([], LIVING, f"take over its part of {OLD}, end its part of {OLD}"),
-        ([planned(OLD), owner_there(OLD)], DEAD, f"end its part of {OLD}, write its fault notice"),
-        ([planned(NEW)], DEAD, f"end its part of {OLD}, write its fault notice, start its part of {NEW}"),
+        ([plan_key(OLD), owner_key(OLD)], DEAD, f"end its part of {OLD}, write its fault notice"),
+        ([plan_key(NEW)], DEAD, f"end its part of {OLD}, write its fault notice, start its part of {NEW}"),
     ],
     ids=["plan", "fault", "ended", "lives", "owner-away", "lives-over", "no-plan", "died", "died-and-planned"],
 )
-def test_what_a_daemon_would_do(
+def test_planned_member_actions(
     tmp_path: Path, keys: list[tuple[tuple[str, ...], bytes]], left: RecordedProcess | None, todo: str
 ) -> None:
     state = StateFile(tmp_path)
-    parts = MemberObservation("b")
+    members = MemberObservation("b")
     if left:
         state.write(GroupState(group="g", launch=OLD, boot_id=procfs.boot_id(), processes=[left], stage="checked",
                                node_rank=1))  # fmt: skip
     for key in keys:
-        parts.take(*key)
-    parts.read_local_state(state)
-    assert [found.todo for found in parts.findings(supervised=False)] == [todo]
+        members.take(*key)
+    members.read_local_state(state)
+    assert [action.todo for action in members.plan_actions(supervised=False)] == [todo]
 
 
-def test_a_part_that_has_ended_here_is_not_begun_again_and_a_supervised_one_is_left_alone(tmp_path: Path) -> None:
+def test_ended_or_supervised_member_needs_nothing(tmp_path: Path) -> None:
     state = StateFile(tmp_path)
-    parts = MemberObservation("b")
-    parts.take(*planned(OLD))
+    members = MemberObservation("b")
+    members.take(*plan_key(OLD))
     state.write(GroupState(group="g", launch=OLD, node_rank=1))
-    parts.read_local_state(state)
-    assert [found.todo for found in parts.findings(supervised=False)] == [""]
+    members.read_local_state(state)
+    assert [action.todo for action in members.plan_actions(supervised=False)] == [""]
     state.write(GroupState(group="g", launch=OLD, boot_id=procfs.boot_id(), processes=[LIVING], stage="checked"))
-    parts.read_local_state(state)
-    assert [found.todo for found in parts.findings(supervised=True)] == [""]
+    members.read_local_state(state)
+    assert [action.todo for action in members.plan_actions(supervised=True)] == [""]
 
 
-def test_the_owner_and_other_hosts_have_no_part_to_tell_of(tmp_path: Path) -> None:
+def test_non_members_have_no_actions(tmp_path: Path) -> None:
     for node in ("a", "c"):
-        parts = MemberObservation(node)
-        parts.take(*planned(NEW))
-        parts.read_local_state(StateFile(tmp_path))
-        assert parts.findings(supervised=False) == []
+        members = MemberObservation(node)
+        members.take(*plan_key(NEW))
+        members.read_local_state(StateFile(tmp_path))
+        assert members.plan_actions(supervised=False) == []

@@ -64,9 +64,9 @@ async def test_on_one_host_when_rank_0_is_noticed_first(tmp_path, exits, output,
         noticed = launch.tree.watched[idents[1]]
         noticed.status = exits[1]
         context = SimpleNamespace(state_dir=tmp_path, gpus=SimpleNamespace(xid_of=lambda _: None))
-        found = exit_of(context, launch, noticed)
-        assert (found.pid, found.title) == (children[blamed].pid, TITLES[blamed])
-        assert found.status == ("signal 9" if exits[blamed] < 0 else "exit code 1")
+        exited = exit_of(context, launch, noticed)
+        assert (exited.pid, exited.title) == (children[blamed].pid, TITLES[blamed])
+        assert exited.status == ("signal 9" if exits[blamed] < 0 else "exit code 1")
     finally:
         launch.tree.close()
         for child in children:
@@ -84,9 +84,11 @@ async def test_across_hosts_in_either_order_of_reports(order, cause):
     exits = {"a": (1, PEER_LOST), "b": cause}
     notices = []
     for node in order:
-        made = FaultNotices(node, "g").make("g-1", 1, "process-exited", f"rank on {node}", "", precedence(*exits[node]))
-        await GroupTransactions(store, keys, node, SpareLease(store)).write_fault(made)
-        notices.append(made)
+        notice = FaultNotices(node, "g").make(
+            "g-1", 1, "process-exited", f"rank on {node}", "", precedence(*exits[node])
+        )
+        await GroupTransactions(store, keys, node, SpareLease(store)).write_fault(notice)
+        notices.append(notice)
     stored = decode(FaultNotice, (await store.get(keys.fault("g", "g-1"))).value)
     assert stored.by == "node/b" and stored.evidence.startswith("rank on b")
     assert (stored.fault_id, stored.caused_by) == (notices[0].fault_id, "")

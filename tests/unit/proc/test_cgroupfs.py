@@ -27,7 +27,7 @@ def test_hierarchies_are_found_the_unified_one_first(tmp_path: Path) -> None:
     assert cgroupfs.mounts(tmp_path / "none") == []
 
 
-def test_members_and_deaths_for_memory_are_read(tmp_path: Path) -> None:
+def test_pids_and_oom_kills_are_read(tmp_path: Path) -> None:
     (tmp_path / "cgroup.procs").write_text("12\n0\n7\n")
     (tmp_path / "memory.events").write_text("low 0\nhigh 0\nmax 31\noom 2\noom_kill 3\noom_group_kill 1\n")
     assert cgroupfs.pids(tmp_path) == {7, 12}, "0 is a process of another namespace"
@@ -39,7 +39,7 @@ def test_members_and_deaths_for_memory_are_read(tmp_path: Path) -> None:
     assert cgroupfs.own_path("9:name=systemd:/\n") == ""
 
 
-def test_what_systemd_keeps_of_an_end_is_understood() -> None:
+def test_systemd_exit_status() -> None:
     def text(code: str, status: str) -> str:
         return status_of({"ExecMainCode": code, "ExecMainStatus": status}).text
 
@@ -52,10 +52,10 @@ def test_what_systemd_keeps_of_an_end_is_understood() -> None:
     assert [text("0", "0"), text("", ""), status_of({}).text] == ["", "", ""]
 
 
-def test_where_a_process_waits_is_told() -> None:
+def test_stuck_process_text() -> None:
     assert stuck.examine(ProcessId(2**22 + 1, 1)) is None, "a process that is not there is not stuck"
-    one = stuck.StuckProcess(ProcessId(7, 1), "sglang::scheduler_TP0", "D", "nv_wait", ("nv_wait", "nv_ioctl"))
+    blocked = stuck.StuckProcess(ProcessId(7, 1), "sglang::scheduler_TP0", "D", "nv_wait", ("nv_wait", "nv_ioctl"))
     other = stuck.StuckProcess(ProcessId(6, 1), "", "R", "", ())
-    assert stuck.text([other, one]) == (
+    assert stuck.text([other, blocked]) == (
         "sglang::scheduler_TP0 (pid 7) in state D in nv_wait (nv_wait < nv_ioctl); process (pid 6) in state R"
     )

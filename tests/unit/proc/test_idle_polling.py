@@ -29,25 +29,25 @@ sys.stdin.readline()
 
 
 @pytest.mark.parametrize(("by", "every", "beat_at"), [(7.3, 1.0, 7.0), (7.0, 1.0, 7.0), (7.3, 5.0, 5.0), (0.2, 0.5, 0)])
-def test_the_last_beat_is_never_later_than_asked_for(by: float, every: float, beat_at: float) -> None:
+def test_last_tick_rounds_down(by: float, every: float, beat_at: float) -> None:
     assert last_tick(by, every) == pytest.approx(beat_at)
 
 
-async def test_nobody_goes_on_before_the_beat() -> None:
+async def test_next_tick_is_never_early() -> None:
     loop = asyncio.get_running_loop()
     due = last_tick(loop.time(), 0.2) + 0.2
 
-    async def waits(before: float) -> float:
+    async def wait_for_tick(before: float) -> float:
         await asyncio.sleep(before)
         await next_tick(0.2)
         return loop.time()
 
-    went_on = await asyncio.gather(waits(0.0), waits(0.01), waits(0.02))
-    assert all(at > due - 0.01 for at in went_on)
+    woke_at = await asyncio.gather(wait_for_tick(0.0), wait_for_tick(0.01), wait_for_tick(0.02))
+    assert all(at > due - 0.01 for at in woke_at)
 
 
 @pytest.fixture
-def late() -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+def late_mapper() -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
     """A process that maps the file when it is told to."""
     name = Path("/dev/shm") / f"sgl_shm_case_{secrets.token_hex(4)}"
     argv = [sys.executable, "-S", "-c", LATE, str(name)]
@@ -61,24 +61,24 @@ def late() -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
             name.unlink(missing_ok=True)
 
 
-async def test_shared_memory_that_a_serving_launch_maps_late_is_known_soon(
-    late: tuple[subprocess.Popen[bytes], Path], monkeypatch: pytest.MonkeyPatch
+async def test_late_shared_memory_is_found(
+    late_mapper: tuple[subprocess.Popen[bytes], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    child, name = late
+    child, name = late_mapper
     monkeypatch.setattr(pidfd, "SLOW_SCAN", 0.05)
-    monkeypatch.setattr(pidfd, "DEEP", 10**9)
-    seen = procfs.stat(child.pid)
-    assert seen is not None and child.stdin is not None
-    tree = ProcessTree(seen.ident, lambda _: None)
+    monkeypatch.setattr(pidfd, "DEEP_SCAN_PERIOD", 10**9)
+    stat = procfs.stat(child.pid)
+    assert stat is not None and child.stdin is not None
+    tree = ProcessTree(stat.ident, lambda _: None)
     tree.begin()
     tree.loading = False
     scanning = asyncio.create_task(tree.keep_scanning())
     await asyncio.sleep(0.4)
     child.stdin.write(b"\n")
     child.stdin.flush()
-    until = time.monotonic() + 45
+    deadline = time.monotonic() + 45
     while name.name not in tree.shm:
-        assert time.monotonic() < until
+        assert time.monotonic() < deadline
         await asyncio.sleep(0.02)
     scanning.cancel()
     await asyncio.gather(scanning, return_exceptions=True)

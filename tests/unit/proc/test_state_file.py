@@ -15,19 +15,19 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile, write_durably
 
 
-def state(**other: object) -> GroupState:
-    return GroupState(group="a", **other)  # type: ignore[arg-type]
+def state(**fields: object) -> GroupState:
+    return GroupState(group="a", **fields)  # type: ignore[arg-type]
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
-    kept = state(
+def test_state_round_trip(tmp_path: Path) -> None:
+    written = state(
         generation=3, launch="a-22222222", port=12000, processes=[RecordedProcess(10, 99, "sglang::detokenizer")]
     )
-    StateFile(tmp_path).write(kept)
-    again = StateFile(tmp_path)
-    assert again.read("a") == kept
-    assert again.groups() == ["a"]
-    assert again.read("b") == GroupState(group="b")
+    StateFile(tmp_path).write(written)
+    reopened = StateFile(tmp_path)
+    assert reopened.read("a") == written
+    assert reopened.groups() == ["a"]
+    assert reopened.read("b") == GroupState(group="b")
 
 
 def test_the_generation_never_falls(tmp_path: Path) -> None:

@@ -34,35 +34,35 @@ time.sleep(60)
 def family(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     log = tmp_path / "out.log"
     child = spawn.start([sys.executable, "-c", FAMILY], spawn.scrubbed_env(os.environ, {}), log)
-    end = time.monotonic() + 45
+    deadline = time.monotonic() + 45
     while "up" not in log.read_text() or len(_members(child)) < 3:
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.01)
     yield child
-    for one in _members(child):
-        os.kill(one.ident.pid, signal.SIGKILL)
+    for process in _members(child):
+        os.kill(process.ident.pid, signal.SIGKILL)
     child.wait(45)
 
 
 def _wait_for(log: Path, word: str) -> None:
-    end = time.monotonic() + 45
+    deadline = time.monotonic() + 45
     while not log.exists() or word not in log.read_text():
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
 def _ident(child: subprocess.Popen[bytes]) -> ProcessId:
-    seen = procfs.stat(child.pid)
-    assert seen is not None
-    return seen.ident
+    stat = procfs.stat(child.pid)
+    assert stat is not None
+    return stat.ident
 
 
 def _members(child: subprocess.Popen[bytes]) -> list[Stat]:
-    seen = procfs.stat(child.pid)
-    return [] if seen is None or seen.state == "Z" else procfs.members(procfs.snapshot(), seen.ident)
+    stat = procfs.stat(child.pid)
+    return [] if stat is None or stat.state == "Z" else procfs.members(procfs.snapshot(), stat.ident)
 
 
-async def test_the_whole_family_is_watched_and_killed_and_nobody_else(family: subprocess.Popen[bytes]) -> None:
+async def test_tree_is_watched_and_killed(family: subprocess.Popen[bytes]) -> None:
     ended: list[WatchedProcess] = []
     tree = ProcessTree(_ident(family), ended.append)
     tree.add(tree.main, "main")
@@ -76,14 +76,14 @@ async def test_the_whole_family_is_watched_and_killed_and_nobody_else(family: su
     tree.close()
 
 
-async def test_a_death_is_told_without_another_look(family: subprocess.Popen[bytes]) -> None:
-    told = asyncio.Event()
-    tree = ProcessTree(_ident(family), lambda _: told.set())
+async def test_exit_is_reported_without_scan(family: subprocess.Popen[bytes]) -> None:
+    exited = asyncio.Event()
+    tree = ProcessTree(_ident(family), lambda _: exited.set())
     tree.add(tree.main)
     await tree.scan()
-    one = next(w for w in tree.living if w.ident != tree.main)
-    os.kill(one.ident.pid, signal.SIGKILL)
-    await asyncio.wait_for(told.wait(), 15)
+    process = next(w for w in tree.living if w.ident != tree.main)
+    os.kill(process.ident.pid, signal.SIGKILL)
+    await asyncio.wait_for(exited.wait(), 15)
     tree.close()
 
 
@@ -95,7 +95,7 @@ wait; :
 """
 
 
-async def test_what_a_rank_starts_is_no_rank_though_it_wears_its_name(tmp_path: Path) -> None:
+async def test_fork_of_rank_is_no_rank(tmp_path: Path) -> None:
     """Seen on the real engine: torch forks compilers, which keep the rank's title until they exec."""
     log = tmp_path / "out.log"
     child = spawn.start(["bash", "-c", RANK], spawn.scrubbed_env(os.environ, {}), log)
@@ -104,10 +104,10 @@ async def test_what_a_rank_starts_is_no_rank_though_it_wears_its_name(tmp_path: 
     tree.add(tree.main)
     await asyncio.to_thread(_wait_for, log, "up")
     await tree.scan()
-    named = [w for w in tree.living if w.title == "sglang::scheduler_TP0"]
-    assert len(named) == 2
-    assert [roles.serves(w.title, w.parent) for w in sorted(named, key=lambda w: w.ident.pid)] == [True, False]
-    tree.signal_one(max(named, key=lambda w: w.ident.pid), signal.SIGKILL)
+    ranks = [w for w in tree.living if w.title == "sglang::scheduler_TP0"]
+    assert len(ranks) == 2
+    assert [roles.serves(w.title, w.parent) for w in sorted(ranks, key=lambda w: w.ident.pid)] == [True, False]
+    tree.send_signal(max(ranks, key=lambda w: w.ident.pid), signal.SIGKILL)
     await _until(lambda: bool(ended))
     assert [roles.serves(w.title, w.parent) for w in ended if w.title.startswith("sglang")] == [False]
     assert await kill.kill_tree(tree, 5.0)
@@ -129,20 +129,20 @@ def test_who_serves(title: str, parent: str, serves: bool) -> None:
     assert roles.serves(title, parent) is serves
 
 
-async def test_a_process_that_frees_a_lot_of_memory_is_told_before_it_is_gone(tmp_path: Path) -> None:
+async def test_large_process_exit_is_reported_once(tmp_path: Path) -> None:
     log = tmp_path / "out.log"
     code = "x = bytearray(400_000_000)\nfor i in range(0, len(x), 4096): x[i] = 1\nprint('up', flush=True)\n"
     child = spawn.start([sys.executable, "-c", code + "import time; time.sleep(60)"], {}, log)
-    told: list[bool] = []
-    tree = ProcessTree(_ident(child), lambda one: told.append(one.alive))
+    alive_at_report: list[bool] = []
+    tree = ProcessTree(_ident(child), lambda process: alive_at_report.append(process.alive))
     tree.add(tree.main)
-    asking = asyncio.create_task(tree.poll_exits())
+    polling = asyncio.create_task(tree.poll_exits())
     await asyncio.to_thread(_wait_for, log, "up")
     tree.kill()
     assert await tree.wait_empty(45)
-    asking.cancel()
-    await asyncio.gather(asking, return_exceptions=True)
-    assert len(told) == 1, "told once, by whichever sign came first"
+    polling.cancel()
+    await asyncio.gather(polling, return_exceptions=True)
+    assert len(alive_at_report) == 1, "told once, by whichever sign came first"
     assert next(iter(tree.watched.values())).status in (-signal.SIGKILL, None)
     child.wait(45)
     tree.close()
@@ -170,9 +170,9 @@ def big(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         child.kill()
 
 
-async def _until(true: Callable[[], bool]) -> None:
+async def _until(condition: Callable[[], bool]) -> None:
     for _ in range(4500):
-        if true():
+        if condition():
             return
         await asyncio.sleep(0.01)
     raise AssertionError("not within 45 s")
@@ -191,36 +191,34 @@ async def _longest_pause() -> float:
         return max(longest, loop.time() - before)
 
 
-@pytest.mark.skipif(not threads.supported(), reason="this kernel has no pidfds of threads")
-async def test_threads_tell_of_a_death_while_the_memory_is_being_freed_and_of_nothing_else(
-    big: subprocess.Popen[bytes], tmp_path: Path
-) -> None:
-    told: list[bool] = []
-    tree = ProcessTree(_ident(big), lambda one: told.append(one.alive))
+@pytest.mark.skipif(not threads.has_thread_pidfds(), reason="this kernel has no pidfds of threads")
+async def test_thread_watch_reports_exit_early(big: subprocess.Popen[bytes], tmp_path: Path) -> None:
+    alive_at_report: list[bool] = []
+    tree = ProcessTree(_ident(big), lambda process: alive_at_report.append(process.alive))
     tree.add(tree.main)
     await asyncio.to_thread(_wait_for, tmp_path / "out.log", "up")
-    asking = asyncio.create_task(tree.poll_exits())
+    polling = asyncio.create_task(tree.poll_exits())
     main = tree.watched[tree.main]
-    await _until(lambda: main.threads is not None and main.threads.whole)
+    await _until(lambda: main.threads is not None and main.threads.is_complete)
     assert big.stdin is not None and main.threads is not None
     first = set(main.threads._fds)
     big.stdin.close()  # one of the two that are watched ends, for its own reasons
     # another one takes its place, at once where the next glance is due
-    await _until(lambda: main.threads is not None and main.threads.whole and set(main.threads._fds) != first)
+    await _until(lambda: main.threads is not None and main.threads.is_complete and set(main.threads._fds) != first)
     await asyncio.sleep(0.3)
-    assert told == []
-    ours = asyncio.create_task(_longest_pause())
+    assert alive_at_report == []
+    pause_meter = asyncio.create_task(_longest_pause())
     tree.kill()
     assert await tree.wait_empty(45)
-    asking.cancel()
-    ours.cancel()
-    await asyncio.gather(asking, return_exceptions=True)
-    late = await ours > 0.05  # then we stood still ourselves while it was told
-    assert told == [True] or (late and told == [False]), "told while it was not gone yet"
+    polling.cancel()
+    pause_meter.cancel()
+    await asyncio.gather(polling, return_exceptions=True)
+    late = await pause_meter > 0.05  # then we stood still ourselves while it was told
+    assert alive_at_report == [True] or (late and alive_at_report == [False]), "told while it was not gone yet"
     tree.close()
 
 
-async def test_a_recorded_process_with_another_start_time_is_left_alone(family: subprocess.Popen[bytes]) -> None:
+async def test_reused_pid_is_not_killed(family: subprocess.Popen[bytes]) -> None:
     main = _ident(family)
     stranger = ProcessId(main.pid, main.start + 1)
     assert kill.kill_recorded(stranger, frozenset({stranger})) == []
@@ -253,10 +251,12 @@ def test_only_shared_memory_of_the_dead_launch_is_swept(tmp_path: Path, monkeypa
     for name in names:
         (tmp_path / name).touch()
     os.utime(tmp_path / "sgl_shm_old_41_1", (1, 1))
-    found = kill.left_in_shm({"sglang_loads_abc", "sem.mp-mine", "psm_other", "gone"}, frozenset({41}), time.time() - 5)
-    assert sorted(found) == ["sem.mp-mine", "sgl_shm_x_41_0", "sglang_loads_abc"]
-    assert kill.remove_from_shm(found) == found
-    assert sorted(p.name for p in tmp_path.iterdir()) == sorted(set(names) - set(found))
+    leftovers = kill.left_in_shm(
+        {"sglang_loads_abc", "sem.mp-mine", "psm_other", "gone"}, frozenset({41}), time.time() - 5
+    )
+    assert sorted(leftovers) == ["sem.mp-mine", "sgl_shm_x_41_0", "sglang_loads_abc"]
+    assert kill.remove_from_shm(leftovers) == leftovers
+    assert sorted(p.name for p in tmp_path.iterdir()) == sorted(set(names) - set(leftovers))
 
 
 def test_a_listening_port_is_not_free_and_is_not_chosen() -> None:
@@ -268,18 +268,18 @@ def test_a_listening_port_is_not_free_and_is_not_chosen() -> None:
     assert abs(ports.choose("seed", {between}) - between) >= ports.STEP
 
 
-async def test_a_port_is_promised_as_long_as_the_engine_that_was_given_it_has_not_bound_it() -> None:
+async def test_unbound_port_is_promised() -> None:
     loading = [
-        subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)", *words])  # noqa: ASYNC220
-        for words in (["--port", "12345"], ["--port=12346"], ["--port"], ["--port", "x"])
+        subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)", *arguments])  # noqa: ASYNC220
+        for arguments in (["--port", "12345"], ["--port=12346"], ["--port"], ["--port", "x"])
     ]
     try:
         await _until(lambda: {12345, 12346} <= procfs.promised_ports())  # a command line is empty until exec ends
         assert ports.is_free(12345), "binding it does not show that"
     finally:
-        for one in loading:
-            one.kill()
-            one.wait()
+        for process in loading:
+            process.kill()
+            process.wait()
     assert not {12345, 12346} & procfs.promised_ports()
 
 
@@ -303,7 +303,7 @@ def test_ranks_are_the_schedulers() -> None:
 
 
 @pytest.mark.skipif(not PIDFD_HAS_EXIT_STATUS, reason="needs Linux 6.15")
-async def test_the_exit_status_is_known_if_systemd_reaps_the_process_just_as_it_is_read(monkeypatch, tmp_path):
+async def test_exit_status_survives_concurrent_reap(monkeypatch, tmp_path):
     read = procfs.exit_status
     with spawn.start(["sleep", "60"], dict(os.environ), tmp_path / "out.log") as child:
 
@@ -313,7 +313,7 @@ async def test_the_exit_status_is_known_if_systemd_reaps_the_process_just_as_it_
 
         monkeypatch.setattr(procfs, "exit_status", reap_and_read)
         statuses = []
-        tree = ProcessTree(_ident(child), lambda one: statuses.append(one.status))
+        tree = ProcessTree(_ident(child), lambda process: statuses.append(process.status))
         tree.begin()
         child.kill()
         assert await tree.wait_empty(45)

@@ -27,7 +27,7 @@ def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd_options, "check_files", lambda files, origin: files)
 
 
-def found(tmp_path: Path, *flags: str, file: str = FILE) -> EtcdTarget:
+def resolve(tmp_path: Path, *flags: str, file: str = FILE) -> EtcdTarget:
     parser = argparse.ArgumentParser()
     parser.add_argument("--config")
     add_etcd_options(parser)
@@ -36,42 +36,42 @@ def found(tmp_path: Path, *flags: str, file: str = FILE) -> EtcdTarget:
     return find_etcd(parser.parse_args([*flags, "--config", str(config)]), load_config(NodeConfig, config))
 
 
-def words(at: EtcdTarget) -> tuple[str, ...]:
-    assert at.tls is not None
-    return (str(at.tls.ca), str(at.tls.cert), str(at.tls.key), at.tls.server_name)
+def tls_values(target: EtcdTarget) -> tuple[str, ...]:
+    assert target.tls is not None
+    return (str(target.tls.ca), str(target.tls.cert), str(target.tls.key), target.tls.server_name)
 
 
 def test_the_file_alone(tmp_path: Path) -> None:
-    at = found(tmp_path)
-    assert at.endpoints == ("file:1",)
-    assert words(at) == ("/file/ca", "/file/cert", "/file/key", "etcd.example")
+    target = resolve(tmp_path)
+    assert target.endpoints == ("file:1",)
+    assert tls_values(target) == ("/file/ca", "/file/cert", "/file/key", "etcd.example")
 
 
 def test_the_environment_replaces_all_certificates_of_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("INFCTL_ENDPOINTS", "env:1, env:2")
     monkeypatch.setenv("INFCTL_ETCD_CA", "/env/ca")
-    at = found(tmp_path)
-    assert at.endpoints == ("env:1", "env:2")
-    assert words(at) == ("/env/ca", "None", "None", "")
+    target = resolve(tmp_path)
+    assert target.endpoints == ("env:1", "env:2")
+    assert tls_values(target) == ("/env/ca", "None", "None", "")
 
 
-def test_a_flag_replaces_all_of_both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flags_override_environment_and_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("INFCTL_ENDPOINTS", "env:1")
     monkeypatch.setenv("INFCTL_ETCD_CA", "/env/ca")
-    at = found(tmp_path, "--endpoints", "flag:1", "--etcd-cert", "/flag/cert", "--etcd-key", "/flag/key")
-    assert at.endpoints == ("flag:1",)
-    assert words(at) == ("None", "/flag/cert", "/flag/key", "")
+    target = resolve(tmp_path, "--endpoints", "flag:1", "--etcd-cert", "/flag/cert", "--etcd-key", "/flag/key")
+    assert target.endpoints == ("flag:1",)
+    assert tls_values(target) == ("None", "/flag/cert", "/flag/key", "")
 
 
 def test_no_certificates_is_no_tls_and_no_endpoint_is_an_error(tmp_path: Path) -> None:
-    assert found(tmp_path, file="endpoints: ['a:1']\n") == EtcdTarget(("a:1",))
+    assert resolve(tmp_path, file="endpoints: ['a:1']\n") == EtcdTarget(("a:1",))
     with pytest.raises(ConfigError, match="no etcd endpoint") as caught:
-        found(tmp_path, file="")
+        resolve(tmp_path, file="")
     assert "--endpoints, INFCTL_ENDPOINTS" in caught.value.hint
 
 
-def test_half_a_pair_is_said_with_its_line(tmp_path: Path) -> None:
+def test_incomplete_key_pair_names_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"node\.yaml:2: etcdTls: a certificate needs its key: key is missing"):
-        found(tmp_path, file="endpoints: ['a:1']\netcdTls: {cert: /c}\n")
+        resolve(tmp_path, file="endpoints: ['a:1']\netcdTls: {cert: /c}\n")
     with pytest.raises(ConfigError, match=r"did you mean serverName"):
-        found(tmp_path, file="etcdTls: {servername: x}\n")
+        resolve(tmp_path, file="etcdTls: {servername: x}\n")

@@ -14,7 +14,7 @@ print("goes on", flush=True)
 """
 
 
-def test_a_full_disk_ends_nobody_who_logs() -> None:
+def test_logging_survives_full_disk() -> None:
     with open("/dev/full", "w") as full:
-        done = subprocess.run([sys.executable, "-c", WRITES], stdout=subprocess.PIPE, stderr=full, timeout=60)
-    assert done.stdout == b"goes on\n"
+        process = subprocess.run([sys.executable, "-c", WRITES], stdout=subprocess.PIPE, stderr=full, timeout=60)
+    assert process.stdout == b"goes on\n"

@@ -26,7 +26,7 @@ UNIONS: dict[str, tuple[type[Any], ...]] = {
     "request event": get_args(request_events.RequestEvent),
     "request effect": get_args(request_events.RequestEffect),
 }
-EVERY = [(union, kind) for union, kinds in UNIONS.items() for kind in kinds]
+ALL_KINDS = [(union, kind) for union, kinds in UNIONS.items() for kind in kinds]
 
 
 def sample(kind: type[Any]) -> Any:
@@ -49,18 +49,18 @@ def over_the_wire(value: Any) -> Any:
     return json.loads(msgspec.json.encode(to_wire(value)))
 
 
-@pytest.mark.parametrize(("union", "kind"), EVERY, ids=[f"{u} {k.__name__}" for u, k in EVERY])
+@pytest.mark.parametrize(("union", "kind"), ALL_KINDS, ids=[f"{u} {k.__name__}" for u, k in ALL_KINDS])
 def test_every_event_and_effect_comes_back_equal(union: str, kind: type[Any]) -> None:
     value = sample(kind)
-    back = from_wire(UNIONS[union], over_the_wire(value))
-    assert back == value
-    assert type(back) is kind and hash(back) == hash(value)
+    decoded = from_wire(UNIONS[union], over_the_wire(value))
+    assert decoded == value
+    assert type(decoded) is kind and hash(decoded) == hash(value)
     for field in dataclasses.fields(kind):
-        assert type(getattr(back, field.name)) is type(getattr(value, field.name))
+        assert type(getattr(decoded, field.name)) is type(getattr(value, field.name))
 
 
 @pytest.mark.parametrize("kinds", UNIONS.values(), ids=UNIONS.keys())
-def test_no_kind_has_a_field_that_hides_its_name_and_no_two_share_one(kinds: tuple[type[Any], ...]) -> None:
+def test_type_tags_are_unambiguous(kinds: tuple[type[Any], ...]) -> None:
     assert not [k for k in kinds if "type" in {f.name for f in dataclasses.fields(k)}]
     assert len({k.__name__ for k in kinds}) == len(kinds)
 

@@ -23,53 +23,53 @@ class Trial:
     """A reloader with rules for `a`, `a.fixed` (needs a restart) and `b`, which refuses."""
 
     def __init__(self, used: CheckedSettings[NodeConfig]) -> None:
-        self.now = used
-        self.taken: list[str] = []
+        self.settings = used
+        self.applied: list[str] = []
         self.lines: list[dict[str, Any]] = []
-        rules = {"a": lambda _: self.taken.append("a"), "a.fixed": None, "b": self._refuse}
-        log = structlog.wrap_logger(None, processors=[self._line])
-        self.reloader = Reloader(lambda: self.now, used, rules, log, Notifier(), "supervising")
+        rules = {"a": lambda _: self.applied.append("a"), "a.fixed": None, "b": self._refuse}
+        log = structlog.wrap_logger(None, processors=[self._record_line])
+        self.reloader = Reloader(lambda: self.settings, used, rules, log, Notifier(), "supervising")
 
     def _refuse(self, _: NodeConfig) -> None:
         raise ConfigError("does not fit")
 
-    def _line(self, _logger: Any, method: str, event: Any) -> Any:
+    def _record_line(self, _logger: Any, method: str, event: Any) -> Any:
         self.lines.append({**event, "level": method})
         raise structlog.DropEvent
 
-    async def to(self, new: CheckedSettings[NodeConfig]) -> str:
-        self.now = new
+    async def reload_with(self, new: CheckedSettings[NodeConfig]) -> str:
+        self.settings = new
         return await self.reloader.reload()
 
 
-async def test_a_change_under_a_rule_is_taken_over_once() -> None:
+async def test_change_is_applied_once() -> None:
     trial = Trial(checked(a_x=1, c=1))
-    assert await trial.to(checked(a_x=2, c=1)) == ""
-    assert trial.taken == ["a"]
+    assert await trial.reload_with(checked(a_x=2, c=1)) == ""
+    assert trial.applied == ["a"]
     assert trial.lines[-1]["applied"] == {"a.x": 2}
-    assert await trial.to(checked(a_x=2, c=1)) == ""
-    assert trial.taken == ["a"]
+    assert await trial.reload_with(checked(a_x=2, c=1)) == ""
+    assert trial.applied == ["a"]
 
 
-async def test_what_needs_a_restart_is_said_until_it_is_done() -> None:
+async def test_needed_restart_is_reported_each_time() -> None:
     trial = Trial(checked(a_x=1, a_fixed=1, c=1))
     for _ in range(2):
-        assert await trial.to(checked(a_x=1, a_fixed=2, c=2)) == "needs a restart: a.fixed, c"
-    assert trial.taken == []
-    assert await trial.to(checked(a_x=1, a_fixed=1, c=1)) == ""
+        assert await trial.reload_with(checked(a_x=1, a_fixed=2, c=2)) == "needs a restart: a.fixed, c"
+    assert trial.applied == []
+    assert await trial.reload_with(checked(a_x=1, a_fixed=1, c=1)) == ""
 
 
 async def test_a_broken_file_changes_nothing() -> None:
     trial = Trial(checked(a_x=1))
-    assert await trial.to(checked(("node.yaml:1: a: wrong",), a_x=2)) == "reload refused, see the log"
-    assert (trial.taken, trial.lines[-1]["level"]) == ([], "error")
+    assert await trial.reload_with(checked(("node.yaml:1: a: wrong",), a_x=2)) == "reload refused, see the log"
+    assert (trial.applied, trial.lines[-1]["level"]) == ([], "error")
     assert trial.lines[-1]["problems"] == ["node.yaml:1: a: wrong"]
-    assert await trial.to(checked(a_x=2)) == ""
-    assert trial.taken == ["a"]
+    assert await trial.reload_with(checked(a_x=2)) == ""
+    assert trial.applied == ["a"]
 
 
-async def test_a_rule_that_refuses_needs_a_restart_and_the_others_are_taken_over() -> None:
+async def test_refused_rule_does_not_block_others() -> None:
     trial = Trial(checked(a_x=1, b=1))
-    assert await trial.to(checked(a_x=2, b=2)) == "needs a restart: b"
-    assert trial.taken == ["a"]
+    assert await trial.reload_with(checked(a_x=2, b=2)) == "needs a restart: b"
+    assert trial.applied == ["a"]
     assert any(line.get("why") == "does not fit" for line in trial.lines)

@@ -15,14 +15,14 @@ from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-async def test_a_renewed_certificate_without_its_key_leaves_the_last_one_in_force(tmp_path: Path) -> None:
+async def test_certificate_without_key_is_ignored(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     authority.issue("gw")
     tls = ServerTls(authority.files("gw"), log.get("test"), "a test")
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=tls.context)
     trusting = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
 
-    async def shown() -> str:
+    async def read_certificate() -> str:
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=trusting)
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.close()
@@ -30,11 +30,11 @@ async def test_a_renewed_certificate_without_its_key_leaves_the_last_one_in_forc
         return ssl.DER_cert_to_PEM_cert(certificate)
 
     async with server:
-        first = await shown()
+        first = await read_certificate()
         authority.issue("new")
         shutil.copy(tmp_path / "new.pem", tmp_path / "gw.pem")
         tls.refresh()
-        assert await shown() == first
+        assert await read_certificate() == first
         shutil.copy(tmp_path / "new.key", tmp_path / "gw.key")
         tls.refresh()
-        assert await shown() == (tmp_path / "new.pem").read_text()
+        assert await read_certificate() == (tmp_path / "new.pem").read_text()

@@ -13,24 +13,24 @@ import pytest
 from infctl_daemon.node.options import find_settings, read_arguments
 from infctl_daemon.runtime.memory import no_authorities
 
-NEVER = {"rich", "typer", "textual", "httpx", "torch", "opentelemetry", "requests"}
+NEVER_IMPORTED = {"rich", "typer", "textual", "httpx", "torch", "opentelemetry", "requests"}
 """Modules that no daemon uses, or only one that was asked for traces."""
 
 
-def loaded(module: str) -> set[str]:
+def list_imports(module: str) -> set[str]:
     code = f"import sys, {module}; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    return set(done.stdout.split())
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    return set(process.stdout.split())
 
 
-def test_a_node_daemon_loads_neither_models_of_files_nor_what_watches_gpus() -> None:
-    found = loaded("infctl_daemon.node.main")
-    assert found & {*NEVER, "pydantic", "tokenizers", "infctl_daemon.node.gpu.watch"} == set()
+def test_noded_imports_no_pydantic_or_gpu_watch() -> None:
+    modules = list_imports("infctl_daemon.node.main")
+    assert modules & {*NEVER_IMPORTED, "pydantic", "tokenizers", "infctl_daemon.node.gpu.watch"} == set()
 
 
-def test_a_gateway_loads_no_models_of_files() -> None:
-    found = loaded("infctl_daemon.gateway.main")
-    assert found & {*NEVER, "pydantic", "yaml", "psutil"} == set()
+def test_gateway_imports_no_pydantic() -> None:
+    modules = list_imports("infctl_daemon.gateway.main")
+    assert modules & {*NEVER_IMPORTED, "pydantic", "yaml", "psutil"} == set()
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,12 @@ def test_a_gateway_loads_no_models_of_files() -> None:
         ("infctl.config.documents.load", {"infctl.config.daemons.gateway", "infctl.config.daemons.node"}),
     ],
 )
-def test_who_reads_one_kind_of_file_makes_no_models_of_the_others(module: str, not_needed: set[str]) -> None:
-    assert loaded(module) & not_needed == set()
+def test_config_schemas_load_separately(module: str, not_needed: set[str]) -> None:
+    assert list_imports(module) & not_needed == set()
 
 
 @pytest.mark.parametrize("given", [None, "/given.pem"])
-def test_no_authority_is_read_meanwhile_and_afterwards_all_is_as_before(
-    monkeypatch: pytest.MonkeyPatch, given: str | None
-) -> None:
+def test_no_authorities_skips_ca_bundle(monkeypatch: pytest.MonkeyPatch, given: str | None) -> None:
     monkeypatch.delenv("SSL_CERT_FILE", raising=False)
     if given:
         monkeypatch.setenv("SSL_CERT_FILE", given)
@@ -57,10 +55,21 @@ def test_no_authority_is_read_meanwhile_and_afterwards_all_is_as_before(
     assert os.environ.get("SSL_CERT_FILE") == given
 
 
-def test_no_file_and_a_file_that_says_nothing_are_the_same_settings(tmp_path: Path) -> None:
+def test_no_config_equals_empty_config(tmp_path: Path) -> None:
     file = tmp_path / "node.yaml"
     file.write_text("kind: NodeConfig\n")
     flags = ["--endpoints", "127.0.0.1:1"]
     assert find_settings(read_arguments(flags)) == find_settings(read_arguments([*flags, "--config", str(file)]))
-    more = [*flags, "--read-api", "127.0.0.1:9", "--address", "127.0.0.9", "--stop-groups-on-exit", "--node", "n9"]
-    assert find_settings(read_arguments(more)) == find_settings(read_arguments([*more, "--config", str(file)]))
+    more_flags = [
+        *flags,
+        "--read-api",
+        "127.0.0.1:9",
+        "--address",
+        "127.0.0.9",
+        "--stop-groups-on-exit",
+        "--node",
+        "n9",
+    ]
+    assert find_settings(read_arguments(more_flags)) == find_settings(
+        read_arguments([*more_flags, "--config", str(file)])
+    )

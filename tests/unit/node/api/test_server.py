@@ -27,49 +27,53 @@ from tests.support.clients.stream_client import until
 from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 
-async def test_a_token_is_asked_of_everything_but_health_and_whether_a_launch_serves(tmp_path: Path) -> None:
+async def test_token_protects_routes(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("0123456789abcdef")
     file.chmod(0o600)
     async with serving(tmp_path, token_file=file) as daemon:
         ended(daemon)
-        closed = [f"{daemon.url}/v1/{path}" for path in ("status", "groups/a/launches", f"groups/a/launches/{OLD}/log")]
-        for url in closed:
+        protected = [
+            f"{daemon.url}/v1/{path}" for path in ("status", "groups/a/launches", f"groups/a/launches/{OLD}/log")
+        ]
+        for url in protected:
             for wrong in ("", "0123456789abcdeF", "0123456789abcdef0", "0123456789abcde"):
-                status, said = await ask(url, wrong)
-                assert (status, said["error"]["type"], said["error"]["retryable"]) == (401, "unauthorized", False)
+                status, body = await ask(url, wrong)
+                assert (status, body["error"]["type"], body["error"]["retryable"]) == (401, "unauthorized", False)
             assert (await ask(url, "0123456789abcdef"))[0] == 200
         for path in ("health", "ready"):
             assert (await ask(f"{daemon.url}/{path}"))[0] == 200
-        asked = f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving"
-        assert (await ask(asked, KEY))[0] == 200
-        assert (await ask(asked, "0123456789abcdef"))[0] == 401, "the token is no launch's key"
+        serving_url = f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving"
+        assert (await ask(serving_url, KEY))[0] == 200
+        assert (await ask(serving_url, "0123456789abcdef"))[0] == 401, "the token is no launch's key"
 
         file.write_text("another-token-that-is-new")
-        assert (await ask(closed[0], "0123456789abcdef"))[0] == 401
-        assert (await ask(closed[0], "another-token-that-is-new"))[0] == 200
+        assert (await ask(protected[0], "0123456789abcdef"))[0] == 401
+        assert (await ask(protected[0], "another-token-that-is-new"))[0] == 200
         file.write_text("short")
-        assert (await ask(closed[0], "another-token-that-is-new"))[0] == 200, "a token that cannot be used is not used"
+        assert (await ask(protected[0], "another-token-that-is-new"))[0] == 200, (
+            "a token that cannot be used is not used"
+        )
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-async def test_without_a_certificate_of_the_clients_ca_nobody_is_let_in(tmp_path: Path) -> None:
+async def test_client_certificate_is_required(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     stranger = Authority(tmp_path / "other")
     for name in ("node", "amy"):
         authority.issue(name)
     stranger.issue("amy")
 
-    def client(of: Authority | None) -> ssl.SSLContext:
+    def client(issuer: Authority | None) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
-        if of:
-            context.load_cert_chain(of.folder / "amy.pem", of.folder / "amy.key")
+        if issuer:
+            context.load_cert_chain(issuer.folder / "amy.pem", issuer.folder / "amy.key")
         return context
 
     async with serving(tmp_path, tls=authority.files("node")) as daemon:
         assert daemon.url.startswith("https://127.0.0.1:")
-        status, said = await ask(f"{daemon.url}/v1/status", ssl=client(authority))
-        assert (status, said["node"]) == (200, "n1")
+        status, body = await ask(f"{daemon.url}/v1/status", ssl=client(authority))
+        assert (status, body["node"]) == (200, "n1")
         for wrong in (client(None), client(stranger)):
             with pytest.raises((aiohttp.ClientError, ConnectionError)):
                 await ask(f"{daemon.url}/v1/status", ssl=wrong)
@@ -77,14 +81,14 @@ async def test_without_a_certificate_of_the_clients_ca_nobody_is_let_in(tmp_path
         authority.issue("node")
         assert (authority.folder / "node.pem").read_bytes() != old
         _, writer = await asyncio.open_connection("127.0.0.1", daemon.port, ssl=client(authority))
-        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.close()
-        fresh = ssl.PEM_cert_to_DER_cert((authority.folder / "node.pem").read_text())
-        assert shown == fresh, "a renewed certificate needs no restart"
+        renewed = ssl.PEM_cert_to_DER_cert((authority.folder / "node.pem").read_text())
+        assert presented == renewed, "a renewed certificate needs no restart"
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-async def test_infctl_says_which_certificate_keeps_it_from_asking(tmp_path: Path) -> None:
+async def test_certificate_errors_have_reasons(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     stranger = Authority(tmp_path / "other")
     authority.issue("amy")
@@ -109,7 +113,7 @@ async def test_infctl_says_which_certificate_keeps_it_from_asking(tmp_path: Path
     assert await reason(None, amy) == "NoTls"
 
 
-async def test_what_is_no_question_is_refused_with_a_type(tmp_path: Path) -> None:
+async def test_bad_requests_get_typed_errors(tmp_path: Path) -> None:
     async with serving(tmp_path) as daemon, aiohttp.ClientSession() as http:
         launch = f"{daemon.url}/v1/groups/a/launches/{LAUNCH}"
         for url, status, code in (
@@ -123,19 +127,19 @@ async def test_what_is_no_question_is_refused_with_a_type(tmp_path: Path) -> Non
             (f"/v1/groups/a/launches/{LAUNCH}/log?lines=10001", 400, "invalid_request"),
             (f"/v1/groups/a/launches/{LAUNCH}/log?lines=-1", 400, "invalid_request"),
         ):
-            got, said = await ask(daemon.url + url)
-            assert (got, said["error"]["code"]) == (status, code), url
+            actual, body = await ask(daemon.url + url)
+            assert (actual, body["error"]["code"]) == (status, code), url
         for method in ("POST", "PUT", "DELETE", "PATCH"):
             async with http.request(method, launch + "/log") as answer:
                 assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD")
         async with http.get(f"{daemon.url}/health", data=b"x" * 5000) as answer:
             assert answer.status == 413
         daemon.listed = False
-        status, said = await ask(f"{daemon.url}/ready")
-        assert (status, said["status"]) == (503, "waiting")
+        status, body = await ask(f"{daemon.url}/ready")
+        assert (status, body["status"]) == (503, "waiting")
 
 
-async def test_a_slow_answer_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_handler_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_routes, "DEADLINE", 0.2)
     async with serving(tmp_path) as daemon:
 
@@ -143,9 +147,9 @@ async def test_a_slow_answer_is_given_up(tmp_path: Path, monkeypatch: pytest.Mon
             await asyncio.sleep(30)
             return []
 
-        monkeypatch.setattr(daemon.facts, "_ended_of", hang)
-        status, said = await ask(f"{daemon.url}/v1/groups/a/launches")
-        assert (status, said["error"]["type"], said["error"]["retryable"]) == (503, "unavailable", True)
+        monkeypatch.setattr(daemon.facts, "_read_exit_records", hang)
+        status, body = await ask(f"{daemon.url}/v1/groups/a/launches")
+        assert (status, body["error"]["type"], body["error"]["retryable"]) == (503, "unavailable", True)
 
 
 async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,10 +175,8 @@ async def test_a_silent_connection_is_closed(tmp_path: Path, monkeypatch: pytest
         writer.close()
 
 
-async def test_followers_are_bounded_and_one_that_does_not_read_is_let_go(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(api_logs, "MOST_FOLLOWERS", 1)
+async def test_followers_are_bounded_and_slow_ones_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api_logs, "MAX_FOLLOWERS", 1)
     monkeypatch.setattr(api_logs, "WRITE_DEADLINE", 0.5)
     async with serving(tmp_path) as daemon:
         url = f"/v1/groups/a/launches/{LAUNCH}/log"
@@ -182,20 +184,20 @@ async def test_followers_are_bounded_and_one_that_does_not_read_is_let_go(
         reader, writer = await asyncio.open_connection("127.0.0.1", daemon.port, limit=1024)
         writer.write(f"GET {url}?follow=1 HTTP/1.1\r\nhost: x\r\n\r\n".encode())
         assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
-        status, said = await ask(f"{daemon.url}{url}?follow=1")
-        assert (status, said["error"]["type"]) == (503, "overloaded")
+        status, body = await ask(f"{daemon.url}{url}?follow=1")
+        assert (status, body["error"]["type"]) == (503, "overloaded")
         assert (await ask(f"{daemon.url}{url}"))[0] == 200, "who does not follow is served"
         with open(daemon.log, "ab") as out:
             out.write((b"x" * 99 + b"\n") * 200_000)  # 20 MB: more than the sockets hold
 
-        async def room() -> str:
-            other, asking = await asyncio.open_connection("127.0.0.1", daemon.port)
-            asking.write(f"GET {url}?follow=1&lines=1 HTTP/1.1\r\nhost: x\r\n\r\n".encode())
-            status = (await other.readline()).split()[1]
-            asking.close()
+        async def try_follow() -> str:
+            next_reader, next_writer = await asyncio.open_connection("127.0.0.1", daemon.port)
+            next_writer.write(f"GET {url}?follow=1&lines=1 HTTP/1.1\r\nhost: x\r\n\r\n".encode())
+            status = (await next_reader.readline()).split()[1]
+            next_writer.close()
             return status.decode() if status == b"200" else ""
 
-        assert await until(room, 15, "its place is free again") == "200"
+        assert await until(try_follow, 15, "its place is free again") == "200"
         writer.close()
 
 
@@ -212,22 +214,22 @@ async def test_followers_are_bounded_and_one_that_does_not_read_is_let_go(
         (Phase.FAILED, False, True),
     ],
 )
-async def test_a_launch_serves_while_its_group_says_so(tmp_path: Path, phase: Phase, serves: bool, over: bool) -> None:
+async def test_serving_by_phase(tmp_path: Path, phase: Phase, serves: bool, over: bool) -> None:
     async with serving(tmp_path, Loop(phase)) as daemon:
-        status, said = await ask(f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving", KEY)
-        assert (status, said["serving"], said["over"], said["generation"]) == (200, serves, over, 4)
+        status, body = await ask(f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving", KEY)
+        assert (status, body["serving"], body["over"], body["generation"]) == (200, serves, over, 4)
 
 
-async def test_a_daemon_that_knows_nothing_of_a_launch_yet_does_not_call_it_over(tmp_path: Path) -> None:
+async def test_unknown_launch_is_not_over(tmp_path: Path) -> None:
     async with serving(tmp_path, loop := Loop(Phase.IDLE)) as daemon:
         loop.state = Group("a")
-        status, said = await ask(f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving", KEY)
-        assert (status, said["serving"], said["over"]) == (200, False, False)
+        status, body = await ask(f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving", KEY)
+        assert (status, body["serving"], body["over"]) == (200, False, False)
         loop.executor.launch = None
         assert (await ask(f"{daemon.url}/v1/groups/a/launches/{LAUNCH}/serving", KEY))[0] == 404
         ended(daemon)
-        status, said = await ask(f"{daemon.url}/v1/groups/a/launches/{OLD}/serving", OLD_KEY)
-        assert (status, said["serving"], said["over"]) == (200, False, True), "an earlier life of ours ended it"
+        status, body = await ask(f"{daemon.url}/v1/groups/a/launches/{OLD}/serving", OLD_KEY)
+        assert (status, body["serving"], body["over"]) == (200, False, True), "an earlier life of ours ended it"
 
 
 def give_tokenizer(daemon: Daemon) -> tuple[Path, str]:
@@ -238,7 +240,7 @@ def give_tokenizer(daemon: Daemon) -> tuple[Path, str]:
     return file, f"/v1/tokenizers/{file_digest(file)}"
 
 
-async def test_a_tokenizer_is_sent_for_its_launchs_key_while_the_file_is_unchanged(tmp_path: Path) -> None:
+async def test_tokenizer_needs_key_and_unchanged_file(tmp_path: Path) -> None:
     async with serving(tmp_path) as daemon:
         file, route = give_tokenizer(daemon)
         assert await ask(daemon.for_gateways + route, KEY) == (200, {"model": {}})
@@ -249,9 +251,7 @@ async def test_a_tokenizer_is_sent_for_its_launchs_key_while_the_file_is_unchang
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-async def test_with_default_settings_other_hosts_reach_only_the_routes_for_gateways(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_gateway_listener_has_only_gateway_routes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "is_loopback", lambda _: False)  # 127.0.0.2 stands for the host's address
     authority = Authority(tmp_path / "ca")
     authority.issue("engine", host="IP:127.0.0.2")

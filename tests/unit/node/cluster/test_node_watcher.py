@@ -37,8 +37,8 @@ async def apply(store, *specs):
 
 
 @contextlib.asynccontextmanager
-async def beside(work):
-    task = asyncio.create_task(work)
+async def in_background(coroutine):
+    task = asyncio.create_task(coroutine)
     try:
         yield
     finally:
@@ -48,31 +48,31 @@ async def beside(work):
 
 
 class Daemon:
-    """What the daemon of n1 has received: `view` by key, and `heard` in order."""
+    """What the daemon of n1 has received: `view` by key, and `received` in order."""
 
     def __init__(self, store):
         self.view = {}
-        self.heard = []
+        self.received = []
         self.running = set()
         self.watcher = NodeWatcher(store, K, "n1", LOG, self._changed, lambda: self.running)
 
     def _changed(self, key, value, revision):
-        self.heard.append(key)
+        self.received.append(key)
         self.view[key] = value
 
-    async def has(self, *keys):
+    async def wait_for_keys(self, *keys):
         await until(lambda: all(self.view.get(key) for key in keys), 60, f"{keys} arrive")
 
-    async def watches(self, *groups):
+    async def wait_for_groups(self, *groups):
         await until(lambda: self.watcher.groups.keys() == set(groups), 60, f"only {groups} are watched")
 
 
 @contextlib.asynccontextmanager
 async def daemon(store, running=()):
-    made = Daemon(store)
-    made.running.update(running)
-    async with beside(made.watcher.follow(await made.watcher.list())):
-        yield made
+    node = Daemon(store)
+    node.running.update(running)
+    async with in_background(node.watcher.follow(await node.watcher.list())):
+        yield node
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def store(monkeypatch):
     return MemoryStore()
 
 
-async def activity(store, name, node, pool):
+async def write_activity(store, name, node, pool):
     """Write a group, a drain of it and one key of every other kind; return the keys."""
     await apply(store, group(name, node, pool=pool))
     written = await write_intent(store, K, IntentKind.DRAIN, f"group/{name}", parameters={})
@@ -93,24 +93,24 @@ async def activity(store, name, node, pool):
 
 
 async def test_nothing_of_an_unrelated_node_arrives(store):
-    await activity(store, "before", "n2", "q")
-    async with beside(NotificationRelay(store, K, LOG).run()), daemon(store) as n1:
-        await activity(store, "a1", "n10", "p")
-        ours = await activity(store, "a", "n1", "p")
-        await activity(store, "a2", "n2", "p2")
+    await write_activity(store, "before", "n2", "q")
+    async with in_background(NotificationRelay(store, K, LOG).run()), daemon(store) as n1:
+        await write_activity(store, "a1", "n10", "p")
+        own_keys = await write_activity(store, "a", "n1", "p")
+        await write_activity(store, "a2", "n2", "p2")
         await store.put(K.policy, b"{}")
-        await n1.has(*ours, K.policy)
-        assert set(n1.heard) == {*ours, K.policy}
+        await n1.wait_for_keys(*own_keys, K.policy)
+        assert set(n1.received) == {*own_keys, K.policy}
 
 
 async def test_the_cli_needs_no_relay(store):
     async with daemon(store) as n1:
-        await n1.has(*await activity(store, "a", "n1", "p"))
+        await n1.wait_for_keys(*await write_activity(store, "a", "n1", "p"))
         await apply(store, group("wide", "n2", "n1"))
         await store.put(K.node_lease("n3"), b"{}")
         await apply(store, group("wider", "n1", "n3"))
         written = await write_intent(store, K, IntentKind.DRAIN, "node/n3", parameters={})
-        await n1.has(K.group_spec("wide"), K.intent(written.intent.intent))
+        await n1.wait_for_keys(K.group_spec("wide"), K.intent(written.intent.intent))
 
 
 @pytest.mark.parametrize("known", [False, True])
@@ -118,17 +118,17 @@ async def test_the_pool_hosts_and_hold_arrive_before_the_spec(store, known):
     async with daemon(store) as n1:
         if known:
             await apply(store, group("a", "n1"))
-            await n1.has(K.group_spec("a"))
+            await n1.wait_for_keys(K.group_spec("a"))
         first = [K.node_lease("n2"), K.node_spec("n2"), K.group_hold("a")]
         for key in first:
             await store.put(key, b"{}")
         await apply(store, spec := group("a", "n1", "n2", pool="q"))
         await until(lambda: b'"n2"' in n1.view.get(K.group_spec(spec.name), b""), 60, "the spec arrives")
-        before = n1.heard[: len(n1.heard) - n1.heard[::-1].index(K.group_spec("a"))]
+        before = n1.received[: len(n1.received) - n1.received[::-1].index(K.group_spec("a"))]
         assert {*first, K.pool_spec("q")} <= set(before)
 
 
-async def test_the_relay_covers_older_writers_even_if_it_starts_later(store):
+async def test_late_relay_covers_older_writers(store):
     async with daemon(store) as n1:
         await store.put(K.group_spec("early"), encode(group("early", "n1")))
         await store.put(K.group_spec("moved"), encode(group("moved", "n2")))
@@ -136,11 +136,11 @@ async def test_the_relay_covers_older_writers_even_if_it_starts_later(store):
             await store.put(K.intent(name), encode(Intent(intent=name, kind="drain", target=f"group/{name}")))
         for n in range(300):  # more than one transaction can notify
             await store.put(K.group_spec(f"g{n}"), encode(group(f"g{n}", f"m{n}")))
-        async with beside(NotificationRelay(store, K, LOG).run()):
-            await n1.has(K.group_spec("early"), K.intent("early"))
+        async with in_background(NotificationRelay(store, K, LOG).run()):
+            await n1.wait_for_keys(K.group_spec("early"), K.intent("early"))
             assert K.intent("moved") not in n1.view
             await store.put(K.group_spec("moved"), encode(group("moved", "n1")))
-            await n1.has(K.group_spec("moved"), K.intent("moved"))
+            await n1.wait_for_keys(K.group_spec("moved"), K.intent("moved"))
             assert len((await store.range(K.nodes)).kvs) == 302
 
 
@@ -149,23 +149,23 @@ async def test_a_gap_is_followed_by_a_full_list(store):
         # nothing here yields to the daemon, so it finds the history compacted
         await apply(store, group("a", "n1"), group("b", "n1"))
         await store.compact(await store.put(K.policy, b"{}"))
-        await n1.has(K.group_spec("a"), K.group_spec("b"))
+        await n1.wait_for_keys(K.group_spec("a"), K.group_spec("b"))
 
 
-async def test_a_group_that_left_is_watched_until_nothing_of_it_runs(store):
+async def test_moved_group_is_watched_while_it_runs(store):
     await apply(store, group("a", "n1"), group("b", "n1"))
     await store.put(K.node_lease("n2"), b"{}")
     async with daemon(store, running={"a"}) as n1:
         await apply(store, group("a", "n2"))
         await store.txn([], [Delete(K.group_spec("b"))])
-        await n1.watches("a")
+        await n1.wait_for_groups("a")
         await store.put(K.fault("a", "l"), b"{}")
-        await n1.has(K.fault("a", "l"), K.node_lease("n2"))
+        await n1.wait_for_keys(K.fault("a", "l"), K.node_lease("n2"))
         n1.running.clear()
-        await n1.watches()
+        await n1.wait_for_groups()
         assert [key for key, value in n1.view.items() if value] == [K.node_notification("n1")]
         await apply(store, group("a", "n1"))
-        await n1.has(K.group_spec("a"), K.pool_spec("p"))
+        await n1.wait_for_keys(K.group_spec("a"), K.pool_spec("p"))
 
 
 async def test_the_first_list_finds_launches_holds_and_open_intents(store):
@@ -187,6 +187,9 @@ async def test_the_first_list_finds_launches_holds_and_open_intents(store):
         await store.put(K.intent_status(name, closed_by), encode(IntentStatus(intent=name, executor="", state="done")))
     async with daemon(store, running={"adopted"}) as n1:
         assert n1.watcher.groups.keys() == {"member", "held", "deleted", "unreadable", "adopted"}
-        assert [key for key in n1.heard if key.startswith(K.intents)] == [K.intent("i1"), K.intent_status("i1", "n2")]
+        assert [key for key in n1.received if key.startswith(K.intents)] == [
+            K.intent("i1"),
+            K.intent_status("i1", "n2"),
+        ]
         await store.put(K.intent_status("i1", "n1"), encode(IntentStatus(intent="i1", executor="", state="done")))
         await until(lambda: n1.view[K.intent("i1")] is None, 60, "the closed intent is no longer watched")

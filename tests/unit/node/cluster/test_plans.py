@@ -54,12 +54,12 @@ class Launched:
     store: MeddledStore
     owner: GroupTransactions
     member: GroupTransactions
-    at: Registration
+    registration: Registration
     lease: int
 
     @property
     def launch(self) -> str:
-        return self.at.launch
+        return self.registration.launch
 
     def plan(self, launch: str = "", at: str = "") -> LaunchPlan:
         return LaunchPlan(
@@ -73,11 +73,11 @@ class Launched:
             at="2030-01-01T00:00:00Z", at_ms=1.0,
         )  # fmt: skip
 
-    async def planned(self) -> LaunchPlan | None:
+    async def read_plan(self) -> LaunchPlan | None:
         kv = await self.store.get(KEYS.launch_plan("g", self.launch))
         return decode(LaunchPlan, kv.value) if kv else None
 
-    async def told(self) -> FaultNotice | None:
+    async def read_notice(self) -> FaultNotice | None:
         kv = await self.store.get(KEYS.fault("g", self.launch))
         return decode(FaultNotice, kv.value) if kv else None
 
@@ -88,7 +88,7 @@ class Launched:
 
     async def publish(self) -> None:
         endpoint = EndpointRecord(
-            group="g", pool="p", node="a", generation=self.at.generation, launch=self.launch, url="http://10.0.0.1:1",
+            group="g", pool="p", node="a", generation=self.registration.generation, launch=self.launch, url="http://10.0.0.1:1",
             model="m", revision="r", tokenizer="", tokenizer_digest="", context_length=1, vocab_size=1, max_running=1,
             max_queued=1,
         )  # fmt: skip
@@ -104,9 +104,9 @@ async def launched() -> AsyncIterator[Launched]:
     lease = (await store.grant(60)).id
     await store.put(KEYS.node_lease("a"), encode(NodeLease(node="a", boot_id="b", incarnation="i")), lease=lease)
     owner, member = (GroupTransactions(store, KEYS, node, SpareLease(store)) for node in ("a", "b"))
-    at = await owner.claim_launch(SPEC, 0, lease)
-    assert isinstance(at, Registration)
-    yield Launched(store, owner, member, at, lease)
+    registration = await owner.claim_launch(SPEC, 0, lease)
+    assert isinstance(registration, Registration)
+    yield Launched(store, owner, member, registration, lease)
     await store.close()
 
 
@@ -114,140 +114,144 @@ async def write(launched: Launched, plan: LaunchPlan) -> ClaimRejected | None:
     return await write_plan(launched.store, KEYS, plan)
 
 
-async def test_a_plan_is_written_once_and_stays_as_it_is(launched: Launched) -> None:
+async def test_plan_is_written_once(launched: Launched) -> None:
     assert await write(launched, launched.plan(at="first")) is None
     assert await write(launched, launched.plan(at="second")) is None
-    assert await launched.planned() == launched.plan(at="first")
+    assert await launched.read_plan() == launched.plan(at="first")
 
 
-async def test_a_plan_whose_answer_was_lost_is_found_there(launched: Launched) -> None:
+async def test_plan_write_survives_lost_response(launched: Launched) -> None:
     launched.store.unclear_writes = 1
     with pytest.raises(StoreUnavailable):
         await write(launched, launched.plan(at="first"))
     assert await write(launched, launched.plan(at="second")) is None
-    assert await launched.planned() == launched.plan(at="first")
+    assert await launched.read_plan() == launched.plan(at="first")
 
 
-async def test_a_launch_that_is_not_the_registered_one_gets_no_plan(launched: Launched) -> None:
-    refused = await write(launched, launched.plan("g-bbbbbbbb"))
-    assert refused is not None and launched.launch in refused.why
+async def test_unregistered_launch_gets_no_plan(launched: Launched) -> None:
+    rejection = await write(launched, launched.plan("g-bbbbbbbb"))
+    assert rejection is not None and launched.launch in rejection.why
     assert await launched.store.get(KEYS.launch_plan("g", "g-bbbbbbbb")) is None
 
 
-async def test_a_launch_that_is_over_gets_no_plan(launched: Launched) -> None:
+async def test_ended_launch_gets_no_plan(launched: Launched) -> None:
     assert await launched.member.write_fault(launched.notice("f1", "node/b"))
-    refused = await write(launched, launched.plan())
-    assert refused is not None and "fault notice" in refused.why
-    assert await launched.planned() is None
+    rejection = await write(launched, launched.plan())
+    assert rejection is not None and "fault notice" in rejection.why
+    assert await launched.read_plan() is None
 
 
-async def test_a_notice_between_the_look_and_the_write_refuses_the_plan(launched: Launched) -> None:
+async def test_concurrent_notice_rejects_plan(launched: Launched) -> None:
     launched.store.meddle = [(KEYS.fault("g", launched.launch), encode(launched.notice("f1", "node/b")))]
-    refused = await write(launched, launched.plan())
-    assert refused is not None and "fault notice" in refused.why
-    assert await launched.planned() is None
+    rejection = await write(launched, launched.plan())
+    assert rejection is not None and "fault notice" in rejection.why
+    assert await launched.read_plan() is None
 
 
-async def test_a_launch_that_ended_longer_ago_than_notices_last_gets_no_plan(launched: Launched) -> None:
+async def test_no_plan_after_notice_expired(launched: Launched) -> None:
     assert await launched.member.write_fault(launched.notice("f1", "node/b"))
     await launched.store.txn([], [Delete(KEYS.fault("g", launched.launch))])
     assert await write(launched, launched.plan()) is not None
-    assert await launched.planned() is None
+    assert await launched.read_plan() is None
 
 
-async def test_a_generation_that_is_raised_meanwhile_is_looked_at_again(launched: Launched) -> None:
+async def test_plan_retries_after_generation_change(launched: Launched) -> None:
     key = KEYS.group_generation("g")
     kv = await launched.store.get(key)
     assert kv is not None
     launched.store.meddle = [(key, kv.value)]
     assert await write(launched, launched.plan()) is None
-    assert await launched.planned() is not None
+    assert await launched.read_plan() is not None
 
 
-async def test_of_two_writers_the_first_notice_stays_and_both_are_told_that_it_is_there(launched: Launched) -> None:
+async def test_first_notice_wins_for_member(launched: Launched) -> None:
     await launched.publish()
     assert await launched.member.write_fault(launched.notice("f1", "node/b", "host-lost"))
     assert await launched.owner.write_fault(launched.notice("f2", "node/a"))
-    told = await launched.told()
-    assert told is not None and (told.fault_id, told.by, told.generation) == ("f1", "node/b", launched.at.generation)
+    stored = await launched.read_notice()
+    assert stored is not None and (stored.fault_id, stored.by, stored.generation) == (
+        "f1",
+        "node/b",
+        launched.registration.generation,
+    )
     for key in (KEYS.endpoint("g"), KEYS.secret("g")):
         assert await launched.store.get(key) is None
     assert await launched.events() == 1
 
 
-async def test_the_owner_first_and_a_member_after_it(launched: Launched) -> None:
+async def test_first_notice_wins_for_owner(launched: Launched) -> None:
     await launched.publish()
     assert await launched.owner.write_fault(launched.notice("f1", "node/a"))
     assert await launched.member.write_fault(launched.notice("f2", "node/b", "host-lost"))
-    told = await launched.told()
-    assert told is not None and told.fault_id == "f1"
+    stored = await launched.read_notice()
+    assert stored is not None and stored.fault_id == "f1"
     assert (await launched.record()).ended_why == "process-exited"
     assert await launched.events() == 1
 
 
-async def test_the_record_that_a_member_ends_keeps_what_its_owner_wrote(launched: Launched) -> None:
-    begun = await launched.record()
+async def test_member_fault_preserves_launch_record(launched: Launched) -> None:
+    original = await launched.record()
     assert await launched.member.write_fault(launched.notice("f1", "node/b"))
     ended = await launched.record()
-    assert (ended.node, ended.started_at, ended.tp) == ("a", begun.started_at, 2) and begun.started_at
+    assert (ended.node, ended.started_at, ended.tp) == ("a", original.started_at, 2) and original.started_at
     assert (ended.ended_by, ended.ended_why) == ("node/b", "process-exited")
 
 
-async def test_the_record_that_a_later_life_of_the_owner_ends_keeps_what_the_earlier_one_wrote(
+async def test_restarted_owner_preserves_launch_record(
     launched: Launched,
 ) -> None:
-    begun = await launched.record()
-    later = GroupTransactions(launched.store, KEYS, "a", SpareLease(launched.store))
-    raised = await later.claim_generation("g", launched.launch, launched.at.generation, launched.lease)
+    original = await launched.record()
+    restarted = GroupTransactions(launched.store, KEYS, "a", SpareLease(launched.store))
+    raised = await restarted.claim_generation("g", launched.launch, launched.registration.generation, launched.lease)
     assert isinstance(raised, Registration)
-    assert await later.write_fault(launched.notice("f1", "node/a"))
+    assert await restarted.write_fault(launched.notice("f1", "node/a"))
     ended = await launched.record()
-    assert (ended.started_at, ended.tp) == (begun.started_at, 2)
+    assert (ended.started_at, ended.tp) == (original.started_at, 2)
 
 
-async def test_a_notice_that_has_ended_is_not_written_anew(launched: Launched) -> None:
+async def test_expired_notice_is_not_rewritten(launched: Launched) -> None:
     """A host that was cut off for longer than notices last comes back with its own word for an old end."""
     assert await launched.owner.write_fault(launched.notice("f1", "node/a"))
     await launched.store.txn([], [Delete(KEYS.fault("g", launched.launch))])
     assert await launched.member.write_fault(launched.notice("f2", "node/b", "host-lost"))
-    assert await launched.told() is None
+    assert await launched.read_notice() is None
     record = await launched.record()
     assert (record.ended_by, record.ended_why) == ("node/a", "process-exited")
     assert await launched.events() == 1
 
 
-async def test_a_member_whose_launch_was_replaced_has_nothing_to_tell(launched: Launched) -> None:
+async def test_replaced_launch_gets_no_notice(launched: Launched) -> None:
     assert isinstance(await launched.owner.claim_launch(SPEC, 0, launched.lease), Registration)
     assert not await launched.member.write_fault(launched.notice("f1", "node/b"))
-    assert await launched.told() is None
+    assert await launched.read_notice() is None
 
 
-async def test_a_members_notice_while_the_owner_raises_the_generation_is_written(launched: Launched) -> None:
+async def test_member_notice_gets_raised_generation(launched: Launched) -> None:
     raised = await launched.owner.claim_generation("g", launched.launch, 1, launched.lease)
     assert isinstance(raised, Registration)
     assert await launched.member.write_fault(launched.notice("f1", "node/b"))
-    told = await launched.told()
-    assert told is not None and told.generation == raised.generation
+    stored = await launched.read_notice()
+    assert stored is not None and stored.generation == raised.generation
 
 
-async def test_a_members_notice_without_an_answer_is_repeated_as_the_same(launched: Launched) -> None:
+async def test_member_notice_retry_is_idempotent(launched: Launched) -> None:
     notice = launched.notice("f1", "node/b")
     reads_first = 1
     launched.store.unclear_writes = 0
     real = launched.store.txn
-    done = []
+    results = []
 
-    async def unclear(*args: object, **words: object) -> TxnResult:
-        result = await real(*args, **words)  # type: ignore[arg-type]
-        done.append(result)
-        if len(done) == reads_first + 1:
+    async def lose_response(*args: object, **kwargs: object) -> TxnResult:
+        result = await real(*args, **kwargs)  # type: ignore[arg-type]
+        results.append(result)
+        if len(results) == reads_first + 1:
             raise StoreUnavailable("applied, but the answer was lost")
         return result
 
-    launched.store.txn = unclear  # type: ignore[method-assign]
+    launched.store.txn = lose_response  # type: ignore[method-assign]
     with pytest.raises(StoreUnavailable):
         await launched.member.write_fault(notice)
     assert await launched.member.write_fault(msgspec.structs.replace(notice, at_ms=2.0))
-    told = await launched.told()
-    assert told is not None and told.at_ms == 1.0
+    stored = await launched.read_notice()
+    assert stored is not None and stored.at_ms == 1.0
     assert await launched.events() == 1

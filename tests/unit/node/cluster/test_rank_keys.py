@@ -18,17 +18,17 @@ from infctl_daemon.node.cluster.rank_keys import RankKeys
 from tests.support.clusters.noded import until
 
 KEYS = Keys("default")
-ONE = "g-aaaaaaaa"
-KEY = KEYS.group_rank("g", ONE, "b")
+LAUNCH = "g-aaaaaaaa"
+KEY = KEYS.group_rank("g", LAUNCH, "b")
 
 
 class SlowStore(MemoryStore):
-    """Holds every write of a rank key back while `open` is not set; `came` says that one is on its way."""
+    """Holds every write of a rank key back while `open` is not set; `write_started` says that one is on its way."""
 
     def __init__(self) -> None:
         super().__init__()
         self.open = asyncio.Event()
-        self.came = asyncio.Event()
+        self.write_started = asyncio.Event()
         self.open.set()
         self.writes: list[RankPart] = []
 
@@ -37,7 +37,7 @@ class SlowStore(MemoryStore):
     ) -> TxnResult:
         puts = [op for op in then if isinstance(op, Put) and "/ranks/" in op.key]
         if puts:
-            self.came.set()
+            self.write_started.set()
             await self.open.wait()
             self.writes.append(decode(RankPart, puts[0].value))
         return await super().txn(compares, then, orelse, timeout=timeout)
@@ -55,29 +55,29 @@ class Host:
         self.lease = (await self.store.grant(60)).id
         self.keys.leased()
 
-    def say(self, state: str, launch: str = ONE) -> None:
+    def publish(self, state: str, launch: str = LAUNCH) -> None:
         self.keys.publish(RankPart(launch=launch, group="g", node="b", node_rank=1, state=state))
 
-    async def there(self) -> RankPart | None:
+    async def read_key(self) -> RankPart | None:
         kv = await self.store.get(KEY)
         return decode(RankPart, kv.value) if kv else None
 
-    async def says(self, state: str) -> None:
+    async def wait_for_state(self, state: str) -> None:
         """Wait until the store does: a state, or "" for no key."""
 
-        async def look() -> bool:
-            part = await self.there()
+        async def has_state() -> bool:
+            part = await self.read_key()
             return (part.state if part else "") == state
 
-        await until(look, 10, f"the key says {state!r}")
+        await until(has_state, 10, f"the key says {state!r}")
 
-    async def wrote(self, times: int) -> None:
-        async def look() -> bool:
+    async def wait_for_writes(self, times: int) -> None:
+        async def has_writes() -> bool:
             return len(self.store.writes) == times
 
-        await until(look, 10, f"{times} writes")
+        await until(has_writes, 10, f"{times} writes")
 
-    async def rest(self) -> None:
+    async def settle(self) -> None:
         """Nothing is left to do."""
         for _ in range(20):
             await asyncio.sleep(0)
@@ -85,9 +85,9 @@ class Host:
 
 @pytest.fixture
 async def host(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
-    monkeypatch.setattr(rank_keys, "RETRY", 0.01)
+    monkeypatch.setattr(rank_keys, "RETRY_SECONDS", 0.01)
     store = SlowStore()
-    await store.put(KEYS.group_launch("g", ONE), encode(LaunchRecord(launch=ONE, group="g", node="a")))
+    await store.put(KEYS.group_launch("g", LAUNCH), encode(LaunchRecord(launch=LAUNCH, group="g", node="a")))
     host = Host(store)
     await host.leased()
     running = asyncio.get_running_loop().create_task(host.keys.run())
@@ -98,154 +98,158 @@ async def host(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
     await store.close()
 
 
-async def test_what_is_said_hangs_on_the_nodes_lease(host: Host) -> None:
-    host.say("loading")
-    await host.says("loading")
+async def test_key_uses_node_lease(host: Host) -> None:
+    host.publish("loading")
+    await host.wait_for_state("loading")
     kv = await host.store.get(KEY)
     assert kv is not None and kv.lease == host.lease
 
 
-async def test_without_a_lease_nothing_is_written_until_there_is_one(host: Host) -> None:
+async def test_write_waits_for_lease(host: Host) -> None:
     host.lease = 0
-    host.say("loading")
-    await host.rest()
-    assert await host.there() is None
+    host.publish("loading")
+    await host.settle()
+    assert await host.read_key() is None
     await host.leased()
-    await host.says("loading")
+    await host.wait_for_state("loading")
 
 
-async def test_with_another_lease_everything_is_written_again(host: Host) -> None:
-    host.say("loaded")
-    await host.says("loaded")
+async def test_new_lease_rewrites_keys(host: Host) -> None:
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
     host.store.expire(host.lease)
-    await host.says("")
+    await host.wait_for_state("")
     await host.leased()
-    await host.says("loaded")
+    await host.wait_for_state("loaded")
     kv = await host.store.get(KEY)
     assert kv is not None and kv.lease == host.lease
 
 
-async def test_a_lease_that_went_before_anybody_said_so_is_waited_out(host: Host) -> None:
+async def test_expired_lease_waits_for_next(host: Host) -> None:
     host.store.expire(host.lease)
-    host.say("loaded")
-    await host.rest()
-    assert await host.there() is None
+    host.publish("loaded")
+    await host.settle()
+    assert await host.read_key() is None
     await host.leased()
-    await host.says("loaded")
+    await host.wait_for_state("loaded")
 
 
-async def test_what_a_store_that_is_away_did_not_take_is_written_later(host: Host) -> None:
+async def test_write_is_retried_after_outage(host: Host) -> None:
     host.store.unavailable = True
-    host.say("loading")
+    host.publish("loading")
     await asyncio.sleep(0.05)
-    host.say("loaded")
+    host.publish("loaded")
     host.store.unavailable = False
-    await host.says("loaded")
+    await host.wait_for_state("loaded")
 
 
-async def test_a_write_without_an_answer_is_tried_again(host: Host) -> None:
+async def test_unconfirmed_write_is_retried(host: Host) -> None:
     host.store.unclear_writes = 1
-    host.say("loading")
-    await host.wrote(2)
-    assert await host.there() is not None
+    host.publish("loading")
+    await host.wait_for_writes(2)
+    assert await host.read_key() is not None
 
 
-async def test_the_same_word_is_written_once(host: Host) -> None:
-    host.say("loaded")
-    await host.says("loaded")
-    host.say("loaded")
-    await host.rest()
+async def test_unchanged_value_is_written_once(host: Host) -> None:
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
+    host.publish("loaded")
+    await host.settle()
     assert len(host.store.writes) == 1
 
 
 @pytest.mark.parametrize("over", ["gone", "fault"])
-async def test_a_launch_that_is_over_gets_no_key_and_is_not_asked_for_for_ever(host: Host, over: str) -> None:
+async def test_ended_launch_gets_no_key_or_retry(host: Host, over: str) -> None:
     if over == "gone":
-        host.say("loading", "g-bbbbbbbb")
+        host.publish("loading", "g-bbbbbbbb")
     else:
-        notice = FaultNotice(fault_id="f1", group="g", launch=ONE, generation=1, reason="drained", at_ms=1.0)
-        await host.store.put(KEYS.fault("g", ONE), encode(notice))
-        host.say("loading")
+        notice = FaultNotice(fault_id="f1", group="g", launch=LAUNCH, generation=1, reason="drained", at_ms=1.0)
+        await host.store.put(KEYS.fault("g", LAUNCH), encode(notice))
+        host.publish("loading")
     await asyncio.sleep(0.05)
     assert len(host.store.writes) == 1
     assert not (await host.store.range(f"{KEYS.group('g')}ranks/")).kvs
 
 
-async def test_what_is_withdrawn_leaves_no_key(host: Host) -> None:
-    host.say("loaded")
-    await host.says("loaded")
-    host.keys.withdraw("g", ONE, "b")
-    await host.says("")
+async def test_withdraw_deletes_key(host: Host) -> None:
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
+    host.keys.withdraw("g", LAUNCH, "b")
+    await host.wait_for_state("")
 
 
-async def test_a_withdrawal_wins_over_a_write_that_is_on_its_way(host: Host) -> None:
+async def test_withdraw_wins_over_write_in_flight(host: Host) -> None:
     host.store.open.clear()
-    host.say("loaded")
-    await host.store.came.wait()
-    host.keys.withdraw("g", ONE, "b")
+    host.publish("loaded")
+    await host.store.write_started.wait()
+    host.keys.withdraw("g", LAUNCH, "b")
     host.store.open.set()
-    await host.wrote(1)  # it could not be held back any more
-    await host.says("")
-    await host.rest()
-    assert await host.there() is None
+    await host.wait_for_writes(1)  # it could not be held back any more
+    await host.wait_for_state("")
+    await host.settle()
+    assert await host.read_key() is None
 
 
-async def test_what_is_said_after_a_withdrawal_is_written_though_it_is_the_same_word(host: Host) -> None:
+async def test_same_value_is_rewritten_after_withdraw(host: Host) -> None:
     """A write that came back after its withdrawal must not count as there."""
     host.store.open.clear()
-    host.say("loaded")
-    await host.store.came.wait()
-    host.keys.withdraw("g", ONE, "b")
+    host.publish("loaded")
+    await host.store.write_started.wait()
+    host.keys.withdraw("g", LAUNCH, "b")
     host.store.open.set()
-    await host.wrote(1)
-    await host.says("")
-    host.say("loaded")
-    await host.says("loaded")
+    await host.wait_for_writes(1)
+    await host.wait_for_state("")
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
 
 
-async def test_what_is_withdrawn_before_its_turn_is_never_written(host: Host) -> None:
+async def test_withdraw_cancels_queued_write(host: Host) -> None:
     """Two keys wait; while the first is on its way the second one's launch ends."""
-    two = "g-bbbbbbbb"
-    await host.store.put(KEYS.group_launch("g", two), encode(LaunchRecord(launch=two, group="g", node="a")))
+    other_launch = "g-bbbbbbbb"
+    await host.store.put(
+        KEYS.group_launch("g", other_launch), encode(LaunchRecord(launch=other_launch, group="g", node="a"))
+    )
     host.store.open.clear()
-    host.say("loaded")
-    host.say("loading", two)
-    await host.store.came.wait()
-    host.keys.withdraw("g", two, "b")
+    host.publish("loaded")
+    host.publish("loading", other_launch)
+    await host.store.write_started.wait()
+    host.keys.withdraw("g", other_launch, "b")
     host.store.open.set()
-    await host.says("loaded")
-    await host.rest()
-    assert [part.launch for part in host.store.writes] == [ONE]
+    await host.wait_for_state("loaded")
+    await host.settle()
+    assert [part.launch for part in host.store.writes] == [LAUNCH]
 
 
-async def test_only_the_newest_word_that_waits_is_written(host: Host) -> None:
-    two = "g-bbbbbbbb"
-    await host.store.put(KEYS.group_launch("g", two), encode(LaunchRecord(launch=two, group="g", node="a")))
+async def test_only_newest_value_is_written(host: Host) -> None:
+    other_launch = "g-bbbbbbbb"
+    await host.store.put(
+        KEYS.group_launch("g", other_launch), encode(LaunchRecord(launch=other_launch, group="g", node="a"))
+    )
     host.store.open.clear()
-    host.say("loaded", two)
-    host.say("loading")
-    await host.store.came.wait()
-    host.say("loaded")
+    host.publish("loaded", other_launch)
+    host.publish("loading")
+    await host.store.write_started.wait()
+    host.publish("loaded")
     host.store.open.set()
-    await host.says("loaded")
-    assert [(part.launch, part.state) for part in host.store.writes] == [(two, "loaded"), (ONE, "loaded")]
+    await host.wait_for_state("loaded")
+    assert [(part.launch, part.state) for part in host.store.writes] == [(other_launch, "loaded"), (LAUNCH, "loaded")]
 
 
-async def test_a_withdrawal_that_the_store_did_not_take_is_tried_again(host: Host) -> None:
-    host.say("loaded")
-    await host.says("loaded")
+async def test_failed_withdraw_is_retried(host: Host) -> None:
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
     host.store.unavailable = True
-    host.keys.withdraw("g", ONE, "b")
+    host.keys.withdraw("g", LAUNCH, "b")
     await asyncio.sleep(0.05)
     host.store.unavailable = False
-    await host.says("")
+    await host.wait_for_state("")
 
 
-async def test_the_moment_is_that_of_the_write_and_no_part_of_the_word(host: Host) -> None:
-    host.say("loaded")
-    await host.says("loaded")
-    part = await host.there()
+async def test_write_adds_timestamp(host: Host) -> None:
+    host.publish("loaded")
+    await host.wait_for_state("loaded")
+    part = await host.read_key()
     assert part is not None and part.at
     assert msgspec.structs.replace(part, at="") == RankPart(
-        launch=ONE, group="g", node="b", node_rank=1, state="loaded"
+        launch=LAUNCH, group="g", node="b", node_rank=1, state="loaded"
     )

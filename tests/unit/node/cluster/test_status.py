@@ -8,7 +8,7 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.node.cluster.status import StatusWriter
 
 
-async def test_a_delete_replaces_a_pending_write_unless_the_name_is_used_again() -> None:
+async def test_delete_replaces_write_unless_name_is_reused() -> None:
     store = MemoryStore()
     writer = StatusWriter(store)
     await store.put("gone/status", b"stopping")
@@ -23,5 +23,5 @@ async def test_a_delete_replaces_a_pending_write_unless_the_name_is_used_again()
         await writer.flush(60)
     finally:
         task.cancel()
-    found = [await store.get(f"{group}/status") for group in ("gone", "reused", "again")]
-    assert [kv and kv.value for kv in found] == [None, b"the new owner's", b"idle"]
+    kvs = [await store.get(f"{group}/status") for group in ("gone", "reused", "again")]
+    assert [kv and kv.value for kv in kvs] == [None, b"the new owner's", b"idle"]

@@ -18,10 +18,10 @@ def test_every_setting_of_node_yaml_reaches_the_daemon():
     [("0x1002", "0x120000", ["NotNvidia"]), ("0x1002", "0x038000", ["NotNvidia"]), ("0x1a03", "0x030000", [])],
     ids=["MI300X", "MI210", "BMC graphics"],
 )
-def test_a_node_says_that_other_accelerators_are_not_monitored(tmp_path, monkeypatch, vendor, kind, reasons):
+def test_other_accelerators_are_reported(tmp_path, monkeypatch, vendor, kind, reasons):
     (device := tmp_path / "0000:1b:00.0").mkdir()
     (device / "vendor").write_text(vendor)
     (device / "class").write_text(kind)
-    monkeypatch.setattr(setup, "_others", lambda: len(pci.other_accelerators(tmp_path)))
+    monkeypatch.setattr(setup, "_count_other_accelerators", lambda: len(pci.other_accelerators(tmp_path)))
     assert pci.nvidia_gpus(tmp_path) == []
-    assert [one["reason"] for one in setup.conditions(setup.GpuSettings(), None)] == reasons
+    assert [condition["reason"] for condition in setup.conditions(setup.GpuSettings(), None)] == reasons

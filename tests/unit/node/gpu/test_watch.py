@@ -33,7 +33,7 @@ B = "00000000:2a:00"
 
 class Log:
     def __getattr__(self, name: str) -> Any:
-        return lambda *words, **fields: None
+        return lambda *args, **fields: None
 
 
 def gpu(index: int, **fields: Any) -> GpuSample:
@@ -43,37 +43,47 @@ def gpu(index: int, **fields: Any) -> GpuSample:
 class Host:
     """Two GPUs; `group` puts a launch on them."""
 
-    def __init__(self, folder: Path, *kept: Finding, canaries: bool = True, opened: Any = None) -> None:
-        self.said: list[str] = []
-        self.told = 0
+    def __init__(self, folder: Path, *findings: Finding, canaries: bool = True, opened: Any = None) -> None:
+        self.event_kinds: list[str] = []
+        self.changes = 0
         self.loops: dict[str, Any] = {}
         self.posted: list[Any] = []
-        self.begun: list[tuple[str, dict[str, str], int]] = []
+        self.checks: list[tuple[str, dict[str, str], int]] = []
         self.world = ClusterSnapshot()
-        events = SimpleNamespace(emit=lambda kind, *words, **fields: self.said.append(kind))
+        events = SimpleNamespace(emit=lambda kind, *args, **fields: self.event_kinds.append(kind))
         self.context: Any = SimpleNamespace(
             node="n1", state_dir=folder, log=Log(), world=self.world, events=events, gpu_doubts={}
         )
-        self.asked: list[tuple[str, ...]] = []
-        self.again: list[tuple[str, ...]] = []  # GPUs that were left alone, and are to be looked at
+        self.sample_requests: list[tuple[str, ...]] = []
+        self.resumed: list[tuple[str, ...]] = []  # GPUs that were left alone, and are to be looked at
         self.sources: Any = SimpleNamespace(
-            period=5.0, last=None, age=0.0, request_sample=self.asked.append, resume_sampling=self.again.append
+            period=5.0,
+            last=None,
+            age=0.0,
+            request_sample=self.sample_requests.append,
+            resume_sampling=self.resumed.append,
         )
-        if kept:
+        if findings:
             (folder / "gpu").mkdir()
-            book = StoredFindings(boot_id=procfs.boot_id(), serial=9, findings=kept)
-            (folder / "gpu" / "findings.json").write_bytes(msgspec.json.encode(book))
+            stored = StoredFindings(boot_id=procfs.boot_id(), serial=9, findings=findings)
+            (folder / "gpu" / "findings.json").write_bytes(msgspec.json.encode(stored))
         self.watch = GpuWatch(
-            self.context, self.sources, self.loops, {}, self._tell, opened or (lambda one: None), canaries=canaries
+            self.context,
+            self.sources,
+            self.loops,
+            {},
+            self._count_change,
+            opened or (lambda finding: None),
+            canaries=canaries,
         )
 
         def begin(spec: Any, gpus: dict[str, str], level: int, *, incident: bool) -> None:
-            self.begun.append((spec.python, gpus, level))
+            self.checks.append((spec.python, gpus, level))
 
         self.watch.canaries.begin = begin  # type: ignore[method-assign]
 
-    def _tell(self) -> None:
-        self.told += 1
+    def _count_change(self) -> None:
+        self.changes += 1
 
     def spec(self, *gpus: str, python: str = "/usr/bin/python3") -> Any:
         host = SimpleNamespace(node="n1", gpus=gpus)
@@ -102,12 +112,12 @@ class Host:
             post=self.posted.append,
         )
 
-    def look(self, *gpus: GpuSample, **fields: Any) -> None:
+    def feed_sample(self, *gpus: GpuSample, **fields: Any) -> None:
         sample = NodeSample(time.time(), gpus=gpus, **fields)
         self.sources.last = sample
         self.watch.feed(ev.SampleTaken(sample))
 
-    def line(self, xid: int, pci: str, text: str = "", count: int = 1, **parts: Any) -> None:
+    def feed_xid(self, xid: int, pci: str, text: str = "", count: int = 1, **parts: Any) -> None:
         line = KernelLine(LineKind.XID, pci, xid, text, **parts)
         self.watch.feed(ev.LineSeen(line, time.time(), count))
 
@@ -116,53 +126,53 @@ class Host:
         return [event for event in self.posted if isinstance(event, gev.DeviceFailed)]
 
 
-def held(fault_class: FaultClass = FaultClass.REBOOT) -> Finding:
+def lost_gpu_finding(fault_class: FaultClass = FaultClass.REBOOT) -> Finding:
     now = time.time()
     return Finding("gpu-1", A, "xid-79", fault_class, Source.KERNEL_LOG, "gone", now, now, procfs.boot_id(), lost=True)
 
 
-async def test_a_launch_of_an_earlier_life_is_ended_when_its_gpu_is_held_for_a_kill(tmp_path: Path) -> None:
-    host = Host(tmp_path, held())
+async def test_stored_finding_ends_adopted_launch(tmp_path: Path) -> None:
+    host = Host(tmp_path, lost_gpu_finding())
     host.group("0")  # taken over after the watch has begun
-    host.look(gpu(0, error=15), gpu(1))
-    assert [(one.launch, one.fault_id) for one in host.failed] == [("l1", "gpu-1")]
-    host.look(gpu(0, error=15), gpu(1))
+    host.feed_sample(gpu(0, error=15), gpu(1))
+    assert [(event.launch, event.fault_id) for event in host.failed] == [("l1", "gpu-1")]
+    host.feed_sample(gpu(0, error=15), gpu(1))
     assert len(host.failed) == 1, "it is told once"
 
 
-async def test_a_fault_while_a_launch_is_being_claimed_reaches_it_afterwards(tmp_path: Path) -> None:
+async def test_fault_during_claim_reaches_launch(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
-    host.line(79, A, "GPU has fallen off the bus.")
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_xid(79, A, "GPU has fallen off the bus.")
     host.group("0", started=False)
-    host.look(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
     assert len(host.failed) == 1
 
 
-async def test_a_launch_on_other_gpus_hears_nothing_of_what_an_earlier_life_held(tmp_path: Path) -> None:
-    host = Host(tmp_path, held())
+async def test_stored_finding_spares_other_gpus(tmp_path: Path) -> None:
+    host = Host(tmp_path, lost_gpu_finding())
     host.group("1")
-    host.look(gpu(0, error=15), gpu(1))
+    host.feed_sample(gpu(0, error=15), gpu(1))
     assert host.posted == []
 
 
-async def test_a_gpu_that_falls_off_after_nvml_has_failed_still_ends_its_launch(tmp_path: Path) -> None:
+async def test_xid_ends_launch_after_nvml_failure(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.group("0")
-    host.look(gpu(0), gpu(1))
-    host.look(error=9, error_text="the driver is not loaded")
-    host.line(79, A, "GPU has fallen off the bus.")
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_sample(error=9, error_text="the driver is not loaded")
+    host.feed_xid(79, A, "GPU has fallen off the bus.")
     assert len(host.failed) == 1
 
 
-async def test_a_failure_to_save_an_incident_does_not_keep_a_kill_back(tmp_path: Path) -> None:
-    def broken(one: Finding) -> None:
+async def test_incident_error_does_not_prevent_kill(tmp_path: Path) -> None:
+    def broken(finding: Finding) -> None:
         raise OSError("no room")
 
     host = Host(tmp_path, opened=broken)
     host.group("0")
-    host.look(gpu(0), gpu(1))
-    host.line(79, A, "GPU has fallen off the bus.")
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_xid(79, A, "GPU has fallen off the bus.")
     assert len(host.failed) == 1
 
 
@@ -172,15 +182,15 @@ async def test_a_drained_replica_frees_its_gpus_once_it_has_stopped(tmp_path: Pa
     host.world.specs["g"] = (spec, 1)
     host.world.holds["g"] = Hold(group="g", intent="i", by="group/g", state="draining")
     host.group("0")
-    host.look(gpu(0), gpu(1))
-    assert [one.groups for one in host.watch.records()[0]] == [["g"], []]
+    host.feed_sample(gpu(0), gpu(1))
+    assert [record.groups for record in host.watch.records()[0]] == [["g"], []]
     host.loops.clear()
-    assert [one.groups for one in host.watch.records()[0]] == [[], []]
+    assert [record.groups for record in host.watch.records()[0]] == [[], []]
     spec.template_hash = ""
-    assert [one.groups for one in host.watch.records()[0]] == [["g"], []], "a hand-written group keeps them"
+    assert [record.groups for record in host.watch.records()[0]] == [["g"], []], "a hand-written group keeps them"
 
 
-async def test_a_suspected_gpu_is_checked_when_nothing_runs_on_it_any_more(tmp_path: Path) -> None:
+async def test_suspect_gpu_is_checked_when_idle(tmp_path: Path) -> None:
     now = time.time()
     suspect = Finding(
         "gpu-2", A, "suspect", FaultClass.DRAIN_RESET, Source.KERNEL_LOG, "twice", now, now, procfs.boot_id()
@@ -188,164 +198,164 @@ async def test_a_suspected_gpu_is_checked_when_nothing_runs_on_it_any_more(tmp_p
     host = Host(tmp_path, suspect)
     host.world.specs["g"] = (host.spec("0", "1"), 1)
     host.group("0")
-    owe(host, A, 2)
-    host.look(gpu(0), gpu(1))
-    assert host.begun == [], "never beside a worker"
+    require_check(host, A, 2)
+    host.feed_sample(gpu(0), gpu(1))
+    assert host.checks == [], "never beside a worker"
     host.loops.clear()
-    host.look(gpu(0, owners=(Owner(4711),)), gpu(1))
-    assert host.begun == [], "never beside a stranger"
-    host.look(gpu(0), gpu(1))
-    assert host.begun == [("/usr/bin/python3", {A: "GPU-0"}, 2)]
+    host.feed_sample(gpu(0, owners=(Owner(4711),)), gpu(1))
+    assert host.checks == [], "never beside a stranger"
+    host.feed_sample(gpu(0), gpu(1))
+    assert host.checks == [("/usr/bin/python3", {A: "GPU-0"}, 2)]
     host.watch.feed(ev.CanaryEnded(2, (A,)))
-    host.look(gpu(0), gpu(1))
-    assert host.watch.state.open == {} and len(host.begun) == 1
+    host.feed_sample(gpu(0), gpu(1))
+    assert host.watch.state.open == {} and len(host.checks) == 1
 
 
-def owe(host: Host, pci: str, level: int) -> None:
+def require_check(host: Host, pci: str, level: int) -> None:
     host.watch.state = replace(host.watch.state, needs_canary={pci: level})
 
 
-async def test_a_check_that_nobody_makes_is_not_owed_for_ever(tmp_path: Path) -> None:
+async def test_disabled_checks_do_not_stay_due(tmp_path: Path) -> None:
     host = Host(tmp_path, canaries=False)
-    host.look(gpu(0), gpu(1))
-    owe(host, A, 2)
-    host.look(gpu(0), gpu(1))
-    host.look(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
+    require_check(host, A, 2)
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
     assert host.watch.state.needs_canary == {}
     assert await host.watch.refuse(host.spec("0")) == ""
 
 
-async def test_an_operator_answers_for_a_gpu_that_only_owes_a_check(tmp_path: Path) -> None:
+async def test_operator_clears_due_check(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
-    owe(host, A, 2)
+    host.feed_sample(gpu(0), gpu(1))
+    require_check(host, A, 2)
     assert host.watch.clear(A, "", "me", "checked by hand") == ""
     assert host.watch.state.needs_canary == {}
 
 
-async def test_our_own_part_that_has_not_started_does_not_keep_its_check_away(tmp_path: Path) -> None:
+async def test_unstarted_launch_does_not_block_check(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.group("0", started=False)
-    host.look(gpu(0), gpu(1))
-    owe(host, A, 2)
+    host.feed_sample(gpu(0), gpu(1))
+    require_check(host, A, 2)
     assert "waiting for a check of GPU 0" in await host.watch.refuse(host.spec("0"))
-    assert host.begun == [("/usr/bin/python3", {A: "GPU-0"}, 2)]
+    assert host.checks == [("/usr/bin/python3", {A: "GPU-0"}, 2)]
 
 
-async def test_a_gpu_that_cannot_be_read_keeps_no_group_from_the_others(tmp_path: Path) -> None:
+async def test_unreadable_gpu_blocks_only_itself(tmp_path: Path) -> None:
     host = Host(tmp_path, canaries=False)
-    host.look(gpu(0, error=999), gpu(1))
+    host.feed_sample(gpu(0, error=999), gpu(1))
     assert await host.watch.refuse(host.spec("1")) == ""
     assert await host.watch.refuse(host.spec("0")) != ""
 
 
-async def test_a_gpu_that_was_left_alone_after_its_fault_is_looked_at_before_anything_starts_there(
+async def test_skipped_gpu_is_sampled_before_start(
     tmp_path: Path,
 ) -> None:
     host = Host(tmp_path, canaries=False)
-    alone = GpuSample(0, A, uuid="GPU-0", missing={"all": "QUIET"})
-    host.look(alone, gpu(1))
-    host.line(79, A, "GPU has fallen off the bus")
+    skipped = GpuSample(0, A, uuid="GPU-0", missing={"all": "QUIET"})
+    host.feed_sample(skipped, gpu(1))
+    host.feed_xid(79, A, "GPU has fallen off the bus")
     assert "xid-79" in await host.watch.refuse(host.spec("0"))
-    assert host.again == [], "what holds it is not over"
+    assert host.resumed == [], "what holds it is not over"
     host.watch.clear(A, "", "me", "reseated")
     assert "checked first" in await host.watch.refuse(host.spec("0"))
-    assert host.again == [(A,)]
-    assert await host.watch.refuse(host.spec("1")) == "" and len(host.again) == 1
-    host.look(gpu(0, owners=(Owner(4711, 1 << 30),)), gpu(1))
+    assert host.resumed == [(A,)]
+    assert await host.watch.refuse(host.spec("1")) == "" and len(host.resumed) == 1
+    host.feed_sample(gpu(0, owners=(Owner(4711, 1 << 30),)), gpu(1))
     assert "4711" in await host.watch.refuse(host.spec("0"))
 
 
-async def test_a_process_that_ended_since_the_last_look_delays_no_start_until_the_next(tmp_path: Path) -> None:
+async def test_refusal_refreshes_stale_sample(tmp_path: Path) -> None:
     host = Host(tmp_path, canaries=False)
-    host.look(gpu(0, owners=(Owner(4711, 1 << 30),)), gpu(1))
-    before = len(host.asked)
+    host.feed_sample(gpu(0, owners=(Owner(4711, 1 << 30),)), gpu(1))
+    before = len(host.sample_requests)
     assert "4711" in await host.watch.refuse(host.spec("0"))
-    assert len(host.asked) == before, "that was a moment ago"
+    assert len(host.sample_requests) == before, "that was a moment ago"
     host.sources.age = 2.0
     assert "4711" in await host.watch.refuse(host.spec("0"))
-    assert len(host.asked) == before + 1
-    host.line(95, A, "Uncontained")
-    before = len(host.asked)
+    assert len(host.sample_requests) == before + 1
+    host.feed_xid(95, A, "Uncontained")
+    before = len(host.sample_requests)
     assert "xid-95" in await host.watch.refuse(host.spec("0"))
-    assert len(host.asked) == before, "what holds the GPU is not over with its process"
+    assert len(host.sample_requests) == before, "what holds the GPU is not over with its process"
 
 
-async def test_an_operator_closes_what_is_held_against_the_whole_node_by_its_id(tmp_path: Path) -> None:
+async def test_node_finding_is_cleared_by_id(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
     host.watch.feed(ev.LineSeen(KernelLine(LineKind.GPU_LOST, text="a GPU has fallen off the bus"), time.time()))
-    ((name, one),) = host.watch.state.open.items()
-    assert one.pci == "" and one.blocks_start
+    ((name, finding),) = host.watch.state.open.items()
+    assert finding.pci == "" and finding.blocks_start
     assert host.watch.clear(A, name, "me", "looked at") == ""
     assert host.watch.state.open == {}
 
 
-async def test_a_storm_of_one_line_is_told_now_and_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gpu_watch, "COUNTED", 60.0)
+async def test_repeated_lines_are_coalesced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_watch, "COUNT_PUBLISH_DELAY", 60.0)
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
-    host.line(63, A, "a row was remapped")
-    await until(lambda: host.told, 20, "the first one is told")
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_xid(63, A, "a row was remapped")
+    await until(lambda: host.changes, 20, "the first one is told")
     await asyncio.sleep(0.2)
-    before = host.told
+    before = host.changes
     for _ in range(400):
-        host.line(63, A, "a row was remapped")
+        host.feed_xid(63, A, "a row was remapped")
         await asyncio.sleep(0)
     await asyncio.sleep(0.2)
-    assert host.told == before
-    host.look(gpu(0), gpu(1))
-    await until(lambda: host.told == before + 1, 20, "the next look tells the count")
-    (one,) = host.watch.state.open.values()
-    assert one.count == 401
+    assert host.changes == before
+    host.feed_sample(gpu(0), gpu(1))
+    await until(lambda: host.changes == before + 1, 20, "the next look tells the count")
+    (finding,) = host.watch.state.open.values()
+    assert finding.count == 401
 
 
-async def test_a_number_that_no_table_has_is_told_once_whatever_its_text_is(tmp_path: Path) -> None:
+async def test_unknown_xid_is_reported_once(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
     for number in range(200):
-        host.line(991, A, f"fault at {number:#x}")
-    assert host.said.count("gpu.unknown-fault") == 1
+        host.feed_xid(991, A, f"fault at {number:#x}")
+    assert host.event_kinds.count("gpu.unknown-fault") == 1
 
 
-async def test_a_line_that_follows_from_the_end_of_a_process_does_not_explain_it(tmp_path: Path) -> None:
+async def test_secondary_xid_does_not_explain_exit(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
-    host.line(45, A, "Ch 00000008", pid=7)
-    host.line(63, A, "a row was remapped", pid=7)
+    host.feed_sample(gpu(0), gpu(1))
+    host.feed_xid(45, A, "Ch 00000008", pid=7)
+    host.feed_xid(63, A, "a row was remapped", pid=7)
     assert host.watch.xid_of(7) is None, "a crash that nobody can explain: a request may have done it"
-    host.line(45, A, "Ch 00000008", pid=8, caused_by=149)
-    host.line(31, B, "MMU Fault", pid=9)
-    host.line(45, B, "Ch 00000009", pid=9)
-    host.line(95, A, "Uncontained")
-    host.line(45, A, "Ch 0000000a", pid=10)
+    host.feed_xid(45, A, "Ch 00000008", pid=8, caused_by=149)
+    host.feed_xid(31, B, "MMU Fault", pid=9)
+    host.feed_xid(45, B, "Ch 00000009", pid=9)
+    host.feed_xid(95, A, "Uncontained")
+    host.feed_xid(45, A, "Ch 0000000a", pid=10)
     assert [host.watch.xid_of(pid) for pid in (8, 9, 10)] == [149, 31, 95]
 
 
-async def test_a_monitor_that_goes_down_is_seen_in_the_status(tmp_path: Path) -> None:
+async def test_monitor_failure_shows_in_status(tmp_path: Path) -> None:
     host = Host(tmp_path)
-    host.look(gpu(0), gpu(1))
+    host.feed_sample(gpu(0), gpu(1))
     await asyncio.sleep(0.1)
-    before = host.told
+    before = host.changes
     host.watch.feed(ev.MonitorChanged(False, "ended"))
-    await until(lambda: host.told == before + 1, 20, "it is told")
-    assert {one.state for one in host.watch.records()[0]} == {GpuState.UNKNOWN}
+    await until(lambda: host.changes == before + 1, 20, "it is told")
+    assert {record.state for record in host.watch.records()[0]} == {GpuState.UNKNOWN}
 
 
-async def test_a_doubt_that_another_finding_settled_ends_with_that_one(tmp_path: Path) -> None:
+async def test_suspicion_ends_with_holding_finding(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.group("0")
-    host.look(gpu(0), gpu(1))
-    orders = host.watch.orders
-    monkey = orders._begin_drain
-    orders._begin_drain = lambda *words: None  # type: ignore[method-assign]
-    host.watch.state = _open(host, held(FaultClass.HW))
-    orders.stop_routing(ev.StopRouting(A, "light", "maybe"))
+    host.feed_sample(gpu(0), gpu(1))
+    actions = host.watch.actions
+    begin_drain = actions._begin_drain
+    actions._begin_drain = lambda *args: None  # type: ignore[method-assign]
+    host.watch.state = _state_with(host, lost_gpu_finding(FaultClass.HW))
+    actions.stop_routing(ev.StopRouting(A, "light", "maybe"))
     host.watch._execute((ev.Judge(A, "light", FaultClass.HW, "another one holds it"),))
     host.watch._execute((ev.Closed("gpu-1", "repaired"),))
-    orders._begin_drain = monkey  # type: ignore[method-assign]
+    actions._begin_drain = begin_drain  # type: ignore[method-assign]
     assert isinstance(host.posted[-1], gev.DeviceTrusted)
 
 
-def _open(host: Host, one: Finding) -> Any:
-    return replace(host.watch.state, open={one.id: one})
+def _state_with(host: Host, finding: Finding) -> Any:
+    return replace(host.watch.state, open={finding.id: finding})

@@ -9,7 +9,7 @@ from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import GroupState, StateFile
 
 
-def leave(folder, group, **state):
+def write_leftovers(folder, group, **state):
     launch = f"{group}-aaaaaaaa"
     StateFile(folder).write(GroupState(group=group, launch=launch, **state))
     exit_records.write(folder, exit_records.ExitRecord(group=group, launch=launch, ended_at="now"))
@@ -23,21 +23,21 @@ def files(folder):
 
 @pytest.mark.parametrize("logs", [True, False])
 def test_only_the_files_of_a_long_deleted_group_are_removed(tmp_path, logs):
-    leave(tmp_path, "a-b")
-    leave(tmp_path, "running", stage="started")
+    write_leftovers(tmp_path, "a-b")
+    write_leftovers(tmp_path, "running", stage="started")
     others = files(tmp_path) | {"deleted/running"}
-    leave(tmp_path, "a")
+    write_leftovers(tmp_path, "a")
     cleanup = Cleanup(3600, logs)
-    gone = {"a", "running"}
+    deleted = {"a", "running"}
     for later in (0, 3000):
-        cleanup.sweep(tmp_path, gone, time.time() + later)
+        cleanup.sweep(tmp_path, deleted, time.time() + later)
         assert "groups/a.json" in files(tmp_path)
-    cleanup.sweep(tmp_path, gone, time.time() + 3601)
+    cleanup.sweep(tmp_path, deleted, time.time() + 3601)
     assert files(tmp_path) == others | (set() if logs else {"logs/a-aaaaaaaa.log"})
 
 
 def test_a_group_that_is_created_again_keeps_its_files(tmp_path):
-    leave(tmp_path, "a")
+    write_leftovers(tmp_path, "a")
     before = files(tmp_path)
     Cleanup(60).sweep(tmp_path, {"a"}, time.time())
     Cleanup(60).sweep(tmp_path, set(), time.time() + 61)

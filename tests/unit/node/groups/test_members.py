@@ -25,8 +25,8 @@ from infctl_daemon.node.launch_lock import LaunchLock
 from infctl_daemon.proc.state_file import GroupState, StateFile
 from infctl_daemon.runtime.log import get
 
-ONE = "g-1"
-TWO = "g-2"
+FIRST = "g-1"
+SECOND = "g-2"
 SPEC = GroupSpec(
     name="g", pool="p", node="a", hosts=[Host(node="a"), Host(node="b")], model_path="/m", max_running=1,
     max_queued=1, tp=2,
@@ -34,7 +34,7 @@ SPEC = GroupSpec(
 BROKEN = b"{"
 
 
-def plan(launch: str = ONE, spec: GroupSpec = SPEC) -> bytes:
+def plan(launch: str = FIRST, spec: GroupSpec = SPEC) -> bytes:
     return encode(
         LaunchPlan(
             launch=launch,
@@ -50,11 +50,11 @@ def plan(launch: str = ONE, spec: GroupSpec = SPEC) -> bytes:
     )
 
 
-def record(launch: str = ONE, ended: str = "") -> bytes:
+def record(launch: str = FIRST, ended: str = "") -> bytes:
     return encode(LaunchRecord(launch=launch, group="g", node="a", ended_at="now" if ended else "", ended_why=ended))
 
 
-def notice(launch: str = ONE, reason: str = "process-exited") -> bytes:
+def notice(launch: str = FIRST, reason: str = "process-exited") -> bytes:
     return encode(FaultNotice(fault_id="f1", group="g", launch=launch, generation=1, reason=reason, at_ms=1.0))
 
 
@@ -63,7 +63,7 @@ class Node:
 
     def __init__(self, recorded: str = "") -> None:
         self.world = ClusterSnapshot()
-        self.heard: list[ev.MemberEvent] = []
+        self.events: list[ev.MemberEvent] = []
         state = SimpleNamespace(read=lambda _: SimpleNamespace(launch=recorded, unfinished=bool(recorded)))
         context: Any = SimpleNamespace(node="b", world=self.world, state=state)
         self.members = MemberRegistry(context)
@@ -72,28 +72,28 @@ class Node:
 
     def post(self, event: ev.MemberEvent) -> None:
         if event.launch:
-            self.heard.append(event)
+            self.events.append(event)
 
     async def gone(self, deadline: float) -> bool:
         return True
 
-    def plan(self, value: bytes | None, launch: str = ONE) -> None:
+    def plan(self, value: bytes | None, launch: str = FIRST) -> None:
         self.members.changed(("groups", "g", "launches", launch, "plan"), value)
 
-    def record(self, value: bytes | None, launch: str = ONE) -> None:
+    def record(self, value: bytes | None, launch: str = FIRST) -> None:
         self.members.changed(("groups", "g", "launches", launch), value)
 
-    def fault(self, value: bytes | None, launch: str = ONE) -> None:
+    def fault(self, value: bytes | None, launch: str = FIRST) -> None:
         self.members.changed(("faults", "g", launch), value)
 
-    def owner(self, there: bool, launch: str = ONE) -> None:
-        part = RankPart(launch=launch, group="g", node="a", node_rank=0, state="loading") if there else None
+    def owner(self, has_key: bool, launch: str = FIRST) -> None:
+        part = RankPart(launch=launch, group="g", node="a", node_rank=0, state="loading") if has_key else None
         self.members.changed(("groups", "g", "ranks", launch, "a"), encode(part) if part else None)
         self.world.set_part(launch, "a", part)
 
     @property
     def planned(self) -> list[str]:
-        return [event.launch for event in self.heard if isinstance(event, ev.PlanSeen)]
+        return [event.launch for event in self.events if isinstance(event, ev.PlanSeen)]
 
 
 @pytest.fixture
@@ -102,46 +102,48 @@ def node() -> Node:
 
 
 @pytest.fixture
-def begun(node: Node) -> Node:
+def listed_node(node: Node) -> Node:
     node.members.begin()
     return node
 
 
-def test_nothing_is_begun_before_everything_was_listed(node: Node) -> None:
+def test_nothing_starts_before_listing(node: Node) -> None:
     node.record(record())
     node.plan(plan())
-    assert not node.heard
+    assert not node.events
     node.members.begin()
-    assert node.planned == [ONE]
+    assert node.planned == [FIRST]
 
 
-def test_a_plan_for_other_hosts_is_not_ours(begun: Node) -> None:
+def test_plan_for_other_hosts_is_ignored(listed_node: Node) -> None:
     others = msgspec.structs.replace(SPEC, hosts=[Host(node="a"), Host(node="c")])
-    begun.plan(plan(spec=others))
-    assert not begun.heard
+    listed_node.plan(plan(spec=others))
+    assert not listed_node.events
 
 
-def test_a_part_whose_group_goes_on_without_us_is_ended_when_its_record_goes(begun: Node) -> None:
-    begun.plan(plan())
-    begun.record(None)
-    begun.plan(None)
+def test_member_ends_with_launch_record(listed_node: Node) -> None:
+    listed_node.plan(plan())
+    listed_node.record(None)
+    listed_node.plan(None)
     others = msgspec.structs.replace(SPEC, hosts=[Host(node="a"), Host(node="c")])
-    begun.plan(plan(TWO, others), TWO)
-    assert ev.LaunchClosed(ONE, "its record is gone from the store") in begun.heard and begun.planned == [ONE]
+    listed_node.plan(plan(SECOND, others), SECOND)
+    assert ev.LaunchClosed(
+        FIRST, "its record is gone from the store"
+    ) in listed_node.events and listed_node.planned == [FIRST]
 
 
-def test_a_node_that_owns_the_next_launch_ends_its_part_of_the_one_before(begun: Node) -> None:
-    begun.plan(plan())
-    ours = msgspec.structs.replace(SPEC, node="b", hosts=[Host(node="b"), Host(node="a")])
-    begun.record(None)
-    begun.plan(None)
-    begun.plan(plan(TWO, ours), TWO)
-    assert any(isinstance(event, ev.LaunchClosed) and event.launch == ONE for event in begun.heard)
-    assert begun.planned == [ONE]
+def test_new_owner_ends_its_old_member(listed_node: Node) -> None:
+    listed_node.plan(plan())
+    owned = msgspec.structs.replace(SPEC, node="b", hosts=[Host(node="b"), Host(node="a")])
+    listed_node.record(None)
+    listed_node.plan(None)
+    listed_node.plan(plan(SECOND, owned), SECOND)
+    assert any(isinstance(event, ev.LaunchClosed) and event.launch == FIRST for event in listed_node.events)
+    assert listed_node.planned == [FIRST]
 
 
 @pytest.mark.parametrize("listed", [True, False])
-def test_a_notice_that_is_heard_of_before_the_plan_lets_nothing_begin(node: Node, listed: bool) -> None:
+def test_notice_before_plan_prevents_start(node: Node, listed: bool) -> None:
     if not listed:
         node.members.begin()
     node.fault(notice())
@@ -152,95 +154,95 @@ def test_a_notice_that_is_heard_of_before_the_plan_lets_nothing_begin(node: Node
     assert not node.planned
 
 
-@pytest.mark.parametrize("last", [ONE, TWO])
-def test_the_notice_of_an_older_launch_does_not_hide_that_of_the_planned_one(node: Node, last: str) -> None:
+@pytest.mark.parametrize("last", [FIRST, SECOND])
+def test_older_notice_does_not_hide_current(node: Node, last: str) -> None:
     """Notices last for minutes, and are listed in the order of their names."""
-    node.record(record(TWO, "process-exited"), TWO)
-    node.plan(plan(TWO), TWO)
-    first = TWO if last == ONE else ONE
+    node.record(record(SECOND, "process-exited"), SECOND)
+    node.plan(plan(SECOND), SECOND)
+    first = SECOND if last == FIRST else FIRST
     node.fault(notice(first), first)
     node.fault(notice(last), last)
     node.members.begin()
     assert not node.planned
 
 
-def test_a_notice_that_ends_does_not_make_its_launch_begin(begun: Node) -> None:
-    begun.fault(notice())
-    begun.plan(plan())
-    begun.fault(None)
-    begun.plan(plan())  # listed anew
-    assert not begun.planned
+def test_expired_notice_does_not_start_launch(listed_node: Node) -> None:
+    listed_node.fault(notice())
+    listed_node.plan(plan())
+    listed_node.fault(None)
+    listed_node.plan(plan())  # listed anew
+    assert not listed_node.planned
 
 
-def test_what_is_over_is_forgotten_with_its_launch(begun: Node) -> None:
-    begun.plan(plan())
-    begun.record(record(ONE, "drained"))
-    begun.fault(notice())
-    begun.record(None)
-    begun.plan(None)
-    begun.fault(None)
-    begun.fault(notice(TWO), TWO)
-    begun.fault(None, TWO)
-    assert not begun.members._over
+def test_faults_are_forgotten_with_launch(listed_node: Node) -> None:
+    listed_node.plan(plan())
+    listed_node.record(record(FIRST, "drained"))
+    listed_node.fault(notice())
+    listed_node.record(None)
+    listed_node.plan(None)
+    listed_node.fault(None)
+    listed_node.fault(notice(SECOND), SECOND)
+    listed_node.fault(None, SECOND)
+    assert not listed_node.members._faults
 
 
-def test_a_part_of_an_earlier_life_whose_plan_is_gone_is_ended() -> None:
-    node = Node(recorded=ONE)
+def test_adopted_member_without_plan_is_ended() -> None:
+    node = Node(recorded=FIRST)
     node.members.begin()
-    assert node.heard == [ev.LaunchClosed(ONE, "its plan is no longer in the store")]
+    assert node.events == [ev.LaunchClosed(FIRST, "its plan is no longer in the store")]
 
 
-def test_a_part_of_an_earlier_life_whose_plan_cannot_be_read_is_left_as_it_is() -> None:
-    node = Node(recorded=ONE)
+def test_adopted_member_survives_unreadable_plan() -> None:
+    node = Node(recorded=FIRST)
     with pytest.raises(BadRecord):
         node.plan(BROKEN)
     node.members.begin()
-    assert not node.heard
+    assert not node.events
     node.plan(None)
-    assert [type(event) for event in node.heard] == [ev.LaunchClosed]
+    assert [type(event) for event in node.events] == [ev.LaunchClosed]
 
 
-def test_a_part_of_an_earlier_life_hears_of_the_notice_that_it_missed() -> None:
-    node = Node(recorded=ONE)
-    node.record(record(ONE, "drained"))
+def test_adopted_member_gets_missed_notice() -> None:
+    node = Node(recorded=FIRST)
+    node.record(record(FIRST, "drained"))
     node.plan(plan())
     node.members.begin()
-    assert node.heard[0] == ev.FaultSeen(ONE, "drained")
+    assert node.events[0] == ev.FaultSeen(FIRST, "drained")
 
 
 @pytest.mark.parametrize("listed", [True, False])
-def test_an_owner_whose_key_was_never_there_is_away_and_back_when_it_comes(node: Node, listed: bool) -> None:
+def test_owner_is_away_until_key_appears(node: Node, listed: bool) -> None:
     if not listed:
         node.members.begin()
     node.plan(plan())
     if listed:
         node.members.begin()
-    assert node.planned == [ONE] and node.heard[1:] == [ev.OwnerAway(ONE, lost=False)]
+    assert node.planned == [FIRST] and node.events[1:] == [ev.OwnerAway(FIRST, lost=False)]
     node.owner(True)
-    assert node.heard[-1] == ev.OwnerBack(ONE)
+    assert node.events[-1] == ev.OwnerBack(FIRST)
 
 
-def test_an_owner_whose_key_is_there_before_its_plan_is_not_away(begun: Node) -> None:
-    begun.owner(True)
-    begun.plan(plan())
-    assert [type(event) for event in begun.heard] == [ev.PlanSeen]
-    begun.owner(False)
-    assert begun.heard[-1] == ev.OwnerAway(ONE)
+def test_owner_with_key_is_not_away(listed_node: Node) -> None:
+    listed_node.owner(True)
+    listed_node.plan(plan())
+    assert [type(event) for event in listed_node.events] == [ev.PlanSeen]
+    listed_node.owner(False)
+    assert listed_node.events[-1] == ev.OwnerAway(FIRST)
 
 
-async def test_a_daemon_that_ends_its_parts_begins_no_other(begun: Node) -> None:
-    await begun.members.stop(1.0)
-    begun.plan(plan())
-    assert not begun.heard
+async def test_stopping_daemon_starts_no_member(listed_node: Node) -> None:
+    await listed_node.members.stop(1.0)
+    listed_node.plan(plan())
+    assert not listed_node.events
 
 
-def test_no_host_counts_as_lost_before_the_store_was_asked() -> None:
-    world = ClusterSnapshot()
-    context: Any = SimpleNamespace(world=world)
-    launch: Any = SimpleNamespace(name=ONE, spec=SPEC)
-    assert hosts.lost(context, launch) == ()
-    world.listed = True
-    assert hosts.lost(context, launch) == ("b",)
+def test_no_host_is_lost_before_listing() -> None:
+    cluster = ClusterSnapshot()
+    context: Any = SimpleNamespace(world=cluster)
+    launch: Any = SimpleNamespace(name=FIRST, spec=SPEC)
+    assert hosts.find_lost(context, launch) == ()
+    cluster.listed = True
+    assert hosts.find_lost(context, launch) == ("b",)
 
 
 class SlowFile(StateFile):
@@ -257,50 +259,49 @@ class SlowFile(StateFile):
 
 
 @pytest.fixture
-def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The hands of a part, `heard` from them, and the disk; `started` counts processes."""
+def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A member's `executor`, the `events` that it posts and its `state` file; `started` counts processes."""
 
     async def prepare(context: Any, launch: Launch) -> Any:
         return SimpleNamespace(argv=["engine", "-m", "engine"], env={})
 
-    async def start(order: Any) -> None:
-        found.started += 1
+    async def start(request: Any) -> None:
+        member.started += 1
         raise OSError("started though it was over")
 
     monkeypatch.setattr(launches, "prepare", prepare)
-    found = SimpleNamespace(started=0, heard=[], state=SlowFile(tmp_path))
+    member = SimpleNamespace(started=0, events=[], state=SlowFile(tmp_path))
     driver = SimpleNamespace(start=start, name_of=lambda launch: "")
     context: Any = SimpleNamespace(
-        node="b", state=found.state, state_dir=tmp_path, run_dir=tmp_path, lease=lambda: 1,
-        containers=SimpleNamespace(driver=driver), log=get("test"), turns=LaunchLock(), log_of=lambda *_: get("test"),
+        node="b", state=member.state, state_dir=tmp_path, run_dir=tmp_path, lease=lambda: 1,
+        containers=SimpleNamespace(driver=driver), log=get("test"), launch_lock=LaunchLock(),
+        log_of=lambda *_: get("test"),
     )  # fmt: skip
-    read = msgspec.json.decode(plan(), type=LaunchPlan)
-    found.work = MemberExecutor(context, "g", found.heard.append, lambda launch: read)
-    return found
+    launch_plan = msgspec.json.decode(plan(), type=LaunchPlan)
+    member.executor = MemberExecutor(context, "g", member.events.append, lambda launch: launch_plan)
+    return member
 
 
-async def test_a_part_that_is_over_while_its_start_is_written_down_is_never_started(work: Any) -> None:
-    work.work.start(ev.SpawnPart(ONE))
+async def test_kill_during_state_write_prevents_start(member: Any) -> None:
+    member.executor.start(ev.SpawnPart(FIRST))
     await asyncio.sleep(0.02)
-    work.work.start(ev.KillPart(ONE, Cause.CRASH))
+    member.executor.start(ev.KillPart(FIRST, Cause.CRASH))
     await asyncio.sleep(0.02)
-    work.state.ready.set()
+    member.state.ready.set()
     async with asyncio.timeout(10):
-        await asyncio.gather(*work.work._tasks)
-    assert work.started == 0
-    assert {type(event) for event in work.heard} == {ev.PartRefused, ev.PartGone}
+        await asyncio.gather(*member.executor._tasks)
+    assert member.started == 0
+    assert {type(event) for event in member.events} == {ev.PartRefused, ev.PartGone}
 
 
-async def test_a_start_that_cannot_be_written_down_can_still_be_ended(
-    work: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def full(state: GroupState) -> None:
+async def test_member_can_end_after_failed_state_write(member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_write(state: GroupState) -> None:
         raise OSError("no space left on device")
 
-    monkeypatch.setattr(work.state, "write", full)
-    work.work.start(ev.SpawnPart(ONE))
+    monkeypatch.setattr(member.state, "write", fail_write)
+    member.executor.start(ev.SpawnPart(FIRST))
     async with asyncio.timeout(10):
-        await asyncio.gather(*work.work._tasks)
-        work.work.start(ev.KillPart(ONE, Cause.SPAWN_FAILED))
-        await asyncio.gather(*work.work._tasks)
-    assert [type(event) for event in work.heard] == [ev.PartRefused, ev.PartGone]
+        await asyncio.gather(*member.executor._tasks)
+        member.executor.start(ev.KillPart(FIRST, Cause.SPAWN_FAILED))
+        await asyncio.gather(*member.executor._tasks)
+    assert [type(event) for event in member.events] == [ev.PartRefused, ev.PartGone]

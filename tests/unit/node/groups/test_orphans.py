@@ -17,7 +17,7 @@ from infctl.ports.store import Put
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl_daemon.node.groups import orphans as room
+from infctl_daemon.node.groups import orphans as orphans_module
 from infctl_daemon.node.groups.orphans import OrphanReaper
 from infctl_daemon.proc.procfs import loopback_id
 from tests.support.clients.stream_client import until
@@ -35,29 +35,29 @@ class EngineStub:
         self.aborted.append(rid)
 
 
-def nothing(*_: Any, **__: Any) -> None: ...
+def ignore(*_: Any, **__: Any) -> None: ...
 
 
-def test_a_gateway_at_another_hosts_loopback_cannot_be_asked_and_keeps_its_streams() -> None:
+def test_remote_loopback_gateway_is_not_probed() -> None:
     def record(peer: str, loopback: str) -> StreamRecord:
         return StreamRecord(
             stream=STREAM, owner="gw1", term=1, attempt=1, state="DECODING", owner_peer=peer, owner_loopback=loopback
         )
 
-    assert not room._can_probe(record("http://127.0.0.1:1", "another-boot/1"))
-    assert room._can_probe(record("http://127.0.0.1:1", loopback_id()))
-    assert room._can_probe(record("http://10.0.0.1:1", "another-boot/1"))
+    assert not orphans_module._can_probe(record("http://127.0.0.1:1", "another-boot/1"))
+    assert orphans_module._can_probe(record("http://127.0.0.1:1", loopback_id()))
+    assert orphans_module._can_probe(record("http://10.0.0.1:1", "another-boot/1"))
 
 
-async def test_a_gateway_that_lost_its_lease_keeps_its_streams_for_as_long_as_it_answers(
+async def test_responding_gateway_keeps_streams(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(room, "RETRY_DELAY", 0.05)
-    asked = 0
+    monkeypatch.setattr(orphans_module, "RETRY_DELAY", 0.05)
+    probes = 0
 
     async def health(_: web.Request) -> web.Response:
-        nonlocal asked
-        asked += 1
+        nonlocal probes
+        probes += 1
         return web.Response()
 
     app = web.Application()
@@ -74,17 +74,17 @@ async def test_a_gateway_that_lost_its_lease_keeps_its_streams_for_as_long_as_it
     )
     await store.txn([], [Put(keys.stream(STREAM), encode(record), 0)])
     async with aiohttp.ClientSession() as http:
-        log = SimpleNamespace(info=nothing, warning=nothing)
+        log = SimpleNamespace(info=ignore, warning=ignore)
         context: Any = SimpleNamespace(
             store=store, keys=keys, http=http, limits=Limits(resume_window=0.05), node="n1", log=log,
-            events=SimpleNamespace(emit=nothing), find_request_store=lambda: asyncio.sleep(0, store),
+            events=SimpleNamespace(emit=ignore), find_request_store=lambda: asyncio.sleep(0, store),
         )  # fmt: skip
         launch = SimpleNamespace(name=LAUNCH, engine=engine)
         loops: Any = {"a": SimpleNamespace(executor=SimpleNamespace(launch=launch))}
         orphans = OrphanReaper(context, loops)
         try:
             orphans.begin()
-            await until(lambda: asked >= 5, 10, "it was asked again and again")
+            await until(lambda: probes >= 5, 10, "it was asked again and again")
             assert engine.aborted == []
             await gateway.cleanup()
             await until(lambda: engine.aborted == [RID], 10, "nobody answers any more")

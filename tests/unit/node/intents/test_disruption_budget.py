@@ -41,22 +41,24 @@ async def pool_of(*groups: str, nodes: tuple[str, ...] = ("n1", "n2")) -> Memory
     return store
 
 
-async def entered(store: MemoryStore) -> set[str]:
+async def read_permits(store: MemoryStore) -> set[str]:
     kv = await store.get(K.disruption("p"))
     return set(decode(Disruptions, kv.value).groups) if kv else set()
 
 
-async def test_of_two_drainers_at_once_one_has_to_wait() -> None:
+async def test_concurrent_drains_respect_min_ready() -> None:
     store = await pool_of("a", "b")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=2)
-    asked = [("a", DisruptionBudget(store, K, "n1")), ("b", DisruptionBudget(store, K, "n2"))]
-    answers = await asyncio.gather(*(p.acquire(g, pool, f"i-{g}", below_min=False) for g, p in asked))
-    assert [x.rule for x in answers if x is not None] == [Rule.MIN_READY]
-    assert len(await entered(store)) == 1
-    winner = next(i for i, x in enumerate(answers) if x is None)
+    drains = [("a", DisruptionBudget(store, K, "n1")), ("b", DisruptionBudget(store, K, "n2"))]
+    blocks = await asyncio.gather(
+        *(budget.acquire(group, pool, f"i-{group}", below_min=False) for group, budget in drains)
+    )
+    assert [block.rule for block in blocks if block is not None] == [Rule.MIN_READY]
+    assert len(await read_permits(store)) == 1
+    winner = next(i for i, block in enumerate(blocks) if block is None)
     loser = 1 - winner
-    await asked[winner][1].release_permit(asked[winner][0], "p", f"i-{asked[winner][0]}")
-    assert await asked[loser][1].acquire(asked[loser][0], pool, "i-2", below_min=False) is None
+    await drains[winner][1].release_permit(drains[winner][0], "p", f"i-{drains[winner][0]}")
+    assert await drains[loser][1].acquire(drains[loser][0], pool, "i-2", below_min=False) is None
 
 
 async def test_the_budget_counts_living_holders_only() -> None:
@@ -64,34 +66,34 @@ async def test_the_budget_counts_living_holders_only() -> None:
     pool = PoolSpec(name="p", model="m", min_ready=1)
     held = {"b": Disruption(node="n2", intent="i1"), "c": Disruption(node="gone", intent="i0")}
     await store.put(K.disruption("p"), encode(Disruptions(pool="p", groups=held)))
-    mine = DisruptionBudget(store, K, "n1")
-    wait = await mine.acquire("a", pool, "i2", below_min=False)
-    assert wait is not None and wait.rule is Rule.BUDGET and "group/b" in wait.why and "group/c" not in wait.why
+    budget = DisruptionBudget(store, K, "n1")
+    block = await budget.acquire("a", pool, "i2", below_min=False)
+    assert block is not None and block.rule is Rule.BUDGET and "group/b" in block.why and "group/c" not in block.why
     kv = await store.get(K.node_lease("n2"))
     assert kv is not None
     await store.txn([], [Delete(K.node_lease("n2"))])
-    assert await mine.acquire("a", pool, "i2", below_min=False) is None
-    assert await entered(store) == {"a"}
+    assert await budget.acquire("a", pool, "i2", below_min=False) is None
+    assert await read_permits(store) == {"a"}
 
 
-async def test_a_group_that_does_not_serve_needs_no_permission_and_enters_nothing() -> None:
+async def test_unready_group_needs_no_permit() -> None:
     store = await pool_of("b")
     await store.put(K.endpoint("a"), encode(endpoint("a", "draining")))
     pool = PoolSpec(name="p", model="m", min_ready=1)
     assert await DisruptionBudget(store, K, "n1").acquire("a", pool, "i", below_min=False) is None
-    assert await entered(store) == set()
+    assert await read_permits(store) == set()
 
 
-async def test_an_entry_is_given_back_by_its_own_intent_only_and_old_ones_are_swept() -> None:
+async def test_permit_is_released_by_own_intent_or_sweep() -> None:
     store = await pool_of("a", "b", "c")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=5)
-    mine = DisruptionBudget(store, K, "n1")
+    budget = DisruptionBudget(store, K, "n1")
     other = DisruptionBudget(store, K, "n2")
-    assert await mine.acquire("a", pool, "i1", below_min=False) is None
+    assert await budget.acquire("a", pool, "i1", below_min=False) is None
     assert await other.acquire("b", pool, "i2", below_min=False) is None
-    await mine.release_permit("a", "p", "another")
-    assert await entered(store) == {"a", "b"}
-    await mine.release_stale({"i1"})
-    assert await entered(store) == {"a", "b"}
-    await mine.release_stale(set())
-    assert await entered(store) == {"b"}, "another node's entry is its own affair"
+    await budget.release_permit("a", "p", "another")
+    assert await read_permits(store) == {"a", "b"}
+    await budget.release_stale({"i1"})
+    assert await read_permits(store) == {"a", "b"}
+    await budget.release_stale(set())
+    assert await read_permits(store) == {"b"}, "another node's entry is its own affair"

@@ -33,47 +33,47 @@ class Loop:
         self.state = Group("g", launch=LAUNCH, phase=Phase.ENDING)
         self.listeners: set[Any] = set()
         self.executor = SimpleNamespace(draining=False)
-        self.post = self.told
+        self.post = self.ignore
 
-    def told(self, event: object) -> None:
+    def ignore(self, event: object) -> None:
         pass
 
     async def caught_up(self) -> None:
         pass
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         for listener in tuple(self.listeners):
             listener()
 
 
-async def test_a_drain_is_over_when_the_last_host_has_ended_its_part() -> None:
+async def test_drain_waits_for_last_host() -> None:
     store = MemoryStore()
     log = structlog.get_logger()
     loop = Loop()
-    world = ClusterSnapshot()
+    cluster = ClusterSnapshot()
     for node in ("n1", "n2"):
         part = RankPart(launch=LAUNCH, group="g", node=node, node_rank=0, state="loaded")
-        world.set_part(LAUNCH, node, part)
+        cluster.set_part(LAUNCH, node, part)
     context: Any = SimpleNamespace(
-        node="n1", store=store, keys=K, log=log, world=world, recorder=Recorder("drain"), tally=NodeCounters()
+        node="n1", store=store, keys=K, log=log, world=cluster, recorder=Recorder("drain"), counters=NodeCounters()
     )
-    order = DrainRequest("i1", began=asyncio.get_running_loop().time(), instants=DrainSchedule.of(900.0))
+    request = DrainRequest("i1", began=asyncio.get_running_loop().time(), schedule=DrainSchedule.of(900.0))
     group_loop: Any = loop
-    permissions = DisruptionBudget(store, K, "n1")
+    budget = DisruptionBudget(store, K, "n1")
     view = ClusterDrainView(store, K, log)
-    drain = GroupDrain(context, group_loop, order, view, permissions, lambda: None, lambda group: None)
+    drain = GroupDrain(context, group_loop, request, view, budget, lambda: None, lambda group: None)
     running = asyncio.create_task(drain.run())
     await asyncio.sleep(0.01)
     assert drain.state.stage is Stage.STOPPING
 
     loop.state = Group("g", launch=LAUNCH, phase=Phase.IDLE)
-    loop.tell()
+    loop.notify()
     await asyncio.sleep(0.01)
     assert not running.done()
     assert progress_of(drain, context).waits_for == "its processes to exit, also on node/n2"
 
-    world.set_part(LAUNCH, "n2", None)
-    loop.tell()
+    cluster.set_part(LAUNCH, "n2", None)
+    loop.notify()
     async with asyncio.timeout(5):
         assert (await running).result is Result.DRAINED
     assert progress_of(drain, context).waits_for == ""

@@ -40,7 +40,7 @@ K = Keys()
 PCI = sample_of(1, 0.0).gpus[0].pci
 
 
-def test_an_order_is_read_as_it_was_written_and_nothing_else_is_one() -> None:
+def test_fault_parameters_are_validated() -> None:
     order = DaemonFault(DaemonFaultKind.XID_79, "gpu/g", pci=PCI, seconds=5.0)
     assert read_order("gpu/g", order.parameters()) == order
     for wrong in ({"fault": "xid-13"}, {"pci": ""}, {"seconds": LONGEST_S + 1}, {"seconds": "5"}, {"seconds": 0}):
@@ -59,31 +59,31 @@ class Daemon:
         self.state = StateFile(folder)
         self.done: list[str] = []
         gpus = SimpleNamespace(
-            strike=lambda pci, actor: self.done.append(f"struck {pci}") or "",
-            mend=lambda pci: self.done.append("mended"),
+            inject_xid=lambda pci, actor: self.done.append(f"struck {pci}") or "",
+            clear_injected_xid=lambda pci: self.done.append("mended"),
         )
         self.loops: dict[str, Any] = {}
         log = structlog.get_logger()
         specs = dict[str, Any]({"a": (SimpleNamespace(placement=[]), 1)})
         context: Any = SimpleNamespace(
-            node="n1", store=self.store, keys=K, log=log, gpus=gpus, log_of=lambda *words: log,
+            node="n1", store=self.store, keys=K, log=log, gpus=gpus, log_of=lambda *args: log,
             world=ClusterSnapshot(policy=Policy(drills=DrillPolicy(enabled=allowed)), specs=specs),
-            events=SimpleNamespace(emit=lambda *words, **fields: None), tally=NodeCounters(), state=self.state,
+            events=SimpleNamespace(emit=lambda *args, **fields: None), counters=NodeCounters(), state=self.state,
         )  # fmt: skip
         self.intents = IntentRunner(context, self.loops.get, lambda group: None)
 
-    async def asked(self, seconds: float = 0.05) -> IntentStatus:
+    async def request_xid(self, seconds: float = 0.05) -> IntentStatus:
         """To let the GPU fail."""
-        return await self.asked_to(DaemonFault(DaemonFaultKind.XID_79, "gpu/g", pci=PCI, seconds=seconds), "i1")
+        return await self.request_fault(DaemonFault(DaemonFaultKind.XID_79, "gpu/g", pci=PCI, seconds=seconds), "i1")
 
-    async def asked_to(self, order: DaemonFault, name: str) -> IntentStatus:
+    async def request_fault(self, order: DaemonFault, name: str) -> IntentStatus:
         """Carry out the wish for a fault, to its last word."""
-        wish = Intent(
+        intent = Intent(
             intent=name, kind=str(IntentKind.DRILL), target=order.target, executors=["n1"], actor="amy",
             not_after_ms=now_ms() + 60_000.0, parameters=order.parameters(),
         )  # fmt: skip
-        await self.store.put(K.intent(name), encode(wish))
-        self.intents.changed((name,), encode(wish))
+        await self.store.put(K.intent(name), encode(intent))
+        self.intents.changed((name,), encode(intent))
         self.intents.begin()
         async with asyncio.timeout(30):
             while tasks := [task for task in self.intents._tasks.values() if not task.done()]:
@@ -94,31 +94,31 @@ class Daemon:
         return decode(IntentStatus, kv.value)
 
 
-async def test_no_fault_is_made_where_the_policy_does_not_allow_drills(tmp_path: Path) -> None:
+async def test_policy_forbids_drills(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, allowed=False)
-    said = await daemon.asked()
-    assert (said.state, said.outcome) == (State.FAILED, "refused")
-    assert "policy" in said.message
+    status = await daemon.request_xid()
+    assert (status.state, status.outcome) == (State.FAILED, "refused")
+    assert "policy" in status.message
     assert daemon.done == [] and not daemon.state.node.drilled
 
 
-async def test_a_fault_is_made_and_taken_back(tmp_path: Path) -> None:
+async def test_fault_is_injected_and_reverted(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, allowed=True)
-    said = await daemon.asked()
-    assert (said.state, said.outcome) == (State.DONE, "drilled")
+    status = await daemon.request_xid()
+    assert (status.state, status.outcome) == (State.DONE, "drilled")
     assert daemon.done == [f"struck {PCI}", "mended"]
     assert abs(daemon.state.node.drilled - time.time()) < 600, "the next life of the daemon knows when that was"
 
 
-async def test_a_daemon_that_died_meanwhile_takes_it_back_and_does_not_make_it_again(tmp_path: Path) -> None:
+async def test_resumed_drill_only_reverts(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, allowed=True)
     running = IntentStatus(intent="i1", executor="node/n1", state=str(State.RUNNING), began_ms=now_ms() - 3_600_000.0)
     await daemon.store.put(K.intent_status("i1", "n1"), encode(running))
-    assert (await daemon.asked(60.0)).outcome == "drilled"
+    assert (await daemon.request_xid(60.0)).outcome == "drilled"
     assert daemon.done == ["mended"]
 
 
-async def test_one_rank_of_the_launch_that_was_meant_is_killed_and_nothing_else(tmp_path: Path) -> None:
+async def test_kill_rank_hits_one_rank_of_named_launch(tmp_path: Path) -> None:
     processes = [await asyncio.create_subprocess_exec("sleep", "60") for _ in range(3)]
     watched = [
         WatchedProcess(ProcessId(p.pid, 1), pidfd_open(p.pid), title=f"sim::scheduler_TP{n}")
@@ -130,16 +130,16 @@ async def test_one_rank_of_the_launch_that_was_meant_is_killed_and_nothing_else(
     daemon = Daemon(tmp_path, allowed=True)
     daemon.loops["a"] = SimpleNamespace(executor=SimpleNamespace(launch=launch))
     try:
-        gone = await daemon.asked_to(DaemonFault(DaemonFaultKind.KILL_RANK, "group/a", launch="a-0"), "i0")
-        assert (gone.outcome, [p.returncode for p in processes]) == ("refused", [None] * 3)
+        refusal = await daemon.request_fault(DaemonFault(DaemonFaultKind.KILL_RANK, "group/a", launch="a-0"), "i0")
+        assert (refusal.outcome, [p.returncode for p in processes]) == ("refused", [None] * 3)
         assert (
-            await daemon.asked_to(DaemonFault(DaemonFaultKind.KILL_RANK, "group/a", launch="a-1"), "i1")
+            await daemon.request_fault(DaemonFault(DaemonFaultKind.KILL_RANK, "group/a", launch="a-1"), "i1")
         ).outcome == "drilled"
         assert await asyncio.wait_for(processes[2].wait(), 30) == -signal.SIGKILL
         assert [p.returncode for p in processes[:2]] == [None, None]
     finally:
-        for one, process in zip(watched, processes, strict=True):
-            os.close(one.fd)
+        for tracked, process in zip(watched, processes, strict=True):
+            os.close(tracked.fd)
             if process.returncode is None:
                 process.kill()
                 await process.wait()
@@ -148,7 +148,7 @@ async def test_one_rank_of_the_launch_that_was_meant_is_killed_and_nothing_else(
 @pytest.fixture
 def watch(tmp_path: Path) -> GpuWatch:
     """Of two simulated GPUs."""
-    events = SimpleNamespace(emit=lambda *words, **fields: None)
+    events = SimpleNamespace(emit=lambda *args, **fields: None)
     context: Any = SimpleNamespace(
         node="n1", state_dir=tmp_path, log=get("test"), world=ClusterSnapshot(), gpu_doubts={}, events=events
     )
@@ -156,36 +156,36 @@ def watch(tmp_path: Path) -> GpuWatch:
     return GpuWatch(context, sources, {}, {}, lambda: None, lambda finding: None, canaries=False)
 
 
-async def test_a_gpu_is_lost_by_a_line_of_the_kernel_log_until_the_drill_is_over(watch: GpuWatch) -> None:
-    def first() -> GpuView | None:
-        return next((one for one in views(watch.state, time.time()) if one.pci == PCI), None)
+async def test_injected_xid_lasts_until_cleared(watch: GpuWatch) -> None:
+    def first_gpu() -> GpuView | None:
+        return next((view for view in views(watch.state, time.time()) if view.pci == PCI), None)
 
-    async def is_(state: GpuState) -> bool:
-        found = first()
-        return found is not None and found.state is state and found.held is (state is not GpuState.OK)
+    async def has_state(state: GpuState) -> bool:
+        view = first_gpu()
+        return view is not None and view.state is state and view.held is (state is not GpuState.OK)
 
     running = asyncio.create_task(watch.run())
     try:
-        await until(lambda: is_(GpuState.OK), 20.0, "a GPU that is well")
-        assert watch.strike("00000000:99:00", "amy") == "GPU 00000000:99:00 not found on this node"
-        assert watch.strike(PCI, "amy") == ""
-        await until(lambda: is_(GpuState.LOST), 20.0, "a GPU that is lost")
-        found = first()
-        assert found is not None
-        assert found.reason == "xid-79"
-        assert "a drill of amy" in found.message, "nobody takes it for a real one"
-        assert "open finding" in watch.strike(PCI, "amy")
+        await until(lambda: has_state(GpuState.OK), 20.0, "a GPU that is well")
+        assert watch.inject_xid("00000000:99:00", "amy") == "GPU 00000000:99:00 not found on this node"
+        assert watch.inject_xid(PCI, "amy") == ""
+        await until(lambda: has_state(GpuState.LOST), 20.0, "a GPU that is lost")
+        view = first_gpu()
+        assert view is not None
+        assert view.reason == "xid-79"
+        assert "a drill of amy" in view.message, "nobody takes it for a real one"
+        assert "open finding" in watch.inject_xid(PCI, "amy")
         # a real one comes beside it: that one stays
         watch._sources.inject(f"NVRM: Xid (PCI:{PCI}): 95, Uncontained: FBHUB. RST: Yes, D-RST: No")
-        await until(lambda: _two(first()), 20.0, "two findings")
-        watch.mend(PCI)
-        left = first()
-        assert left is not None
-        assert [one.key for one in left.findings] == ["xid-95"]
+        await until(lambda: _has_two_findings(first_gpu()), 20.0, "two findings")
+        watch.clear_injected_xid(PCI)
+        after_drill = first_gpu()
+        assert after_drill is not None
+        assert [finding.key for finding in after_drill.findings] == ["xid-95"]
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
 
-async def _two(view: GpuView | None) -> bool:
+async def _has_two_findings(view: GpuView | None) -> bool:
     return view is not None and len(view.findings) == 2

@@ -38,12 +38,12 @@ class Interleaving(MemoryStore):
         return await super().txn(*args, **kwargs)
 
 
-async def entry(store: MemoryStore, node: str, wanted: Intent) -> IntentEntry:
-    kv = await store.get(K.intent(wanted.intent))
+async def load_entry(store: MemoryStore, node: str, drain: Intent) -> IntentEntry:
+    kv = await store.get(K.intent(drain.intent))
     assert kv is not None
-    made = IntentEntry(store, K, node, wanted, kv.value, RotatingLease(store, ttl=60.0, rotation=10.0))
-    assert await made.refresh("")
-    return made
+    entry = IntentEntry(store, K, node, drain, kv.value, RotatingLease(store, ttl=60.0, rotation=10.0))
+    assert await entry.refresh("")
+    return entry
 
 
 async def leases(store: MemoryStore) -> set[int]:
@@ -52,38 +52,40 @@ async def leases(store: MemoryStore) -> set[int]:
     return {kv.lease for kv in kvs}
 
 
-async def test_the_intent_and_every_status_stay_until_the_last_executor_has_closed_its_own() -> None:
+async def test_records_stay_until_last_executor_closes() -> None:
     store = MemoryStore()
-    wanted = intent()
-    await store.put(K.intent("i1"), encode(wanted))
-    first = await entry(store, "n2", wanted)
-    second = await entry(store, "n1", wanted)
-    assert await second.write(second.fresh("running"))
-    await first.close(first.fresh("done", outcome="cordoned"))
+    drain = intent()
+    await store.put(K.intent("i1"), encode(drain))
+    first = await load_entry(store, "n2", drain)
+    second = await load_entry(store, "n1", drain)
+    assert await second.write(second.next_status("running"))
+    await first.close(first.next_status("done", outcome="cordoned"))
     assert await leases(store) == {0}
-    assert await second.write(second.fresh("running", message="on"), []), "the other's last word is not in the way"
-    await second.close(second.fresh("done", outcome="drained"))
+    assert await second.write(second.next_status("running", message="on"), []), (
+        "the other's last word is not in the way"
+    )
+    await second.close(second.next_status("done", outcome="drained"))
     assert 0 not in await leases(store)
     assert len(await leases(store)) == 1
 
 
-async def test_of_two_that_close_at_the_same_moment_one_sees_that_it_is_the_last() -> None:
+async def test_concurrent_closes_attach_lease() -> None:
     store = Interleaving()
-    wanted = intent()
-    await store.put(K.intent("i1"), encode(wanted))
-    entries = [await entry(store, node, wanted) for node in ("n1", "n2")]
-    await asyncio.gather(*(e.close(e.fresh("done", outcome="drained")) for e in entries))
+    drain = intent()
+    await store.put(K.intent("i1"), encode(drain))
+    entries = [await load_entry(store, node, drain) for node in ("n1", "n2")]
+    await asyncio.gather(*(e.close(e.next_status("done", outcome="drained")) for e in entries))
     assert 0 not in await leases(store)
 
 
-async def test_an_intent_that_was_deleted_is_not_written_again() -> None:
+async def test_deleted_intent_is_not_rewritten() -> None:
     store = MemoryStore()
-    wanted = intent()
-    await store.put(K.intent("i1"), encode(wanted))
-    one = await entry(store, "n1", wanted)
+    drain = intent()
+    await store.put(K.intent("i1"), encode(drain))
+    entry = await load_entry(store, "n1", drain)
     await store.txn([], [Delete(K.intents, prefix=True)])
     async with asyncio.timeout(5):
-        await one.close(one.fresh("done"))
+        await entry.close(entry.next_status("done"))
     assert not (await store.range(K.intents)).kvs
 
 
@@ -93,7 +95,7 @@ class Daemon:
     def __init__(self, store: MemoryStore, node: str, groups: dict[str, GroupSpec] | None = None) -> None:
         self.world = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
         self.world.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
-        events = SimpleNamespace(emit=lambda *words, **fields: None)
+        events = SimpleNamespace(emit=lambda *args, **fields: None)
         log = structlog.get_logger()
         context: Any = SimpleNamespace(node=node, store=store, keys=K, world=self.world, log=log, events=events)
         self.intents = IntentRunner(context, lambda group: None, lambda group: None)
@@ -112,17 +114,17 @@ class Daemon:
         await self.intents.close()
 
 
-async def said(store: MemoryStore, node: str, name: str = "i1") -> IntentStatus | None:
+async def read_status(store: MemoryStore, node: str, name: str = "i1") -> IntentStatus | None:
     kv = await store.get(K.intent_status(name, node))
     return decode(IntentStatus, kv.value) if kv else None
 
 
 async def outcome(store: MemoryStore, node: str, name: str = "i1") -> str:
-    status = await said(store, node, name)
+    status = await read_status(store, node, name)
     return status.outcome if status else ""
 
 
-async def test_each_executor_does_its_share_and_nobody_else_does_anything() -> None:
+async def test_each_executor_runs_its_share_once() -> None:
     store = MemoryStore()
     await store.put(K.intent("i1"), encode(intent()))
     await Daemon(store, "n3").carry_out()
@@ -137,12 +139,12 @@ async def test_each_executor_does_its_share_and_nobody_else_does_anything() -> N
     kv = await store.get(K.node_spec("n2"))
     assert kv is not None and kv.mod_revision == before, "a node is cordoned by its own daemon alone"
     assert await store.get(K.node_spec("n1")) is None
-    first = await said(store, "n1")
+    first = await read_status(store, "n1")
     await Daemon(store, "n1").carry_out()
-    assert await said(store, "n1") == first, "once each"
+    assert await read_status(store, "n1") == first, "once each"
 
 
-async def test_a_drain_that_was_taken_back_before_anybody_began_it_is_not_begun() -> None:
+async def test_later_undrain_cancels_queued_drain() -> None:
     store = MemoryStore()
     await store.put(K.intent("i1"), encode(intent()))
     await store.put(K.intent("i2"), encode(intent("i2", IntentKind.UNDRAIN)))
@@ -157,7 +159,7 @@ async def test_a_drain_that_was_taken_back_before_anybody_began_it_is_not_begun(
     assert await outcome(store, "n1", "i4") == "drained"
 
 
-async def test_each_owner_lets_its_own_groups_go_and_the_node_those_that_nobody_is_asked_for() -> None:
+async def test_node_undrain_lifts_holds_by_owner() -> None:
     store = MemoryStore()
 
     def group(name: str, *nodes: str) -> GroupSpec:
@@ -169,35 +171,35 @@ async def test_each_owner_lets_its_own_groups_go_and_the_node_those_that_nobody_
         hold = Hold(group=name, intent="i1", by="node/n2", state="drained")
         await store.put(K.group_hold(name), encode(hold))
     await store.put(K.group_hold("other"), encode(Hold(group="other", intent="i0", by="group/other", state="drained")))
-    for one in (*groups.values(), group("other", "n4")):
-        await store.put(K.group_spec(one.name), encode(one))
+    for spec in (*groups.values(), group("other", "n4")):
+        await store.put(K.group_spec(spec.name), encode(spec))
     undrain = intent("i2", IntentKind.UNDRAIN, executors=["n2", "n1"])  # n3 took `c` after it was written
     await store.put(K.intent("i2"), encode(undrain))
     await store.put(K.node_spec("n2"), encode(NodeSpec(cordoned=True, drain="i1")))
 
-    async def held() -> list[str]:
+    async def read_holds() -> list[str]:
         """But of a group that was deleted: any daemon may remove that."""
         parts = [K.parts(kv.key) for kv in (await store.range(K.groups)).kvs]
-        return sorted(name for _, name, what in parts if what == "hold" and name != "gone")
+        return sorted(name for _, name, kind in parts if kind == "hold" and name != "gone")
 
     await Daemon(store, "n1", groups).carry_out()
-    assert await held() == ["b", "c", "other"]
-    status = await said(store, "n1", "i2")
+    assert await read_holds() == ["b", "c", "other"]
+    status = await read_status(store, "n1", "i2")
     assert status is not None and (status.outcome, status.message) == ("undrained", "1 group starts again")
     await Daemon(store, "n2", groups).carry_out()
-    assert await held() == ["other"]
+    assert await read_holds() == ["other"]
     kv = await store.get(K.node_spec("n2"))
     assert kv is not None and not decode(NodeSpec, kv.value).cordoned
 
 
-async def test_who_follows_hears_of_every_executor_until_the_last_word_of_all() -> None:
+async def test_follow_waits_for_all_executors() -> None:
     store = MemoryStore()
-    wanted = intent()
-    revision = await store.put(K.intent("i1"), encode(wanted))
+    drain = intent()
+    revision = await store.put(K.intent("i1"), encode(drain))
 
     async def listen() -> list[tuple[str, str]]:
-        heard = follow(store, K, WrittenIntent(wanted, ("n2", "n1"), revision))
-        return [(status.executor, status.state) async for status in heard]
+        statuses = follow(store, K, WrittenIntent(drain, ("n2", "n1"), revision))
+        return [(status.executor, status.state) async for status in statuses]
 
     listening = asyncio.create_task(listen())
     for node, state in (("n2", "done"), ("n1", "running"), ("n1", "failed")):

@@ -12,7 +12,7 @@ from infctl.domain.model import Role
 from infctl_daemon.node.launch.health import HealthWatch
 
 
-async def answered(role: Role) -> HealthEvent:
+async def run_canary(role: Role) -> HealthEvent:
     """By an engine of which no right answer is known."""
 
     async def recheck(timeout: float) -> None:
@@ -21,18 +21,18 @@ async def answered(role: Role) -> HealthEvent:
     watch: Any = SimpleNamespace(
         _launch=SimpleNamespace(canary=SimpleNamespace(recheck=recheck, expected=(), role=role))
     )
-    return await HealthWatch._canary(watch, 1.0)
+    return await HealthWatch._check_canary(watch, 1.0)
 
 
-async def test_a_decode_worker_that_was_silent_is_trusted_again_when_it_speaks() -> None:
+async def test_silent_decode_worker_recovers() -> None:
     health = begin("d-1", HealthPolicy())
     for now in (1.0, 2.0):
         health, _ = step(health, ev.Polled((now,)), now)
         health, _ = step(health, ev.CanarySilent("no answer"), now)
-    assert (found := suspicion(health, 2.0)) and found[0] is Reason.CANARY_SILENT
-    health, effects = step(health, await answered(Role.DECODE), 3.0)
+    assert (doubt := suspicion(health, 2.0)) and doubt[0] is Reason.CANARY_SILENT
+    health, effects = step(health, await run_canary(Role.DECODE), 3.0)
     assert suspicion(health, 3.0) is None and ev.Trust() in effects
 
 
-async def test_while_nobody_knows_the_right_answer_there_is_no_verdict() -> None:
-    assert await answered(Role.UNIFIED) == ev.CanaryShed()
+async def test_no_verdict_without_known_answer() -> None:
+    assert await run_canary(Role.UNIFIED) == ev.CanaryShed()

@@ -33,31 +33,29 @@ MODEL = ModelIdentity("r", "", "", 1, 1, ())
         ("draining", True, "ready"),  # what was listed is in the world, and the world says nothing of a drain
     ],
 )
-async def test_a_drain_of_an_earlier_life_is_asked_for_until_everything_was_listed(
-    held: str, listed: bool, state: str
-) -> None:
+async def test_publish_reads_hold_before_listing(held: str, listed: bool, state: str) -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     await store.put(KEYS.node_lease("n1"), encode(NodeLease(node="n1", boot_id="b", incarnation="i")), lease=lease)
-    claims = GroupTransactions(store, KEYS, "n1", SpareLease(store))
-    at = await claims.claim_launch(SPEC, 0, lease)
-    assert isinstance(at, Registration)
+    transactions = GroupTransactions(store, KEYS, "n1", SpareLease(store))
+    claim = await transactions.claim_launch(SPEC, 0, lease)
+    assert isinstance(claim, Registration)
     if held:
         await store.put(KEYS.group_hold("a"), encode(Hold(group="a", intent="i", by="group/a", state=held)))
     context: Any = SimpleNamespace(
-        node="n1", store=store, keys=KEYS, claims=claims, read_api="", advertise="h", lease=lambda: lease,
+        node="n1", store=store, keys=KEYS, transactions=transactions, read_api="", advertise="h", lease=lambda: lease,
         world=ClusterSnapshot(listed=listed),
     )  # fmt: skip
     launch: Any = SimpleNamespace(
-        name=at.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
+        name=claim.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
         url_at=lambda address: f"http://{address}:1",
         parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
         capabilities=[], plugin_problem="", task="", kv_identity="", running_limit=0, kv_tokens=0,
     )  # fmt: skip
 
-    told = await Registrar(context, "a").publish(launch, at.generation, "ready", lambda: False)
+    event = await Registrar(context, "a").publish(launch, claim.generation, "ready", lambda: False)
 
-    assert told == ev.EndpointPublished(at.launch, at.generation, "ready")
+    assert event == ev.EndpointPublished(claim.launch, claim.generation, "ready")
     kv = await store.get(KEYS.endpoint("a"))
     assert kv is not None and decode(EndpointRecord, kv.value).state == state
     await store.close()

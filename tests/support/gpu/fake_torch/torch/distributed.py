@@ -11,11 +11,11 @@ from typing import Any
 
 from torch import HOW, hang
 
-_me: dict[str, Any] = {"turn": 0}
+_group: dict[str, Any] = {"turn": 0}
 
 
 def init_process_group(backend: str, *, init_method: str, rank: int, world_size: int, timeout: timedelta) -> None:
-    _me.update(rank=rank, world=world_size, store=init_method.removeprefix("file://"))
+    _group.update(rank=rank, world=world_size, store=init_method.removeprefix("file://"))
     if HOW == "rank-hangs" and rank == 1:
         hang()
     if HOW == "rank-dies" and rank == 1:
@@ -25,20 +25,20 @@ def init_process_group(backend: str, *, init_method: str, rank: int, world_size:
 
 
 def all_reduce(tensor: Any) -> None:
-    _me["turn"] += 1
-    mine = Path(f"{_me['store']}.{_me['turn']}.{_me['rank']}")
-    fresh = Path(f"{mine}.new")
-    fresh.write_text(json.dumps(tensor.rows))
-    fresh.rename(mine)
-    given = []
-    for rank in range(_me["world"]):
-        path = Path(f"{_me['store']}.{_me['turn']}.{rank}")
+    _group["turn"] += 1
+    own_file = Path(f"{_group['store']}.{_group['turn']}.{_group['rank']}")
+    temporary = Path(f"{own_file}.new")
+    temporary.write_text(json.dumps(tensor.rows))
+    temporary.rename(own_file)
+    contributions = []
+    for rank in range(_group["world"]):
+        path = Path(f"{_group['store']}.{_group['turn']}.{rank}")
         while not path.exists():
             time.sleep(0.005)
-        given.append(json.loads(path.read_text()))
-    if HOW == "rank-missed" and _me["turn"] == 3:
-        given.pop()
-    tensor.rows = [sum(values) for values in zip(*given)]  # noqa: B905
+        contributions.append(json.loads(path.read_text()))
+    if HOW == "rank-missed" and _group["turn"] == 3:
+        contributions.pop()
+    tensor.rows = [sum(values) for values in zip(*contributions)]  # noqa: B905
 
 
 def destroy_process_group() -> None:
