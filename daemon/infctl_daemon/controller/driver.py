@@ -78,11 +78,13 @@ class Driver:
                 plan_seconds = time.monotonic() - began
             else:
                 decision = await asyncio.to_thread(self._decide, snapshot)
-                self._counters.add(metrics.PLANS, plan_seconds := time.monotonic() - began)
+                plan_seconds = time.monotonic() - began
+                self._counters.add(metrics.PLANS, plan_seconds)
                 await self._apply(snapshot, decision)
                 if not self._pools and not any(pool.roles for pool in snapshot.pools.values()):
                     return
-            await asyncio.sleep(min(max(REST[0], 3 * plan_seconds), REST[1]))
+            min_rest, max_rest = REST
+            await asyncio.sleep(min(max(min_rest, 3 * plan_seconds), max_rest))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TICK):
                     await self._reader.changed.wait()
@@ -112,11 +114,8 @@ class Driver:
             await self._apply_action(snapshot, writes, action)
         for name, status in decision.statuses.items():
             stored_status = snapshot.pool_status.get(name)
-            if (
-                name in snapshot.pools
-                and status != stored_status
-                and await writes.status(status, list(describe_changes(stored_status, status)))
-            ):
+            has_changed = name in snapshot.pools and status != stored_status
+            if has_changed and await writes.status(status, list(describe_changes(stored_status, status))):
                 self._counters.count(metrics.WRITES, "status")
         self._gauges[metrics.ROLLOUT] = {(name, status.state): 1 for name, status in decision.statuses.items()}
         self._gauges[metrics.GROUPS] = {
@@ -133,7 +132,8 @@ class Driver:
         drain_key = ""
         if isinstance(action, Drain):
             self._drained_at = {group: at for group, at in self._drained_at.items() if now - at < DRAIN_RETRY_SECONDS}
-            if (drain_key := f"{action.group} {snapshot.groups[action.group].created_at}") in self._drained_at:
+            drain_key = f"{action.group} {snapshot.groups[action.group].created_at}"
+            if drain_key in self._drained_at:
                 return
         if await writes.apply(action):
             self._counters.count(metrics.WRITES, type(action).__name__.lower())

@@ -147,7 +147,9 @@ def _leases_in(update: WatchItem) -> set[int]:
     """Return the leases that the key had in this update; 0 stands for a deleted key."""
     if isinstance(update, Relist):
         return {kv.lease for kv in update.kvs} or {0}
-    return {0 if event.is_delete else event.lease for event in update.events} if isinstance(update, Events) else set()
+    if isinstance(update, Events):
+        return {0 if event.is_delete else event.lease for event in update.events}
+    return set()
 
 
 def _decode_holder(kv: KeyValue) -> str:

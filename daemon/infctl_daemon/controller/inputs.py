@@ -96,10 +96,10 @@ def _build_group(
     status = snapshot.group_status.get(name)
     endpoint = snapshot.endpoints.get(name)
     hold = snapshot.holds.get(name)
-    if status and (
-        status.node != spec.node or status.spec_revision < snapshot.kvs[snapshot.keys.group_spec(name)].create_revision
-    ):
-        status = None
+    if status:
+        created_revision = snapshot.kvs[snapshot.keys.group_spec(name)].create_revision
+        if status.node != spec.node or status.spec_revision < created_revision:
+            status = None  # written by a former owner, or for an earlier group of this name
     generation = snapshot.generations.get(name)
     target = snapshot.fence_target(name)
     return Group(

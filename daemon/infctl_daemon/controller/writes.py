@@ -82,7 +82,9 @@ class Writes:
             case Remove():
                 kind = "removed"
                 message = f"from {nodes}: {action.reason}"
-                compares, ops = await self._build_fence(name, action.reason, end=True) if action.fence else ([], [])
+                ops = []
+                if action.fence:
+                    compares, ops = await self._build_fence(name, action.reason, end=True)
                 compares += snapshot.unchanged(keys.endpoint(name), keys.group_generation(name))
                 ops += await self._build_removal(name, fenced=bool(ops))
         compares += snapshot.unchanged(keys.group_spec(name), keys.group_hold(name))
@@ -125,8 +127,9 @@ class Writes:
         succeeded = await self._leadership.write(
             [Compare.absent(keys.controller_pause), *pool_unchanged, *compares], [*ops, *event_puts]
         )
-        for record in events if succeeded else ():
-            self._log.info(record.kind, subject=record.subject, why=record.message)
+        if succeeded:
+            for record in events:
+                self._log.info(record.kind, subject=record.subject, why=record.message)
         return succeeded
 
     async def _retention_lease(self) -> int:

@@ -132,10 +132,9 @@ class Agent:
         self._log.info("process container selected", container=containers.text)
         states = [file.read(group) for file in (group_files, member_files) for group in file.groups()]
         driver = containers.driver
-        await drivers.sweep(
-            driver,
-            {group.container for group in states} | {driver.name_of(group.launch) for group in states if group.launch},
-        )
+        in_use = {group.container for group in states}
+        in_use |= {driver.name_of(group.launch) for group in states if group.launch}
+        await drivers.sweep(driver, in_use)
         self._membership = Membership(
             store, keys, settings.node, settings.limits.lease_ttl, self._log, self._on_lease_held, self._on_lease_ended,
             previous_lease=group_files.node.lease, save_lease=group_files.save_lease, engines_at=settings.address,
@@ -219,7 +218,8 @@ class Agent:
         context = self._context
         standbys = StateFile(context.state_dir / "standby")
         for group in context.state.groups():
-            if (recorded := context.state.read(group)).unfinished or standbys.read(group).unfinished:
+            recorded = context.state.read(group)
+            if recorded.unfinished or standbys.read(group).unfinished:
                 self._ensure_loop(group, recorded_policy(recorded.spec))  # adopt or kill it, even without the store
         self._members.adopt_previous()
         store = self._store
@@ -279,9 +279,13 @@ class Agent:
             membership.publish_address(url)
 
         reporter = NodeReporter(
-            self._context, self._loops, self._members.loops,
-            lambda: membership.record, lambda: membership.holding, lambda: self.synced.is_set(),
-        )  # fmt: skip
+            self._context,
+            self._loops,
+            self._members.loops,
+            record=lambda: membership.record,
+            lease_state=lambda: membership.holding,
+            listed=self.synced.is_set,
+        )
         reporter.gpus = self._gpus
         reporter.collect_metrics = lambda: chain(
             node_metrics(self._context, self._loops, membership), self._controller.metrics()
@@ -349,7 +353,8 @@ class Agent:
         loop.adopt_policy(restart_policy(spec))
         if (hold := self._context.world.holds.get(spec.name)) is not None:
             loop.post(ev.GroupHeld(hold.state))
-            loop.hold(f"{hold.state} by {hold.actor}{f': {hold.reason}' if hold.reason else ''}")
+            reason = f": {hold.reason}" if hold.reason else ""
+            loop.hold(f"{hold.state} by {hold.actor}{reason}")
             return
         cordoned = [host.node for host in spec.placement if host.node in self._context.world.cordons]
         if cordoned and not loop.begun:

@@ -147,13 +147,8 @@ def _plan_group(name: str, observed: Observation) -> PlannedAction:
     if spec.pool not in observed.pools:
         return PlannedAction(name, state, f"wait: pool {spec.pool} does not exist")
     registered = observed.registered.get(name)
-    if (
-        record
-        and name not in observed.lost
-        and observed.supervised
-        and registered
-        and registered.launch == record.launch
-    ):
+    is_registered = record and registered and registered.launch == record.launch
+    if is_registered and observed.supervised and name not in observed.lost:
         return PlannedAction(name, state, "")
     return PlannedAction(name, state, _describe_effects(_simulate_start(name, spec, record, observed)))
 

@@ -147,10 +147,7 @@ class WatchHandler:
             nodes.pop(node, None)
         else:
             nodes[node] = decode(NodeLease, value)
-            for group, (spec, _) in list(self._context.world.specs.items()):
-                begun = group in self._loops and self._loops[group].begun
-                if not begun and node in {host.node for host in spec.placement[1:]}:
-                    self.release_group(group)
+            self._release_groups_waiting_for(node)
 
     def _on_node_status(self, node: str, value: bytes | None) -> None:
         """Track another host's GPUs, which decide whether a multi-host launch may start."""
@@ -159,10 +156,13 @@ class WatchHandler:
         gpus = decode(NodeStatus, value).gpus if value is not None else []
         if gpus != self._context.world.gpus.get(node, []):
             self._context.world.gpus[node] = gpus
-            for group, (spec, _) in list(self._context.world.specs.items()):
-                begun = group in self._loops and self._loops[group].begun
-                if not begun and node in {host.node for host in spec.placement[1:]}:
-                    self.release_group(group)
+            self._release_groups_waiting_for(node)
+
+    def _release_groups_waiting_for(self, member: str) -> None:
+        for group, (spec, _) in list(self._context.world.specs.items()):
+            has_begun = group in self._loops and self._loops[group].begun
+            if not has_begun and member in {host.node for host in spec.placement[1:]}:
+                self.release_group(group)
 
     def release_group(self, group: str) -> None:
         """Apply the group's specification again after a hold is lifted."""

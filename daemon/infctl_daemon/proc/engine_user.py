@@ -43,8 +43,9 @@ class EngineUser:
 
     def share(self, path: Path, within: Path, *, write: bool = False) -> None:
         """Let this user use a file of ours below the directory `within`, which it can cross but not list."""
+        file_mode = stat.S_IRGRP | (stat.S_IWGRP if write else 0)
         for target in (path, *(folder for folder in path.parents if folder.is_relative_to(within))):
-            mode = stat.S_IXGRP if target != path else stat.S_IRGRP | (stat.S_IWGRP if write else 0)
+            mode = file_mode if target == path else stat.S_IXGRP
             os.chown(target, -1, self.gid)
             target.chmod(stat.S_IMODE(target.stat().st_mode) | mode)
 

@@ -85,8 +85,9 @@ def groups(folder: Path) -> set[str]:
 def remove(folder: Path, group: str, *, logs: bool) -> None:
     """Delete a group's records, and with `logs` its engines' output. Raises OSError."""
     shutil.rmtree(_records_dir(folder, group), ignore_errors=True)
-    for path in _list_logs(folder, group) if logs else ():
-        path.unlink(missing_ok=True)
+    if logs:
+        for path in _list_logs(folder, group):
+            path.unlink(missing_ok=True)
 
 
 def _list_logs(folder: Path, group: str) -> list[Path]:

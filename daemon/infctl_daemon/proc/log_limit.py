@@ -19,7 +19,9 @@ KEEP_BYTES = 64 << 20
 SLACK_BYTES = 16 << 20
 CHECK_INTERVAL = 1.0
 _BLOCK = 1 << 20
-_KEEP_SIZE, _PUNCH_HOLE = 1, 2  # include/uapi/linux/falloc.h
+# include/uapi/linux/falloc.h
+_KEEP_SIZE = 1
+_PUNCH_HOLE = 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]

@@ -43,11 +43,9 @@ def tail(path: Path, lines: int, max_bytes: int = MAX_BYTES) -> Tail:
     tail_lines = [line + b"\n" for line in whole_lines] + ([rest] if rest else [])
     if offset > 0 and len(tail_lines) > 1:
         tail_lines = tail_lines[1:]  # drop the partial first line
-    return Tail(
-        b"".join(tail_lines[-lines:]) if lines > 0 else b"",
-        end,
-        cut=offset > 0 and lines > 0 and len(tail_lines) < lines,
-    )
+    if lines <= 0:
+        return Tail(b"", end)
+    return Tail(b"".join(tail_lines[-lines:]), end, cut=offset > 0 and len(tail_lines) < lines)
 
 
 def read_from(path: Path, offset: int, max_bytes: int = BLOCK) -> tuple[bytes, int]:

@@ -209,10 +209,8 @@ def promised_ports() -> frozenset[int]:
         except OSError:
             continue
         values = (words[i + 1] for i, word in enumerate(words[:-1]) if word == b"--port")
-        if (ports := {int(word) for word in values if word.isdigit()}) and _network_namespace(name) in (
-            own_namespace,
-            0,
-        ):
+        ports = {int(word) for word in values if word.isdigit()}
+        if ports and _network_namespace(name) in (own_namespace, 0):
             promised |= ports
     return frozenset(promised)
 

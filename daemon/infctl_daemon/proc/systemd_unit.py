@@ -187,7 +187,7 @@ class SystemdDriver:
             *(cgroupfs.controllers(mount.path) for mount in cgroupfs.mounts() if mount.unified)
         )
         missing = limits.controllers - available
-        return f"systemd has no cgroup controller for {', '.join(sorted(missing))} here" * bool(missing)
+        return f"systemd has no cgroup controller for {', '.join(sorted(missing))} here" if missing else ""
 
     def name_of(self, launch: str) -> str:
         return f"{PREFIX}{self.unit(launch)}"

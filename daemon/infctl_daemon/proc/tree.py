@@ -25,9 +25,11 @@ from infctl_daemon.proc.threads import WATCHED_THREADS, ThreadWatch, has_thread_
 from infctl_daemon.runtime.ticker import next_tick
 
 EXIT_POLL = 0.02
-POLL_COST, POLL_SHARE = 10e-6, 0.005  # seconds to poll one process; share of a core for all polling
+POLL_COST = 10e-6  # seconds to poll one process
+POLL_SHARE = 0.005  # of a core, for all polling
 LARGE_RSS = 256 * 2**20  # resident bytes above which a process is polled
-CONFIRM_POLL, CONFIRM_TRIES = 0.002, 50  # polls for the process's exit after one of its threads exits
+CONFIRM_POLL = 0.002  # seconds between polls for the process's exit after one of its threads exits
+CONFIRM_TRIES = 50
 HAS_THREAD_PIDFDS = has_thread_pidfds()
 FAST_SCAN = 0.25
 SLOW_SCAN = 5.0
@@ -90,8 +92,9 @@ def read_tree(
         # skip known pids that have been reused
         members = [stat for stat in stats if stat and (stat.ident.pid in container_pids or stat.ident in known)]
     shm: set[str] = set()
-    for stat in members if deep else ():
-        shm |= procfs.shared_memory(stat.ident.pid)
+    if deep:
+        for stat in members:
+            shm |= procfs.shared_memory(stat.ident.pid)
     titles = {stat.ident: procfs.title(stat.ident.pid) for stat in members}
     by_pid = {ident.pid: title for ident, title in titles.items()}
     return ProcScan(members, titles, {stat.ident: by_pid.get(stat.ppid, "") for stat in members}, shm)
@@ -305,7 +308,8 @@ class ProcessTree:
 
     @staticmethod
     def send_signal(process: WatchedProcess, number: signal.Signals) -> bool:
-        process.killed |= number is signal.SIGKILL
+        if number is signal.SIGKILL:
+            process.killed = True
         try:
             pidfd_send_signal(process.fd, number)
         except (ProcessLookupError, PermissionError):

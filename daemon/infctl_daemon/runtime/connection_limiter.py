@@ -118,7 +118,8 @@ class _LimitedConnection(asyncio.Protocol):
             transport.write(_OVERLOADED_RESPONSE)
             transport.close()
             return
-        self._address, self._inner = address, self._make()
+        self._address = address
+        self._inner = self._make()
         self._limiter.start_header_timeout(self._inner, transport)
         self._inner.connection_made(transport)
 

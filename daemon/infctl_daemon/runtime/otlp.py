@@ -74,16 +74,14 @@ class _CountingExporter(SpanExporter):
         succeeded = result is SpanExportResult.SUCCESS
         if succeeded:
             self.sent += len(spans)
+            if self._is_failing:
+                log.info("traces.sent", endpoint=self._endpoint, lost=self.lost)
         else:
             self.lost += len(spans)
-        if succeeded is self._is_failing:
-            self._is_failing = not succeeded
-            if succeeded:
-                log.info("traces.sent", endpoint=self._endpoint, lost=self.lost)
-            else:
-                log.warning(
-                    "traces.lost", endpoint=self._endpoint, hint="check that an OTLP/HTTP collector is listening there"
-                )
+            if not self._is_failing:
+                hint = "check that an OTLP/HTTP collector is listening there"
+                log.warning("traces.lost", endpoint=self._endpoint, hint=hint)
+        self._is_failing = not succeeded
         return result
 
     def shutdown(self) -> None:
@@ -164,8 +162,6 @@ class OtlpExporter:
 def _default_service(name: str) -> Resource:
     """Return the default service name, unless OTEL_SERVICE_NAME or OTEL_RESOURCE_ATTRIBUTES sets one."""
     configured = Resource.create({}).attributes.get("service.name", "")
-    return (
-        Resource({})
-        if configured and not str(configured).startswith("unknown_service")
-        else Resource({"service.name": name})
-    )
+    if configured and not str(configured).startswith("unknown_service"):
+        return Resource({})
+    return Resource({"service.name": name})

@@ -44,7 +44,8 @@ async def test_a_stream_moves_from_a_multi_host_group_to_a_pair(tmp_path):
             code, out, err = await cluster.cli("logs", "group/a")
             assert code == 0 and "all ranks have joined" in out, err
 
-            rank, output = await cluster.rank("a", 0), Seen()
+            rank = await cluster.rank("a", 0)
+            output = Seen()
             task = asyncio.create_task(watch(cluster.url, body(tokens=100), output, group="a"))
             await until(lambda: output.ids, 30, "the stream runs")
             rank.kill()

@@ -47,7 +47,8 @@ exec {sys.executable} "$@"
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory):
     """Groups a and b share KV; c has an arrangement of its own."""
-    folder, (port,) = tmp_path_factory.mktemp("cluster"), free_ports(1)
+    folder = tmp_path_factory.mktemp("cluster")
+    (port,) = free_ports(1)
     (path := folder / "kv").mkdir()
     arguments_by_group = {"a": ("--sim-admin-port", str(port)), "c": ("--disable-radix-cache",)}
     spec = {"pool": pool_with_store(path), "restart": {"firstDelaySeconds": 0.1}, **lenient_timers(folder)}

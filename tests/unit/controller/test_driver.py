@@ -121,7 +121,8 @@ async def test_a_pool_that_loses_its_template_keeps_its_spec(monkeypatch: pytest
 async def test_drain_settings_change_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
         await scale_and_settle(cluster, 1)
-        (before,), role = cluster.groups.values(), cluster.pool.roles["unified"]
+        (before,) = cluster.groups.values()
+        role = cluster.pool.roles["unified"]
         role = replace(role, template=replace(role.template, drain=Drain(deadline=77.0)))
         await cluster.apply(1, roles={"unified": role})
         await cluster.until(lambda: cluster.groups[before.name] == replace(before, drain=role.template.drain), "copied")

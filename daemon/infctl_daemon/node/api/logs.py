@@ -72,7 +72,8 @@ class LogRoutes:
         response = web.StreamResponse(headers={"x-infctl-cut": "1"} if tail.cut else None)
         response.content_type = "text/plain"
         response.charset = "utf-8"
-        self._followers += follow
+        if follow:
+            self._followers += 1
         try:
             async with asyncio.timeout(MAX_FOLLOW_TIME if follow else WRITE_DEADLINE):
                 await response.prepare(request)
@@ -85,7 +86,8 @@ class LogRoutes:
             if request.transport is not None:
                 request.transport.abort()
         finally:
-            self._followers -= follow
+            if follow:
+                self._followers -= 1
         return response
 
     async def _read_chunks(self, group: str, launch: str, tail: log_tail.Tail, *, follow: bool) -> AsyncIterator[bytes]:

@@ -33,11 +33,8 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], membershi
         (pool, name): of_group(loop).api_fields()["processes"] for pool, name, loop in groups
     }
     current_rows[metrics.RESTARTS] = {(pool, name): loop.restarts for pool, name, loop in groups}
-    kv_store_users = [
-        launch
-        for loop in loops.values()
-        if (launch := loop.executor.launch) and launch.kv_identity and not launch.ending
-    ]
+    launches = [loop.executor.launch for loop in loops.values()]
+    kv_store_users = [launch for launch in launches if launch and launch.kv_identity and not launch.ending]
     current_rows[metrics.KV_UP] = {(launch.spec.pool,): int(launch.kv_bytes is not None) for launch in kv_store_users}
     current_rows[metrics.KV_BYTES] = {
         (launch.spec.pool,): launch.kv_bytes for launch in kv_store_users if launch.kv_bytes is not None

@@ -131,7 +131,9 @@ class NodeReporter:
         return [self._describe_launch(record, record.launch in with_log) for record in records]
 
     async def _read_exit_records(self, group: str) -> list[ExitRecord]:
-        return await self.in_thread(exit_records.read, self._context.state_dir, group) if NAME.fullmatch(group) else []
+        if not NAME.fullmatch(group):
+            return []
+        return await self.in_thread(exit_records.read, self._context.state_dir, group)
 
     def _describe_launch(self, record: ExitRecord, has_log: bool) -> dict[str, Any]:
         body: dict[str, Any] = msgspec.to_builtins(record)
@@ -163,14 +165,10 @@ class NodeReporter:
         current = loop.executor.launch if loop else None
         if current is not None and current.name == launch:
             return digest(current.api_key)
-        return next(
-            (
-                record.key_digest
-                for record in await self._read_exit_records(group)
-                if record.launch == launch and not record.node_rank
-            ),
-            "",
-        )
+        for record in await self._read_exit_records(group):
+            if record.launch == launch and not record.node_rank:
+                return record.key_digest
+        return ""
 
     async def published(self, launch: str) -> dict[str, float]:
         return await self.in_thread(publish_times, self._context, launch)

@@ -19,7 +19,11 @@ def read_api(args: argparse.Namespace, config: NodeConfig | None) -> ReadApi:
             host_port(args.read_api)
         except ValueError as error:
             raise ConfigError(f"--read-api: {error}") from None
-    origin = "--read-api" if args.read_api else f"readApi in {args.config}" if args.config else "readApi"
+    origin = "readApi"
+    if args.read_api:
+        origin = "--read-api"
+    elif args.config:
+        origin = f"readApi in {args.config}"
     if config is None:
         return check_read_api(ReadApi(*host_port(args.read_api or DEFAULT)), origin)
     return check_read_api(config.read_api.read_api(args.read_api or ""), origin)

@@ -56,22 +56,20 @@ class ReadApiRoutes:
     def app(self) -> web.Application:
         """Build an application with every route."""
         app = self.gateway_app()
-        for path, handler in (("/health", self.health), ("/ready", self.ready)):  # these need no token
-            app.router.add_get(path, handler)
-        for path, closed in (
-            ("/v1/status", self.status), ("/v1/groups/{group}/launches", self.launches), ("/metrics", self.metrics)
-        ):  # fmt: skip
-            app.router.add_get(path, self._with_token(closed))
-        incident = "/v1/incidents/{incident}"
-        incidents = self._incidents
-        told_of = (
-            ("/v1/incidents", incidents.index),
-            (incident, incidents.details),
-            (f"{incident}/bundle", incidents.bundle),
-        )
-        for path, told in (("/v1/gpus", self.gpus), *told_of):
-            app.router.add_get(path, self._with_token(told))
-        app.router.add_get(f"{LAUNCH_PATH}/log", self._with_token(self.log))
+        app.router.add_get("/health", self.health)
+        app.router.add_get("/ready", self.ready)
+        protected: dict[str, Handler] = {
+            "/v1/status": self.status,
+            "/v1/groups/{group}/launches": self.launches,
+            "/metrics": self.metrics,
+            "/v1/gpus": self.gpus,
+            "/v1/incidents": self._incidents.index,
+            "/v1/incidents/{incident}": self._incidents.details,
+            "/v1/incidents/{incident}/bundle": self._incidents.bundle,
+            f"{LAUNCH_PATH}/log": self.log,
+        }
+        for path, handler in protected.items():
+            app.router.add_get(path, self._with_token(handler))
         return app
 
     async def _add_node_header(self, request: web.Request, response: web.StreamResponse) -> None:
@@ -176,10 +174,8 @@ class ReadApiRoutes:
     async def kv(self, request: web.Request) -> web.Response:
         """Send a launch's block hashes, waiting for a change if there is none. Requires that launch's engine key."""
         _, launch = await self._authenticate(request)
-        feed = next(
-            (owned.kv_feed for owned in self._reporter.current_launches() if owned.name == launch and not owned.ending),
-            None,
-        )
+        launches = self._reporter.current_launches()
+        feed = next((owned.kv_feed for owned in launches if owned.name == launch and not owned.ending), None)
         if feed is None:
             raise not_found(f"launch {launch} has ended, or publishes no KV events to this daemon")
         try:
@@ -214,10 +210,8 @@ class ReadApiRoutes:
     async def tokenizer(self, request: web.Request) -> web.StreamResponse:
         """Send the tokenizer.json of the launch whose engine key is presented."""
         key = bearer(request.headers)
-        launch = next(
-            (owned for owned in self._reporter.current_launches() if matches_digest(key, digest_of(owned.api_key))),
-            None,
-        )
+        launches = self._reporter.current_launches()
+        launch = next((owned for owned in launches if matches_digest(key, digest_of(owned.api_key))), None)
         if launch is None:
             raise unauthorized("the key matches no launch on this node")
         model = launch.model

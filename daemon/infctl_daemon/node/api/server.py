@@ -63,7 +63,9 @@ class _Listener:
             ssl_shutdown_timeout=1.0 if self._tls else None,
         )
         host, self.port = self._server.sockets[0].getsockname()[:2]
-        self.url = f"{'https' if self._tls else 'http'}://{advertise or f'{in_url(host)}:{self.port}'}"
+        scheme = "https" if self._tls else "http"
+        address = advertise or f"{in_url(host)}:{self.port}"
+        self.url = f"{scheme}://{address}"
 
     async def close(self) -> None:
         if self._server is not None:

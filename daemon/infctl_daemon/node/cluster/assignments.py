@@ -47,10 +47,9 @@ class Assignments:
                 self._closed_by.pop(name, None)
             case ("intents", name) if (intent := _try_decode(Intent, value)) and intent.kind in FOR_DAEMONS:
                 self.intents[name] = intent
-            case ("intents", name, "status", node) if (
-                status := _try_decode(IntentStatus, value)
-            ) and status.state in CLOSED:
-                if name in self.intents:
+            case ("intents", name, "status", node):
+                status = _try_decode(IntentStatus, value)
+                if status and status.state in CLOSED and name in self.intents:
                     self._closed_by.setdefault(name, set()).add(node)
 
     def hosts(self, group: str) -> set[str]:
@@ -59,7 +58,9 @@ class Assignments:
         nodes = set[str]()
         for parts, value in values.items():
             launch = _try_decode(LaunchRecord, values.get(parts[:-1]))
-            if (spec := spec_in(parts, value)) is not None and not (launch and launch.ended_at):
+            has_ended = launch is not None and bool(launch.ended_at)
+            spec = spec_in(parts, value)
+            if spec is not None and not has_ended:
                 nodes.update(host.node for host in spec.placement)
         if (hold := _try_decode(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
             nodes.add(hold.by.removeprefix("node/"))
@@ -68,8 +69,8 @@ class Assignments:
     def concerns(self, group: str, node: str) -> bool:
         """Check that the node is one of the group's hosts, or that it is unknown whose group or hold this is (R5)."""
         values = self.groups.get(group, {})
-        spec_key, hold_key = (("groups", group, name) for name in ("spec", "hold"))
-        is_unknown = self._spec_of(group) is None and (spec_key in values or hold_key in values)
+        has_spec_or_hold = ("groups", group, "spec") in values or ("groups", group, "hold") in values
+        is_unknown = self._spec_of(group) is None and has_spec_or_hold
         return is_unknown or node in self.hosts(group)
 
     def executors(self, name: str) -> set[str]:
@@ -77,14 +78,19 @@ class Assignments:
         if (intent := self.intents.get(name)) is None:
             return set()
         kind, _, target = intent.target.partition("/")
-        owner = spec.node if kind == "group" and (spec := self._spec_of(target)) else ""
-        nodes = {*intent.executors, target if kind == "node" else owner} - {""}
-        return {node for node in nodes if self.is_open(name, node)}
+        nodes = set(intent.executors)
+        if kind == "node":
+            nodes.add(target)
+        elif kind == "group" and (spec := self._spec_of(target)):
+            nodes.add(spec.node)
+        return {node for node in nodes if node and self.is_open(name, node)}
 
     def is_open(self, name: str, node: str) -> bool:
         """Check that the intent exists and is not over for this node. One without `executors` is run only once."""
+        if name not in self.intents:
+            return False
         closed_by = self._closed_by.get(name, set())
-        return name in self.intents and (node not in closed_by if self.intents[name].executors else not closed_by)
+        return node not in closed_by if self.intents[name].executors else not closed_by
 
     def _spec_of(self, group: str) -> GroupSpec | None:
         return _try_decode(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))

@@ -114,9 +114,9 @@ class Membership:
             value = encode(self.record)
             try:
                 txn = await self._store.txn([Compare.absent(key)], [Put(key, value, lease)], [Get(key)])
-                existing = None if txn.succeeded or not txn.gets[0] else txn.gets[0][0]
                 if txn.succeeded:
                     return
+                existing = txn.gets[0][0] if txn.gets[0] else None
                 if existing is not None and existing.lease == lease:
                     if (await self._store.txn([Compare.held_by(key, lease)], [Put(key, value, lease)])).succeeded:
                         return

@@ -80,7 +80,9 @@ class RankKeys:
             except StoreError:
                 succeeded = False
         lease = self._lease()
-        for key, part in list(self._wanted.items()) if lease else ():
+        if not lease:
+            return succeeded
+        for key, part in list(self._wanted.items()):
             if self._wanted.get(key) is not part or self._written.get(key) == (part, lease):
                 continue  # superseded, withdrawn or already written
             try:

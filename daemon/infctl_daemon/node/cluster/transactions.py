@@ -122,8 +122,9 @@ class GroupTransactions:
         read = await self._store.txn([], reads)
         # the watch may lag, and a claim deletes the endpoint of whoever owns the group now
         stored = _first_kv(read, 2)
-        if stored and (latest := spec_in(keys.parts(stored.key), stored.value)) and latest.node != self._node:
-            return ClaimRejected(f"the group now belongs to node/{latest.node}")
+        latest_spec = spec_in(keys.parts(stored.key), stored.value) if stored else None
+        if latest_spec and latest_spec.node != self._node:
+            return ClaimRejected(f"the group now belongs to node/{latest_spec.node}")
         kv = _first_kv(read, 0)
         last = decode(Generation, kv.value) if kv else None
         current = last.generation if last else 0
@@ -393,10 +394,13 @@ async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejecte
             [Get(plan_key), Get(fault_key), Get(launch_key)],
             timeout=TXN_TIMEOUT,
         )
-        if txn.succeeded or txn.gets[0]:
+        if txn.succeeded:
             return None
-        if txn.gets[1]:
+        plans, notices, launches = txn.gets
+        if plans:
+            return None  # an earlier attempt wrote it
+        if notices:
             return ClaimRejected("there is a fault notice for this launch")
-        if not txn.gets[2] or txn.gets[2][0].version != 1:
+        if not launches or launches[0].version != 1:
             return ClaimRejected("the launch has ended or its record was deleted")
     raise StoreUnavailable("too many concurrent changes to the generation")

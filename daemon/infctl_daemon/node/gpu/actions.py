@@ -77,9 +77,8 @@ class GpuActions:
         """Call `act` once for each launch on the GPU or, if `pids` is given, for each that owns one of them."""
         by_launch: dict[LaunchKey, GpuAssignment] = {}
         for use in self._uses():
-            if pids and not self._owns_any(use, pids):
-                continue
-            if pids or not pci or use.pci == pci:
+            is_affected = self._owns_any(use, pids) if pids else pci in ("", use.pci)
+            if is_affected:
                 by_launch.setdefault((use.group, use.launch), use)
         for use in by_launch.values():
             act(use)
@@ -193,7 +192,8 @@ class GpuActions:
                     else:
                         self._drain(use, verdict)
         for group, loop in self._loops.items():
-            if (key := (group, loop.state.launch)) in self._posted or self._remote_suspicions(key[1]):
+            key = (group, loop.state.launch)
+            if key in self._posted or self._remote_suspicions(loop.state.launch):
                 self._notify_group(key)
 
     def _is_applied(self, key: LaunchKey, finding: Finding) -> bool:

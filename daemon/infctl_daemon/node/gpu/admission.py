@@ -78,9 +78,10 @@ class GpuAdmission:
             rules = replace(rules, require_nvml=True)
         gpus = self._choose_gpus(spec)
         pcis = tuple(gpus)
-        if refusal := refuse(
+        refusal = refuse(
             gpu_views, sample, gpu_names, ranks=ranks, ours=own_pids, several=ranks > 1, fresh=is_fresh, rules=rules
-        ):
+        )
+        if refusal:
             self._resample(pcis)
             return f"waiting for node/{self._context.node}: {refusal}"
         if not self._checks_enabled or sample is None or unmonitored(sample, rules, fresh=is_fresh):
@@ -123,7 +124,8 @@ class GpuAdmission:
             if spec is None or device is None:
                 continue
             peers = self._choose_gpus(spec)
-            gpus = peers if level > 2 and pci in peers else {pci: peers.get(pci, device.name)}
+            needs_all_reduce = level > 2 and pci in peers
+            gpus = peers if needs_all_reduce else {pci: peers.get(pci, device.name)}
             if all(peer not in used and fresh(state, peer, now) for peer in gpus):
                 self._canaries.begin(spec, gpus, level, incident=True)
 

@@ -89,13 +89,10 @@ class GpuAssignments:
                 yield GpuAssignment(pci, spec.name, launch.name, rank, pid, is_owner, launch.tree is not None)
 
     def _resolve_named(self, launch: str, gpu_names: Sequence[str], sample: NodeSample | None) -> tuple[str, ...]:
-        resolved = pcis_of(gpu_names, sample)
-        before = self._resolved.get(launch, ("",) * len(resolved))
-        pcis = (
-            tuple(old or new for old, new in zip(before, resolved, strict=True))
-            if len(before) == len(resolved)
-            else resolved
-        )
+        pcis = pcis_of(gpu_names, sample)
+        previous = self._resolved.get(launch, ())
+        if len(previous) == len(pcis):
+            pcis = tuple(old or new for old, new in zip(previous, pcis, strict=True))
         self._resolved[launch] = pcis
         return pcis
 

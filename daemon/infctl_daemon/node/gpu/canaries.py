@@ -41,7 +41,8 @@ class GpuCanaries:
             return 0
         level = max(2 if len(pcis) == 1 else 3, *(due_levels.get(pci, 0) for pci in pcis))
         checkable = [pci for pci in pcis if self._untried.get(pci, {}).get(spec.name) != _setup_of(spec, pcis)]
-        return level if any(due_levels.values()) or any(self.passed.get(pci, 0) < level for pci in checkable) else 0
+        is_due = any(due_levels.values()) or any(self.passed.get(pci, 0) < level for pci in checkable)
+        return level if is_due else 0
 
     def is_checking(self, pcis: Iterable[str]) -> bool:
         """Whether one of these GPUs is being checked."""

@@ -41,7 +41,8 @@ async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, f
             running, _ = await current.engine.in_flight()
         except NotReady:
             running = 1  # an engine that does not respond is not known to be idle
-        idle_polls = idle_polls + 1 if running == 0 and clock() >= began + SETTLE_SECONDS else 0
+        is_idle = running == 0 and clock() >= began + SETTLE_SECONDS
+        idle_polls = idle_polls + 1 if is_idle else 0
         if idle_polls >= MIN_IDLE_POLLS:
             break
     loop.post(gev.DeviceFailed(launch, Cause.DEVICE, why, spec.drain.kill_grace, finding))

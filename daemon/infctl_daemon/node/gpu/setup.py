@@ -90,12 +90,12 @@ def create_watch(
     )  # fmt: skip
     incidents = IncidentRecorder(context, sources, loops, members.loops)
     rules = StartRules(
-        settings.foreign_memory_mib * MIB,
-        settings.unowned_memory_mib * MIB,
-        settings.require_nvml,
-        settings.require_fabric,
-        None if settings.simulated else os.environ.get("CUDA_VISIBLE_DEVICES"),
-        bool(_count_other_accelerators()),
+        foreign_memory=settings.foreign_memory_mib * MIB,
+        unowned_memory=settings.unowned_memory_mib * MIB,
+        require_nvml=settings.require_nvml,
+        require_fabric=settings.require_fabric,
+        visible=None if settings.simulated else os.environ.get("CUDA_VISIBLE_DEVICES"),
+        other_accelerators=bool(_count_other_accelerators()),
     )
     watch = GpuWatch(
         context, sources, loops, members.loops, on_change, incidents.on_finding_opened,

@@ -43,10 +43,8 @@ from infctl_daemon.node.groups.member_loop import MemberLoop
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import procfs
 
-PUBLISH_DELAY, COUNT_PUBLISH_DELAY = (
-    0.05,
-    2.0,
-)  # seconds until a change is saved and published; the second if only counts changed
+PUBLISH_DELAY = 0.05  # seconds until a change is saved and published
+COUNT_PUBLISH_DELAY = 2.0  # if only counts changed
 DRILL_MARK = "(a drill"
 XID_79_LINE = (
     "NVRM: Xid (PCI:{pci}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus. {mark} of {actor})"
@@ -98,10 +96,7 @@ class GpuWatch:
             check=canaries, rules=rules,
         )  # fmt: skip
         self.actions = GpuActions(context, loops, members, self.uses)
-        self.resets = GpuResetter(
-            context, sources, lambda: self.uses() + self._standby_uses(), self.feed,
-            lambda kind, pci, message, finding: self._emit(kind, pci, message, finding),
-        )  # fmt: skip
+        self.resets = GpuResetter(context, sources, lambda: self.uses() + self._standby_uses(), self.feed, self._emit)
         self._catalogue = load()
         self._wake_timer: asyncio.TimerHandle | None = None
         self._publish_timer: asyncio.TimerHandle | None = None
@@ -123,7 +118,8 @@ class GpuWatch:
 
     def records(self) -> tuple[list[GpuRecord], list[FindingRecord]]:
         gpus, findings = findings_store.records(self.state, self._groups_by_gpu(), self._state_times, time.time())
-        visible = devices.by_default(sample.gpus, self._rules.visible) if (sample := self._complete_sample()) else []
+        sample = self._complete_sample()
+        visible = devices.by_default(sample.gpus, self._rules.visible) if sample else []
         ranks = {device.gpu.pci: rank for rank, device in enumerate(visible)}
         gpus = [
             msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1), occupied=self._occupied.get(gpu.pci, ""))
@@ -138,11 +134,14 @@ class GpuWatch:
         recently_used = in_use | self._in_use  # the sample may still list a process of ours that has just exited
         self._in_use = in_use
         caches = weight_cache.find_daemons(sample)  # their clients must be placed on these very GPUs
-        self._occupied = {
-            device.gpu.pci: self._occupied.get(device.gpu.pci, why)
-            for device in devices.every(sample.gpus)
-            if not device.mig and device.gpu.pci not in recently_used and (why := occupied(device, self._rules, caches))
-        }
+        occupants = {}
+        for device in devices.every(sample.gpus):
+            pci = device.gpu.pci
+            if device.mig or pci in recently_used:
+                continue
+            if occupant := occupied(device, self._rules, caches):
+                occupants[pci] = self._occupied.get(pci, occupant)
+        self._occupied = occupants
 
     def _groups_by_gpu(self) -> dict[str, list[str]]:
         """Return the groups that use or are assigned each GPU, by PCI address.
@@ -217,10 +216,12 @@ class GpuWatch:
     def clear(self, pci: str, finding_id: str, actor: str, reason: str) -> str:
         """Close one finding, or all findings of a GPU, for an operator. Return an error message, or ""."""
         open_findings = self.state.open.values()
-        matching = [
-            finding for finding in open_findings if finding.id == finding_id or (not finding_id and finding.pci == pci)
-        ]
-        if not matching and not (self.state.needs_canary.get(pci) and not finding_id):
+        if finding_id:
+            can_clear = any(finding.id == finding_id for finding in open_findings)
+        else:
+            is_check_due = bool(self.state.needs_canary.get(pci))
+            can_clear = is_check_due or any(finding.pci == pci for finding in open_findings)
+        if not can_clear:
             return f"{self.subject(pci)} has no open finding" + (f" {finding_id}" if finding_id else "")
         self.feed(ev.FindingCleared(pci, finding_id, actor, reason))
         return ""
@@ -313,7 +314,9 @@ class GpuWatch:
         placements = {(use.launch, use.pci) for use in self.uses()}
         newly_used = {pci for _, pci in placements - self._checked_placements}
         self._checked_placements = placements
-        for finding in self.state.open.values() if newly_used else ():
+        if not newly_used:
+            return
+        for finding in self.state.open.values():
             pending = self.state.pending.get(finding.id)
             if pending is not None and pending.stopped:
                 for pci in sorted(newly_used if not finding.pci else newly_used & {finding.pci}):
@@ -416,15 +419,9 @@ class GpuWatch:
         finding = self.state.open.get(verdict.finding)
         if not verdict.fault_class.holds or (finding is not None and finding.fault_class.holds):
             return self.actions.judge(verdict)
-        worst = max(
-            (
-                other
-                for other in self.state.open.values()
-                if other.pci in ("", verdict.pci) and other.settled and other.fault_class.holds
-            ),
-            key=lambda other: other.fault_class.weight,
-            default=None,
-        )
+        on_gpu = (other for other in self.state.open.values() if other.pci in ("", verdict.pci))
+        holding = (other for other in on_gpu if other.settled and other.fault_class.holds)
+        worst = max(holding, key=lambda other: other.fault_class.weight, default=None)
         groups = self.actions.judge(verdict if worst is None else replace(verdict, finding=worst.id))
         if worst is not None:
             self.actions.on_finding_closed(verdict.finding)
@@ -438,8 +435,10 @@ class GpuWatch:
     def _with_evidence(self, finding_id: str, why: str) -> str:
         """Add the finding's evidence to a verdict's message."""
         finding = self._find_finding(finding_id)
-        evidence = (finding.latest or finding.evidence)[:160] if finding is not None else ""
-        return why if finding is None or evidence in why else f"{finding.key} ({evidence}): {why}"
+        if finding is None:
+            return why
+        evidence = (finding.latest or finding.evidence)[:160]
+        return why if evidence in why else f"{finding.key} ({evidence}): {why}"
 
     def _find_finding(self, finding_id: str) -> Finding | None:
         closed = (finding for finding in self.state.closed if finding.id == finding_id)

@@ -14,10 +14,12 @@ _STATUS_TEXTS = {True: "True", False: "False", None: "Unknown"}
 
 def before_service(group: Group, processes: int) -> tuple[HealthCondition, ...]:
     """Return the conditions of a launch that has no health watch."""
-    is_alive = group.phase in ALIVE and processes > 0
-    live = HealthCondition(
-        "Live", is_alive or None if group.phase in ALIVE else False, "ProcessesAlive" if is_alive else "NoProcess"
-    )
+    if group.phase not in ALIVE:
+        live = HealthCondition("Live", False, "NoProcess")
+    elif processes > 0:
+        live = HealthCondition("Live", True, "ProcessesAlive")
+    else:
+        live = HealthCondition("Live", None, "NoProcess")
     return live, HealthCondition("Ready", False, f"Phase{group.phase.capitalize()}")
 
 

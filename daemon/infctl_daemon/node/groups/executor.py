@@ -284,22 +284,25 @@ class GroupExecutor:
                 await launch.tree.scan(deep=True)
                 if version and has_all_ranks(launch):
                     hosts.publish_state(self._context, launch, hosts.LOADED)
-                    if not hosts.describe_pending(self._context, launch) and await learn_settings(
-                        launch, SETTINGS_TIMEOUT
-                    ):
-                        if not launch.token_limit:
-                            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
-                        launch.tree.loading = False
-                        await self._await_special_tokens(launch, special_tokens)
-                        await lifecycle.record(self._context, launch)
-                        launch.finish_stage("engine", launch.engine_stages)
-                        skipped = await self._warm_up(launch)
-                        launch.finish_stage("warmup")
-                        await self._prove_capabilities(launch, skipped)
-                        self._show_wait("")
-                        self._post(ev.EngineLoaded(name, launch.spec.ranks))
+                    all_hosts_loaded = not hosts.describe_pending(self._context, launch)
+                    if all_hosts_loaded and await learn_settings(launch, SETTINGS_TIMEOUT):
+                        await self._finish_load(launch, special_tokens)
                         return
             await asyncio.sleep(READY_POLL)
+
+    async def _finish_load(self, launch: Launch, special_tokens: asyncio.Task[str]) -> None:
+        assert launch.tree is not None
+        if not launch.token_limit:
+            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
+        launch.tree.loading = False
+        await self._await_special_tokens(launch, special_tokens)
+        await lifecycle.record(self._context, launch)
+        launch.finish_stage("engine", launch.engine_stages)
+        skipped = await self._warm_up(launch)
+        launch.finish_stage("warmup")
+        await self._prove_capabilities(launch, skipped)
+        self._show_wait("")
+        self._post(ev.EngineLoaded(launch.name, launch.spec.ranks))
 
     async def _open_gate(self, launch: Launch) -> None:
         """Open the gate of a launch that was a standby, once it has reached it."""
@@ -330,9 +333,10 @@ class GroupExecutor:
             launch.canary.use_logprobs = "logprobs" not in skipped
             names = ", ".join(skipped)
             self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
-        if problem := await self._warmup.run(
+        problem = await self._warmup.run(
             launch.engine, launch.spec, wanted_features, self._time_left(), self._show_wait
-        ):
+        )
+        if problem:
             self._warn(launch, "warmup.incomplete", f"{self.waiting_for or 'warm-up'} did not finish: {problem}")
         return skipped
 

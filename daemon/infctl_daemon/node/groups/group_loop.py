@@ -135,8 +135,8 @@ class GroupLoop:
         self.executor.standby.follow(self.state, self.executor.launch)
         for effect in effects:
             self.executor.start(effect)
-        if isinstance(event, ev.LaunchClaimed) and self.state is not before:
-            self.restarts += bool(before.launch)
+        if isinstance(event, ev.LaunchClaimed) and self.state is not before and before.launch:
+            self.restarts += 1
         if self.state.phase is not before.phase:
             self.since = now_text()
             self._time_launch(event, now)
@@ -210,11 +210,8 @@ class GroupLoop:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
         cluster = self._context.world
         owner = cluster.owners.get(self.name, self._context.node)
-        if (
-            not cluster.listed
-            or self.name not in cluster.watched
-            or (owner != self._context.node and owner in cluster.nodes)
-        ):
+        has_new_owner = owner != self._context.node and owner in cluster.nodes
+        if not cluster.listed or self.name not in cluster.watched or has_new_owner:
             return
         self._publish_launch_time()
         state = self.state
@@ -230,9 +227,11 @@ class GroupLoop:
         spec_entry = cluster.specs.get(self.name)
         if spec_entry is None and self._is_stopped_replica:
             return  # the status was deleted with the group
-        self._is_stopped_replica = (
-            bool(spec_entry and spec_entry[0].template_hash) and state.phase in _NO_LAUNCH and not processes
-        )
+        is_replica = bool(spec_entry and spec_entry[0].template_hash)
+        self._is_stopped_replica = is_replica and state.phase in _NO_LAUNCH and not processes
+        running_hash = ""
+        if launch and state.phase not in _NO_LAUNCH:
+            running_hash = launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
         status = GroupStatus(
             group=self.name,
             node=self._context.node,
@@ -251,9 +250,7 @@ class GroupLoop:
             standby=self.executor.standby.status,
             start_seconds=launch.start_seconds if launch else {},
             spec_revision=spec_entry[1] if spec_entry else 0,
-            launch_hash=launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
-            if launch and state.phase not in _NO_LAUNCH
-            else "",
+            launch_hash=running_hash,
         )
         stamped = msgspec.structs.replace(status, updated_at=now_text())
         self._context.status.set(self._context.keys.group_status(self.name), encode(stamped), compare=encode(status))

@@ -84,11 +84,8 @@ class MemberLoop:
     def republish(self) -> None:
         """Republish the rank key after a change other than of phase."""
         launch = self.executor.launch
-        if (
-            launch is not None
-            and launch.name == self.state.launch
-            and (state := _RANK_KEY_STATES.get(self.state.phase))
-        ):
+        state = _RANK_KEY_STATES.get(self.state.phase)
+        if state and launch is not None and launch.name == self.state.launch:
             hosts.publish_state(self._context, launch, state, self.executor.stuck)
 
     def stop(self) -> None:

@@ -57,9 +57,11 @@ async def count(
                 txn = await store.txn([], [Get(context.keys.stream(stream)) for stream in batch])
                 for stream, kvs in zip(batch, txn.gets, strict=True):
                     outcome = _outcome_of(kvs[0].value if kvs else None, launch)
-                    moved += outcome == "moved"
-                    cut += outcome == "cut"
-                    if outcome == "open":
+                    if outcome == "moved":
+                        moved += 1
+                    elif outcome == "cut":
+                        cut += 1
+                    elif outcome == "open":
                         still_pending.append(stream)
         except StoreError:
             still_pending = pending

@@ -245,8 +245,10 @@ class GroupDrain:
         group = self.state.group
         request = self._request
         may_wait = request.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
-        block: DisruptionBlock | None = REPLACE_FIRST
-        if not (may_wait and await self._budget.awaits_replacement(group, pool.name, request.intent)):
+        block: DisruptionBlock | None
+        if may_wait and await self._budget.awaits_replacement(group, pool.name, request.intent):
+            block = REPLACE_FIRST
+        else:
             block = await self._budget.acquire(group, pool, request.intent, below_min=request.below_min)
         self.feed(ev.Permitted() if block is None else ev.Blocked(block.rule, block.why))
 
@@ -308,8 +310,9 @@ def progress_of(drain: GroupDrain, context: NodeContext) -> DrainProgress:
         # rounded to 100 ms, so that a timestamp is stable between reports
         return round((at * 1000.0 + offset_ms) / 100.0) * 100.0
 
-    hosts = drain.hosts_left
-    waits_for = report.waits_for + (f", also on {', '.join(f'node/{node}' for node in hosts)}" if hosts else "")
+    waits_for = report.waits_for
+    if nodes := drain.hosts_left:
+        waits_for += ", also on " + ", ".join(f"node/{node}" for node in nodes)
     return DrainProgress(
         group=drain.state.group,
         stage=str(report.stage),

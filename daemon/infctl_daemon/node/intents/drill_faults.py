@@ -69,7 +69,8 @@ class DrillFaults:
         for feed in feeds:
             feed.paused_until = time.monotonic() + seconds
         await asyncio.sleep(seconds)
-        return f"{len(feeds)} KV feed{'s' * (len(feeds) > 1)} paused for {seconds:.0f} s"
+        noun = "feeds" if len(feeds) > 1 else "feed"
+        return f"{len(feeds)} KV {noun} paused for {seconds:.0f} s"
 
     def _kill(self, order: DaemonFault) -> str:
         """Kill processes with SIGKILL, as in a crash. Raises IntentRefused."""

@@ -78,7 +78,8 @@ class IntentHandlers:
     async def clear(self, entry: IntentEntry) -> None:
         """Close a GPU's findings for an operator. Raises IntentRefused."""
         intent = entry.intent
-        pci, finding = (str(intent.parameters.get(name) or "") for name in ("pci", "finding"))
+        pci = str(intent.parameters.get("pci") or "")
+        finding = str(intent.parameters.get("finding") or "")
         if refusal := self._context.gpus.clear(pci, finding, intent.actor, intent.reason):
             raise IntentRefused(refusal)
         await self.close(entry, State.DONE, "cleared", finding or "all findings")
@@ -139,9 +140,8 @@ class IntentHandlers:
         drains = await self._run_drains(entry, status, to_drain, resumed=resumed)
         if by.startswith("node/"):  # the node is not drained before the controller's drains on it have ended
             controller_drains |= self._controller_drains(groups)
-            if tasks := [
-                self._tasks[drain.intent] for drain in controller_drains.values() if drain.intent in self._tasks
-            ]:
+            intents = [drain.intent for drain in controller_drains.values()]
+            if tasks := [self._tasks[name] for name in intents if name in self._tasks]:
                 await asyncio.wait(tasks)
             drains = controller_drains | drains
         ops: list[Op] = []
@@ -155,9 +155,8 @@ class IntentHandlers:
             hold = msgspec.structs.replace(hold_of[group], state="drained", at=now_text())
             ops.append(Put(keys.group_hold(group), encode(hold)))
         is_shared = by == f"node/{context.node}" and len(intent.executors) > 1
-        await self._close_with_results(
-            entry, drains, "cordoned" if is_shared and not (to_drain or controller_drains) else "drained", ops
-        )
+        is_only_cordon = is_shared and not to_drain and not controller_drains  # the groups' owners drain them
+        await self._close_with_results(entry, drains, "cordoned" if is_only_cordon else "drained", ops)
 
     def _controller_drains(self, groups: list[str]) -> dict[str, GroupDrain]:
         """Return the controller's running drains of these groups."""
@@ -318,7 +317,9 @@ class IntentHandlers:
 
         await self._cancel_drains(list_held_groups(), intent.actor)
         groups = list_held_groups()
-        message = f"{len(groups)} group{'s start' if len(groups) != 1 else ' starts'} again" if groups else ""
+        message = ""
+        if groups:
+            message = "1 group starts again" if len(groups) == 1 else f"{len(groups)} groups start again"
         if node != context.node:
             ops: list[Op] = [Delete(keys.group_hold(group)) for group in groups]
             outcome = ("undrained", message) if groups else ("unchanged", "is not drained")
@@ -352,11 +353,8 @@ class IntentHandlers:
             await drain.finished.wait()
         # wait for intents that drain only these groups, so that their final write cannot overwrite ours
         others = {intent for group, intent in self._drain_of.items() if group not in active}
-        tasks = [
-            self._tasks[intent]
-            for intent in {self._drain_of.get(group, "") for group in active} - others
-            if intent in self._tasks
-        ]
+        cancelled = {self._drain_of.get(group, "") for group in active} - others
+        tasks = [self._tasks[intent] for intent in cancelled if intent in self._tasks]
         if tasks:
             await asyncio.wait(tasks)
         return bool(active)

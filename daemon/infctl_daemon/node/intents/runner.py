@@ -229,7 +229,8 @@ class IntentRunner:
                 self._closed.add(intent.intent)
 
     async def _is_stopped(self, kind: str, name: str) -> bool:
-        loops = [self._loop_of(group) for group in ([name] if kind == "group" else self._handlers.groups_on(name))]
+        groups = [name] if kind == "group" else self._handlers.groups_on(name)
+        loops = [self._loop_of(group) for group in groups]
         for loop in loops:
             if loop is not None:
                 await loop.caught_up()
@@ -256,7 +257,9 @@ class IntentRunner:
             return kv.create_revision if kv else 0
 
         for intent, _ in list(self._open.values()):
-            undoes = (drain.kind, intent.kind, intent.target) == (IntentKind.DRAIN, IntentKind.UNDRAIN, drain.target)
+            undoes = (
+                drain.kind == IntentKind.DRAIN and intent.kind == IntentKind.UNDRAIN and intent.target == drain.target
+            )
             if undoes and await written_at(intent) > await written_at(drain):
                 return intent
         return None

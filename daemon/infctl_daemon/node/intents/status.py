@@ -113,7 +113,9 @@ class IntentEntry:
 
     async def refresh(self, generation_key: str) -> bool:
         """Read the intent, its status and the generation. Return False if it is gone or invalid. Raises StoreError."""
-        reads = [Get(self._key), Get(self._status_key), *([Get(generation_key)] if generation_key else [])]
+        reads = [Get(self._key), Get(self._status_key)]
+        if generation_key:
+            reads.append(Get(generation_key))
         txn = await self._store.txn([], reads)
         kv, status_kv = (kvs[0] if kvs else None for kvs in txn.gets[:2])
         if kv is None:

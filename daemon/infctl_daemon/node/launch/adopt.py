@@ -108,9 +108,8 @@ def _check_serving_processes(state: GroupState, exit_text: str = "") -> None:
         if not procfs.is_alive(process.ident)
     ]
     if ended:
-        raise AdoptionFailed(
-            Cause.CRASH, f"{', '.join(ended)} exited {WHILE_DOWN}" + f": {exit_text}" * bool(exit_text)
-        )
+        evidence = f"{', '.join(ended)} exited {WHILE_DOWN}"
+        raise AdoptionFailed(Cause.CRASH, f"{evidence}: {exit_text}" if exit_text else evidence)
 
 
 def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:

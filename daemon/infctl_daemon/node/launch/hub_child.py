@@ -94,7 +94,9 @@ def _bytes_in_cache(snapshot: Path, files: list[str], since: float) -> int:
     for path in (*(snapshot / name for name in files), *snapshot.parents[1].glob("blobs/*.incomplete")):
         with contextlib.suppress(OSError):
             stat = path.stat()
-            total += stat.st_size if path.suffix != ".incomplete" or stat.st_mtime >= since else 0
+            is_abandoned = path.suffix == ".incomplete" and stat.st_mtime < since
+            if not is_abandoned:
+                total += stat.st_size
     return total
 
 

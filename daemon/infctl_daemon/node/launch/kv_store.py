@@ -77,7 +77,8 @@ def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> st
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
     for host in launch.spec.placement[1:]:
-        if not ((lease := context.world.nodes.get(host.node)) and lease.kv_store):
+        lease = context.world.nodes.get(host.node)
+        if lease is None or not lease.kv_store:
             return f"node/{host.node} runs an older infctl-noded"
     return kv_store.why_not(launch.spec, version)
 
@@ -138,8 +139,9 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
         except KvFolderUnusable as error:
             launch.kv_bytes = None
             problem = f"{error.message}; prompts are computed meanwhile"
-        if launch.is_kv_usable == bool(problem):
-            launch.is_kv_usable = not problem
+        is_usable = not problem
+        if launch.is_kv_usable != is_usable:
+            launch.is_kv_usable = is_usable
             kind = "kvstore.available" if launch.is_kv_usable else "kvstore.unavailable"
             context.events.emit(kind, f"group/{group}", message=problem, launch=launch.name)
         await asyncio.sleep(SWEEP_INTERVAL)

@@ -103,6 +103,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
     main = [process for process in living if tree and process.ident == tree.main]
     rest = [process for process in living if tree and process.ident != tree.main]
     model = msgspec.to_builtins(launch.model)
+    stage = "checked" if launch.checked else "started"
     return GroupState(
         group=launch.spec.name,
         generation=launch.generation,
@@ -117,7 +118,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
             RecordedProcess(process.ident.pid, process.ident.start, process.title, process.parent)
             for process in (*main, *rest)
         ],
-        stage=("checked" if launch.checked else "started") if living else "",
+        stage=stage if living else "",
         lease=launch.lease,
         started=launch.started,
         spec=msgspec.to_builtins(launch.spec),
@@ -197,7 +198,8 @@ async def end(
         if grace_seconds:
             await _terminate(launch, tree, grace_seconds)
         await kill.kill_until_gone(tree, on_stuck)
-        if not launch.checked and not launch.spec.image and (escaped := await _find_escaped(context, launch.name)):
+        may_have_escaped = not launch.checked and not launch.spec.image
+        if may_have_escaped and (escaped := await _find_escaped(context, launch.name)):
             await kill.end_recorded(ProcessId(-1, 0), frozenset(escaped), None, on_stuck)
         if launch.container is not None:
             launch.exit_info = await _remove_container(context, launch.container)

@@ -135,9 +135,8 @@ def _set_up_kv_events(
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
     members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
-    if not all(lease and lease.kv_events for lease in members) or not kv_events.wanted(
-        spec, launch.pool, version, sockets
-    ):
+    all_hosts_support_events = all(lease and lease.kv_events for lease in members)
+    if not all_hosts_support_events or not kv_events.wanted(spec, launch.pool, version, sockets):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
@@ -148,7 +147,8 @@ def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
     if launch.node_rank:
         return "" if launch.plan is not None and launch.plan.engine_plugin else "the owner starts it without the plugin"
     for host in launch.spec.placement[1:]:
-        if not ((lease := context.world.nodes.get(host.node)) and lease.engine_plugin):
+        lease = context.world.nodes.get(host.node)
+        if lease is None or not lease.engine_plugin:
             return f"node/{host.node} ran an older infctl-noded at the launch"
     return ""
 
@@ -176,10 +176,10 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         pins=[launch.pool.canary_revision],
     )
     if plan is None:
-        return (
-            replace(model, revision=model.legacy) if any(host.node in old_daemons for host in spec.placement) else model
-        )
-    local_revision, owner_revision = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
+        has_old_host = any(host.node in old_daemons for host in spec.placement)
+        return replace(model, revision=model.legacy) if has_old_host else model
+    local_revision = model.published if plan.content else model.legacy
+    owner_revision = plan.content or plan.revision
     if local_revision != owner_revision:
         raise StartFailed(
             f"the model here has revision {local_revision}, but the owner's has {owner_revision}",
@@ -242,11 +242,12 @@ def _choose_rendezvous_port(context: NodeContext, launch: Launch) -> int:
         return launch.plan.rendezvous
     count = context.state.read(launch.spec.name).count
     hosts = len(launch.spec.placement)
-    most = command_line.RENDEZVOUS_PORTS
-    tries = (command_line.rendezvous_port(launch.port, count + i, hosts) for i in range(most))
-    wanted = [command_line.bootstrap_port] if launch.spec.role == Role.PREFILL else []
-    for port in tries:
-        if all(ports.is_free(p, launch.address) for p in (port, *(of(port) for of in wanted))):
+    for attempt in range(command_line.RENDEZVOUS_PORTS):
+        port = command_line.rendezvous_port(launch.port, count + attempt, hosts)
+        needed_ports = [port]
+        if launch.spec.role == Role.PREFILL:
+            needed_ports.append(command_line.bootstrap_port(port))
+        if all(ports.is_free(needed, launch.address) for needed in needed_ports):
             return port
     raise StartFailed(f"no free rendezvous port above {launch.port}", reason="PortTaken")
 

@@ -49,22 +49,21 @@ class Registrar:
         spec_entry = context.world.specs.get(self._group)
         if spec_entry is None:
             return ev.ClaimDeferred("the group's specification was deleted"), None
-        pool = context.world.pools.get(spec_entry[0].pool)
+        spec, _ = spec_entry
+        pool = context.world.pools.get(spec.pool)
         if pool is None:
-            return ev.ClaimDeferred(f"waiting for pool {spec_entry[0].pool}, which does not exist"), None
-        if obstacle := hosts.find_obstacle(context, spec_entry[0]):
+            return ev.ClaimDeferred(f"waiting for pool {spec.pool}, which does not exist"), None
+        if obstacle := hosts.find_obstacle(context, spec):
             return ev.ClaimDeferred(obstacle), None
-        if obstacle := await context.gpus.refuse(spec_entry[0]):
+        if obstacle := await context.gpus.refuse(spec):
             return ev.ClaimDeferred(obstacle), None
         standby_id = await standby.offer()
         state = context.state.read(self._group)
         lease = context.lease()
         crash.point("claim")
         async with asyncio.timeout(STORE_DEADLINE):
-            pool_status = await self._read_pool_status(pool.name) if spec_entry[0].template_hash else None
-            claim = await context.transactions.claim_launch(
-                spec_entry[0], max(above, state.generation), lease, standby_id
-            )
+            pool_status = await self._read_pool_status(pool.name) if spec.template_hash else None
+            claim = await context.transactions.claim_launch(spec, max(above, state.generation), lease, standby_id)
         if isinstance(claim, ClaimRejected):
             return ev.ClaimRefused("", claim.why), None
         if claim.before < state.generation:
@@ -81,9 +80,8 @@ class Registrar:
         # use the latest specification, as the state machine assumes
         spec = context.world.specs.get(self._group, spec_entry)[0]
         pool = pool_for_revision(context.world.pools.get(spec.pool, pool), pool_status, spec.template_hash)
-        return ev.LaunchClaimed(claim.launch, claim.generation), Launch(
-            claim.launch, spec, pool, claim.generation, lease=lease
-        )
+        launch = Launch(claim.launch, spec, pool, claim.generation, lease=lease)
+        return ev.LaunchClaimed(claim.launch, claim.generation), launch
 
     async def resolve_pool(self, spec: GroupSpec) -> PoolSpec | None:
         """Return the pool as a launch of this spec would get it."""
