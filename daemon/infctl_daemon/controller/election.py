@@ -20,6 +20,7 @@ from infctl.store.controller_records import Leader
 from infctl.store.keys import Keys
 from infctl.store.lease_keeper import LeaseKeeper
 from infctl.store.stamp import now_text
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 JITTER = 0.25  # seconds over which followers spread their bids
 
@@ -91,9 +92,7 @@ async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 @contextlib.asynccontextmanager

@@ -70,6 +70,7 @@ from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.runtime.etcd_options import EtcdTarget
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 STOP_DEADLINE = 40.0
 STORE_GRACE = 3.0  # how long shutdown waits for an unreachable store
@@ -202,9 +203,7 @@ class Agent:
                 await self._run_until_stopped(spare_lease)
             finally:
                 await self._api.close()
-                for task in self._tasks:
-                    task.cancel()
-                await asyncio.gather(*self._tasks, return_exceptions=True)
+                await cancel_and_wait(*self._tasks)
                 for loop in self._loops.values():
                     await loop.close()
                 await self._members.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +33,7 @@ from infctl_daemon.proc.session import SessionDriver
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
+from infctl_daemon.runtime.tasks import TaskSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +93,11 @@ class NodeContext:
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
     is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `launch_lock`
-    _writes: set[asyncio.Task[None]] = field(default_factory=set)
+    _writes: TaskSet = field(default_factory=TaskSet)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a write in the background."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._writes.add(task)
-        task.add_done_callback(self._writes.discard)
+        self._writes.start(work)
 
     def port_owner(self, group: str) -> str:
         """Return the group's key in `ports`."""

@@ -23,6 +23,7 @@ from infctl_daemon.node.gpu import drain
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.member_loop import MemberLoop
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 LaunchKey = tuple[str, str]  # group and launch
 
@@ -213,7 +214,4 @@ class GpuActions:
         self._failed = {failure for failure in self._failed if failure[0] in current_launches}
 
     async def close(self) -> None:
-        tasks = list(self._drains.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._drains.values())

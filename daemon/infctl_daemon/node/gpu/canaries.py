@@ -18,6 +18,7 @@ from infctl.store.records import GroupSpec
 from infctl_daemon.engine.argv import group_env, python_of
 from infctl_daemon.gpu import canary
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 CANARY_SECONDS = 60.0  # for level 2; level 3 gets twice as long
 
@@ -99,10 +100,7 @@ class GpuCanaries:
         self._untried.pop(pci, None)
 
     async def close(self) -> None:
-        tasks = set(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*set(self._running.values()))
 
 
 def _setup_of(spec: GroupSpec, pcis: tuple[str, ...]) -> object:

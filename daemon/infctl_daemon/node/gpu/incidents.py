@@ -23,6 +23,7 @@ from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.member_loop import MemberLoop
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.exit_records import log_path
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 SECOND_SAMPLE_DELAY = 3.0  # seconds until the second sample
 MAX_PENDING_INCIDENTS = 64
@@ -43,7 +44,7 @@ class IncidentRecorder:
         self._loops = loops
         self._members = members
         self._write_lock = asyncio.Lock()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self.uses: Callable[[], tuple[GpuAssignment, ...]] = tuple
         self.records: Callable[[], list[GpuRecord]] = list
 
@@ -54,9 +55,7 @@ class IncidentRecorder:
         if len(self._tasks) >= MAX_PENDING_INCIDENTS:
             self._context.log.warning("too many incidents at once; dropping one", fault_id=finding.id)
             return
-        task = asyncio.get_running_loop().create_task(self._save(self._capture(finding)), name=f"incident {finding.id}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._save(self._capture(finding)), f"incident {finding.id}")
 
     def _capture(self, finding: Finding) -> Incident:
         """Capture the current state, before any process is killed for the finding."""
@@ -105,7 +104,4 @@ class IncidentRecorder:
 
     async def close(self) -> None:
         """Cancel pending writes; the first version of each bundle is normally on disk by now."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)

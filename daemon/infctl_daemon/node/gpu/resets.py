@@ -23,6 +23,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.gpu.sources import GpuSources
 from infctl_daemon.proc.state_file import write_durably
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 DAY_SECONDS = 86400.0
 SHUTDOWN_WAIT_SECONDS = 15.0  # seconds
@@ -142,8 +143,7 @@ class GpuResetter:
         """Give a running reset time to finish; interrupting it leaves the GPU in an undefined state."""
         if self._task is not None and not self._task.done():
             await asyncio.wait([self._task], timeout=SHUTDOWN_WAIT_SECONDS)
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
 
 
 def _read_history(file: Path) -> _ResetHistory:

@@ -34,12 +34,14 @@ from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
 from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 STUCK = "stuck"
 READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
 SPECIAL_TOKENS_WAIT = 30.0  # seconds after the engine has loaded, which includes the same tokenizer
 WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the load deadline would end the launch
+# Each posts its result as its last step, so that a retry is not dropped as a duplicate.
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
 
@@ -50,10 +52,10 @@ class GroupExecutor:
         self._context = context
         self._group = group
         self._post = post
-        self._tasks: dict[asyncio.Task[None], tuple[str, str, int]] = {}
+        self._tasks = TaskSet()
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._registrar = Registrar(context, group)
-        self._side: set[asyncio.Task[None]] = set()
+        self._watches = TaskSet()  # run until the launch ends
         self._health: HealthWatch | None = None
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
@@ -119,14 +121,12 @@ class GroupExecutor:
         return self._context.log_of(self._group, launch, current.generation if current else 0)
 
     def _spawn(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
-        name = type(effect).__name__
-        key = (name, getattr(effect, "launch", ""), getattr(effect, "generation", 0))
-        if isinstance(effect, _STORE_EFFECTS) and key in self._tasks.values():
-            work.close()  # already running; its result triggers the next attempt
+        launch = getattr(effect, "launch", "")
+        name = f"{self._group}:{type(effect).__name__} {launch} {getattr(effect, 'generation', 0)}"
+        if isinstance(effect, _STORE_EFFECTS) and self._tasks.is_running(name):
+            work.close()  # the running one's result triggers the next attempt
             return
-        task = asyncio.get_running_loop().create_task(self._guard(effect, work), name=f"{self._group}:{name}")
-        self._tasks[task] = key
-        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+        self._tasks.start(self._guard(effect, work), name)
 
     async def _guard(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
         """Turn any exception from an effect into an event."""
@@ -141,8 +141,6 @@ class GroupExecutor:
         except Exception as error:
             self._log(launch).exception("an effect failed", effect=name)
             failure = error
-        # release the effect's key first, so that the retry is not dropped as a duplicate
-        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
         if isinstance(effect, (*_STORE_EFFECTS, ev.RunCanary)):
             self._log(launch).debug("no response from etcd", effect=name, why=str(failure))
             self._post(ev.StoreFailed(name, launch))
@@ -156,16 +154,11 @@ class GroupExecutor:
         self._show_wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
         if launch is not None:
             self.launch = launch
-        self._post_result(event)
-
-    def _post_result(self, event: GroupEvent) -> None:
-        """Release the running effect's key, then post its result."""
-        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
         self._post(event)
 
     async def _claim_generation(self, name: str, above: int) -> None:
         current = self.launch if self.launch and self.launch.name == name else None
-        self._post_result(await self._registrar.claim_generation(name, current, above))
+        self._post(await self._registrar.claim_generation(name, current, above))
 
     def _require_launch(self, name: str) -> Launch:
         if self.launch is None or self.launch.name != name:
@@ -206,7 +199,7 @@ class GroupExecutor:
         """Report this host's state, and write the plan that the other hosts start from."""
         hosts.publish_state(self._context, launch, state)
         if launch.plan is not None and state != hosts.LOADED:
-            self._background(self._publish_plan(launch))
+            self._watches.start(self._publish_plan(launch))
 
     async def _publish_plan(self, launch: Launch) -> None:
         if rejection := await hosts.publish_plan(self._context, launch):
@@ -219,8 +212,8 @@ class GroupExecutor:
 
     def _start_watches(self, launch: Launch) -> None:
         for work in lifecycle.watches(self._context, launch, self.on_status_change):
-            self._background(work)
-        self._background(
+            self._watches.start(work)
+        self._watches.start(
             extend_on_progress(self._context, launch, lambda seconds: self._set_load_deadline(launch, seconds))
         )
 
@@ -250,23 +243,15 @@ class GroupExecutor:
         if (exited := exit_of(self._context, launch, process)) is not None:
             self._post(ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause))
 
-    def _background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run a background task until the launch ends."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._side.add(task)
-        task.add_done_callback(self._side.discard)
-        return task
-
     def _end_watches(self) -> None:
         self._health = None
-        for task in self._side:
-            task.cancel()
+        self._watches.cancel()
 
     async def _await_load(self, name: str) -> None:
         """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
         launch = self._require_launch(name)
         assert launch.engine is not None and launch.tree is not None and launch.model is not None
-        special_tokens = self._background(learn_special_tokens(self._context, launch))
+        special_tokens = self._watches.start(learn_special_tokens(self._context, launch))
         while not launch.ending:
             others = hosts.describe_pending(self._context, launch)
             self._show_wait(f"waiting for other hosts: {others}" if others else "")
@@ -390,7 +375,7 @@ class GroupExecutor:
         """Start health checks for a launch that is now serving."""
         hosts.publish_state(self._context, launch, hosts.LOADED)
         self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_status_change())
-        self._background(self._health.run())
+        self._watches.start(self._health.run())
 
     def on_suspicions_changed(self, name: str) -> None:
         """Handle a gateway adding or withdrawing a suspicion about this launch."""
@@ -421,11 +406,11 @@ class GroupExecutor:
     async def _publish(self, name: str, generation: int, state: str) -> None:
         launch = self._require_launch(name)
         self.health_state = state
-        self._post_result(await self._registrar.publish(launch, generation, state, lambda: self._is_draining))
+        self._post(await self._registrar.publish(launch, generation, state, lambda: self._is_draining))
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         await self._registrar.write_fault(notice)
-        self._post_result(ev.FaultWritten(notice.launch))
+        self._post(ev.FaultWritten(notice.launch))
 
     async def _end(self, name: str, grace_seconds: float, why: str = "") -> None:
         exit_info = None
@@ -460,10 +445,7 @@ class GroupExecutor:
         """Cancel all tasks and timers. Engine processes keep running."""
         for timer in self._timers.values():
             timer.cancel()
-        tasks = [*self._tasks, *self._side]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks, *self._watches)
         await self.standby.close()
 
 

@@ -27,6 +27,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.conditions import ConditionTracker
 from infctl_daemon.node.groups.executor import STUCK, GroupExecutor
 from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 SLOW_STEP_SECONDS = 0.05
 _NO_LAUNCH = (Phase.IDLE, Phase.BACKOFF, Phase.FAILED)
@@ -284,6 +285,5 @@ class GroupLoop:
     async def close(self) -> None:
         """Stop the actor. Engine processes keep running."""
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
         await self.executor.close()

@@ -30,6 +30,7 @@ from infctl_daemon.node.launch.stopped_ranks import wait_for_stopped_rank
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 LOAD_POLL = 0.2
 GPU_POLL = 0.5
@@ -56,8 +57,8 @@ class MemberExecutor:
         self._group = group
         self._post = post
         self._plan_of = plan_of
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._side: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
+        self._watches = TaskSet()  # run until the launch ends
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._notices = FaultNotices(context.node, group)
         self.launch: Launch | None = None
@@ -94,17 +95,14 @@ class MemberExecutor:
                 notice = self._notices.make(launch, 0, reason, f"node/{context.node}: {evidence}", fault, precedence)
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillPart(launch, reason):
-                for task in self._side:
-                    task.cancel()
+                self._watches.cancel()
                 if self.launch and self.launch.name == launch and self.launch.tree:
                     self.launch.tree.kill()  # now, without waiting for the task to be scheduled
                 self._spawn(effect, self._end(launch, reason))
 
     def _spawn(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
         name = f"{self._group}:{type(effect).__name__}"
-        task = asyncio.get_running_loop().create_task(self._guard(effect, work), name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._guard(effect, work), name)
 
     async def _guard(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
         """Turn any exception from an effect into an event."""
@@ -176,9 +174,7 @@ class MemberExecutor:
             self._context, launch, lambda seconds: self.start(ev.SetTimer("load", launch.name, seconds))
         )
         for work in (*lifecycle.watches(self._context, launch), self._end_if_stopped(launch), loading):
-            task = asyncio.get_running_loop().create_task(work)
-            self._side.add(task)
-            task.add_done_callback(self._side.discard)
+            self._watches.start(work)
 
     async def _end_if_stopped(self, launch: Launch) -> None:
         evidence = await wait_for_stopped_rank(launch, self._context.limits.loads_poll)
@@ -269,10 +265,7 @@ class MemberExecutor:
         """Cancel all tasks and timers. Engine processes keep running."""
         for timer in self._timers.values():
             timer.cancel()
-        tasks = [*self._tasks, *self._side]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks, *self._watches)
 
 
 def node_rank(plan: LaunchPlan, node: str) -> int:

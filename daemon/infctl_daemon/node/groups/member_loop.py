@@ -15,6 +15,7 @@ from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.member_executor import MemberExecutor
 from infctl_daemon.node.launch import hosts
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 _RANK_KEY_STATES = {
     Phase.SPAWNING: "waiting",
@@ -112,6 +113,5 @@ class MemberLoop:
     async def close(self) -> None:
         """Stop the actor. Engine processes keep running."""
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
         await self.executor.close()

@@ -26,6 +26,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.client_tls import is_refusal
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 STORE_RETRY_SECONDS = 1.0
 PROBE_TIMEOUT = 1.0
@@ -39,7 +40,7 @@ class OrphanReaper:
         self._context = context
         self._loops = loops
         self._gateways: dict[str, GatewayRecord] = {}
-        self._waits: dict[str, asyncio.Task[None]] = {}
+        self._reapers = TaskSet()
         self._is_listed = False
 
     def changed(self, name: str, value: bytes | None) -> None:
@@ -59,21 +60,14 @@ class OrphanReaper:
         self._on_gateway_gone(None, "", "")
 
     async def close(self) -> None:
-        waits = list(self._waits.values())
-        for wait in waits:
-            wait.cancel()
-        await asyncio.gather(*waits, return_exceptions=True)
+        await cancel_and_wait(*self._reapers)
 
     def _on_gateway_gone(self, gateway: GatewayRecord | None, name: str, started_before: str) -> None:
         if not self._is_listed:
             return
-        key = f"{name}/{gateway.incarnation if gateway else ''}"
-        if key not in self._waits:
-            task = asyncio.get_running_loop().create_task(
-                self._reap(gateway, name, started_before), name=f"orphans of {key}"
-            )
-            self._waits[key] = task
-            task.add_done_callback(lambda _: self._waits.pop(key, None))
+        task_name = f"orphans of {name}/{gateway.incarnation if gateway else ''}"
+        if not self._reapers.is_running(task_name):
+            self._reapers.start(self._reap(gateway, name, started_before), task_name)
 
     async def _reap(self, gateway: GatewayRecord | None, name: str, started_before: str) -> None:
         """Watch the streams of gateway `name` ("": of every absent gateway) that started before `started_before`."""

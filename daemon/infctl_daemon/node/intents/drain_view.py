@@ -16,6 +16,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord
 from infctl_daemon.node.cluster.watcher import StoreWatcher
 from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 T = TypeVar("T")
 
@@ -53,8 +54,7 @@ class ClusterDrainView:
 
     async def close(self) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
 
     async def _watch(self) -> None:
         keys = self._keys

@@ -29,6 +29,7 @@ from infctl_daemon.node.intents import drain_outcome
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.launch import hosts
+from infctl_daemon.runtime.tasks import TaskSet
 
 # in these phases the launch has no endpoint yet
 _NEVER_SERVED = frozenset({Phase.SPAWNING, Phase.LOADING, Phase.CANARY})
@@ -73,7 +74,7 @@ class GroupDrain:
         self._budget = budget
         self._on_change = on_change
         self._release_group = release_group
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self.finished = asyncio.Event()
         self._streams: list[str] = []
@@ -134,8 +135,7 @@ class GroupDrain:
             for timer in self._timers.values():
                 timer.cancel()
             if not self.finished.is_set():
-                for task in self._tasks:
-                    task.cancel()
+                self._tasks.cancel()
 
     def feed(self, event: ev.DrainEvent) -> None:
         """Step the state machine and start its effects."""
@@ -221,9 +221,7 @@ class GroupDrain:
                 self.finished.set()
 
     def _spawn(self, effect_name: str, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(self._guard(effect_name, work), name=f"drain {self.state.group}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._guard(effect_name, work), f"drain {self.state.group}")
 
     async def _guard(self, effect_name: str, work: Coroutine[Any, Any, None]) -> None:
         try:

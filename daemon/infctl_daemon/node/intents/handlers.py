@@ -26,6 +26,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 MIN_PROGRESS_INTERVAL = 0.5  # minimum seconds between progress writes
 
@@ -240,8 +241,7 @@ class IntentHandlers:
                 for drain in drains.values():
                     tasks.create_task(drain.run())
         finally:
-            reporter.cancel()
-            await asyncio.gather(reporter, return_exceptions=True)
+            await cancel_and_wait(reporter)
             for group in drains:
                 self._drains.pop(group, None)
                 self._drain_of.pop(group, None)

@@ -38,6 +38,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drill_faults import DrillFaults
 from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
 from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 RETENTION_SECONDS = 6 * 3600.0
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
@@ -159,10 +160,7 @@ class IntentRunner:
     async def close(self) -> None:
         """Cancel running intents; the next daemon resumes them."""
         self._is_listed = False
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())
         await self._handlers.view.close()
 
     # one intent

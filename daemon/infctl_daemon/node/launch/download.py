@@ -19,6 +19,7 @@ from infctl_daemon.node.launch import hosts, hub, lifecycle
 from infctl_daemon.node.launch.prepare import check_engine
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc.tree import WatchedProcess
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 POLL_SECONDS = 0.2
 MAX_DOWNLOAD_SECONDS = 24 * 3600.0  # seconds, after which progress no longer counts
@@ -71,8 +72,7 @@ class _Download:
                     self._report(progress)
             task.result()
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_and_wait(task)
 
     async def _fetch(self, repo: Repo | None) -> None:
         context = self.context

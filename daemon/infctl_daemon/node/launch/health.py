@@ -25,6 +25,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hosts
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.stopped_ranks import stopped_ranks
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 from infctl_daemon.runtime.ticker import last_tick
 
 
@@ -45,7 +46,7 @@ class HealthWatch:
         self.health = machine.begin(launch.name, policy)
         self.findings = machine.findings(self.health, 0.0)
         self._timers: dict[Layer, asyncio.TimerHandle] = {}
-        self._checks: set[asyncio.Task[None]] = set()
+        self._checks = TaskSet()
         self._were_kills_suspended = False
         self._deadline: float | None = None
         self.kill_at = ""  # when a stalled launch will be ended, as the status shows it
@@ -66,9 +67,7 @@ class HealthWatch:
             context.stalled.pop(group, None)
             for timer in self._timers.values():
                 timer.cancel()
-            for task in self._checks:
-                task.cancel()
-            await asyncio.gather(*self._checks, return_exceptions=True)
+            await cancel_and_wait(*self._checks)
 
     def on_suspicions_changed(self) -> None:
         """Handle a change in the gateways' suspicions about this launch."""
@@ -140,9 +139,7 @@ class HealthWatch:
         check = {Layer.PROCESS: self._check_process, Layer.MODEL: self._check_model, Layer.CANARY: self._check_canary}[
             layer
         ]
-        task = asyncio.get_running_loop().create_task(self._run_check(check, layer, timeout))
-        self._checks.add(task)
-        task.add_done_callback(self._checks.discard)
+        self._checks.start(self._run_check(check, layer, timeout))
 
     async def _run_check(self, check: Callable[[float], Awaitable[HealthEvent]], layer: Layer, timeout: float) -> None:
         """Run one check and feed its result to the state machine."""

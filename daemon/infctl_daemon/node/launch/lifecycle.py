@@ -32,6 +32,7 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 from infctl_daemon.runtime import crash
+from infctl_daemon.runtime.tasks import cancel_and_wait
 
 TOO_LATE = "ended before it was started"
 
@@ -257,9 +258,7 @@ async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
         while not hurry.done() and not gone.done() and main.alive:
             await asyncio.wait({hurry, gone}, timeout=0.2, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for waiter in (hurry, gone):
-            waiter.cancel()
-        await asyncio.gather(hurry, gone, return_exceptions=True)
+        await cancel_and_wait(hurry, gone)
 
 
 def _sweep_shm(launch: Launch, tree: ProcessTree) -> None:
