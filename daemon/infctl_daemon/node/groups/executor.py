@@ -1,8 +1,4 @@
-"""Executes one group's effects, each as a task with a deadline, and posts the results as events.
-
-Invariants: only effects from the group's `step` are executed; a kill and a fault notice from one step run concurrently;
-every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
-"""
+"""Executes one group's effects, each as a task with a deadline, and posts the results as events."""
 
 from __future__ import annotations
 
@@ -10,16 +6,16 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from infctl.domain.causes import Cause, Evidence, classify
-from infctl.domain.errors import InfctlError, NotReady, Rejected, StartFailed, StoreError
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
-from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classify_start_failure
 from infctl_daemon.node.launch import download, exit_record, features, gate, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
@@ -33,10 +29,7 @@ from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
-from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
-STUCK = "stuck"
 READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
 SPECIAL_TOKENS_WAIT = 30.0  # seconds after the engine has loaded, which includes the same tokenizer
@@ -45,26 +38,16 @@ WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the l
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
 
-class GroupExecutor:
-    """`post` puts an event into the group's queue."""
-
+class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     def __init__(self, context: NodeContext, group: str, post: Callable[[GroupEvent], None]) -> None:
-        self._context = context
-        self._group = group
-        self._post = post
-        self._tasks = TaskSet()
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        super().__init__(context, group, post)
         self._registrar = Registrar(context, group)
-        self._watches = TaskSet()  # run until the launch ends
         self._health: HealthWatch | None = None
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
-        self.launch: Launch | None = None
         self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
         self.on_status_change: Callable[[], None] = lambda: None
-        self.stuck = ""  # evidence about processes that survived SIGKILL
         self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
-        self.on_stuck: Callable[[], None] = lambda: None
         self.draining = False  # overrides the endpoint's health state
         self.health_state = "ready"  # the endpoint's health state
 
@@ -73,12 +56,9 @@ class GroupExecutor:
         context = self._context
         match effect:
             case ev.SetTimer(name, launch, delay):
-                if name in self._timers:
-                    self._timers[name].cancel()
                 if name == "relaunch" and self.standby.is_waiting:
                     delay = 0.0  # the standby's own start has kept the launches apart
-                loop = asyncio.get_running_loop()
-                self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
+                self._set_timer(name, delay, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message, fault):
                 notice = self._registrar.notices.of(launch)
                 context.events.emit(
@@ -88,7 +68,7 @@ class GroupExecutor:
                     fault_id=fault or (notice.fault_id if notice else ""),
                     message=message,
                     launch=launch,
-                    generation=self.launch.generation if self.launch and self.launch.name == launch else 0,
+                    generation=self._generation_of(launch),
                 )
                 self._log(launch).info(kind, message=message, **(fault_fields(notice) if notice else {}))
             case ev.ClaimLaunch(above):
@@ -108,17 +88,12 @@ class GroupExecutor:
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillLaunch(launch, why):
                 self._end_watches()
-                if self.launch and self.launch.name == launch and self.launch.tree:
-                    self.launch.tree.kill()  # now, without waiting for the task to be scheduled
+                self._kill_now(launch)
                 self._spawn(effect, self._end(launch, 0.0, why))
             case ev.StopLaunch(launch, deadline):
                 self._mark_safe()
                 self._end_watches()
                 self._spawn(effect, self._end(launch, deadline))
-
-    def _log(self, launch: str) -> Logger:
-        current = self.launch if self.launch and self.launch.name == launch else None
-        return self._context.log_of(self._group, launch, current.generation if current else 0)
 
     def _spawn(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
         launch = getattr(effect, "launch", "")
@@ -128,24 +103,14 @@ class GroupExecutor:
             return
         self._tasks.start(self._guard(effect, work), name)
 
-    async def _guard(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
-        """Turn any exception from an effect into an event."""
+    def _on_failure(self, effect: GroupEffect, failure: Exception) -> None:
         name = type(effect).__name__
         launch = getattr(effect, "launch", "")
-        failure: InfctlError | Exception
-        try:
-            await work
-            return
-        except (StoreError, BadRecord, TimeoutError, StartFailed) as error:
-            failure = error
-        except Exception as error:
-            self._log(launch).exception("an effect failed", effect=name)
-            failure = error
         if isinstance(effect, (*_STORE_EFFECTS, ev.RunCanary)):
             self._log(launch).debug("no response from etcd", effect=name, why=str(failure))
             self._post(ev.StoreFailed(name, launch))
         elif isinstance(effect, (ev.SpawnLaunch, ev.AwaitLoad)):
-            self._post(ev.SpawnFailed(launch, str(failure), _start_cause(failure)))
+            self._post(ev.SpawnFailed(launch, str(failure), classify_start_failure(failure)))
         elif isinstance(effect, (ev.KillLaunch, ev.StopLaunch)):
             asyncio.get_running_loop().call_later(1.0, self.start, ev.KillLaunch(launch, "retried"))
 
@@ -157,8 +122,7 @@ class GroupExecutor:
         self._post(event)
 
     async def _claim_generation(self, name: str, above: int) -> None:
-        current = self.launch if self.launch and self.launch.name == name else None
-        self._post(await self._registrar.claim_generation(name, current, above))
+        self._post(await self._registrar.claim_generation(name, self._find_launch(name), above))
 
     def _require_launch(self, name: str) -> Launch:
         if self.launch is None or self.launch.name != name:
@@ -181,7 +145,7 @@ class GroupExecutor:
                     self._show_wait,
                 )
         except StartFailed as error:
-            self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
+            self._post(ev.SpawnFailed(name, error.message, classify_start_failure(error)))
             return
         assert launch.tree is not None
         launch.finish_stage("prepare")
@@ -379,23 +343,21 @@ class GroupExecutor:
 
     def on_suspicions_changed(self, name: str) -> None:
         """Handle a gateway adding or withdrawing a suspicion about this launch."""
-        if self._health is not None and self.launch is not None and self.launch.name == name:
+        if self._health and self._find_launch(name):
             self._health.on_suspicions_changed()
 
     def hosts_changed(self, name: str) -> None:
         """Handle a change in this launch's rank keys."""
-        if self._health is not None and self.launch is not None and self.launch.name == name:
+        if self._health and self._find_launch(name):
             self._health.on_hosts_changed()
 
     def findings(self, name: str) -> tuple[HealthCondition, ...] | None:
         """Return the health findings of a serving launch."""
-        serving = self._health is not None and self.launch is not None and self.launch.name == name
-        return self._health.findings if serving and self._health is not None else None
+        return self._health.findings if self._health and self._find_launch(name) else None
 
     def kill_at(self, name: str) -> str:
         """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
-        serving = self.launch is not None and self.launch.name == name
-        return self._health.kill_at if serving and self._health is not None else ""
+        return self._health.kill_at if self._health and self._find_launch(name) else ""
 
     @property
     def _is_draining(self) -> bool:
@@ -413,28 +375,19 @@ class GroupExecutor:
         self._post(ev.FaultWritten(notice.launch))
 
     async def _end(self, name: str, grace_seconds: float, why: str = "") -> None:
-        exit_info = None
-        if self.launch is not None and self.launch.name == name:
-            await lifecycle.end(self._context, self.launch, lambda text: self._report_stuck(name, text), grace_seconds)
-            if why == Cause.CANARY_FAILED and self.launch.kv_identity:
-                self._context.record_soon(kv_store.drop_blocks(self._context, self.launch))
-        else:
-            exit_info = await lifecycle.end_recorded(
-                self._context, self._group, lambda text: self._report_stuck(name, text)
-            )
-        await exit_record.save(
-            self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, exit_info
-        )
+        exit_info = await self._end_processes(name, grace_seconds)
+        launch = self._find_launch(name)
+        if why == Cause.CANARY_FAILED and launch and launch.kv_identity:
+            self._context.record_soon(kv_store.drop_blocks(self._context, launch))
+        notice = self._registrar.notices.of(name)
+        await exit_record.save(self._context, self._group, name, launch, notice, why, exit_info)
         self.stuck = self.waiting_for = ""
         hosts.withdraw(self._context, self._group, name)
         self._post(ev.LaunchGone(name))
 
-    def _report_stuck(self, launch: str, evidence: str) -> None:
-        """Report processes that survived SIGKILL. The launch is not gone until they exit."""
-        self.stuck = evidence
-        self._log(launch).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
-        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=launch)
-        self.on_stuck()
+    def _report_stuck(self, name: str, evidence: str) -> None:
+        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=name)
+        self.on_status_change()
 
     def hurry(self) -> None:
         """Turn a graceful stop into an immediate one."""
@@ -442,13 +395,5 @@ class GroupExecutor:
             self.launch.hurry.set()
 
     async def close(self) -> None:
-        """Cancel all tasks and timers. Engine processes keep running."""
-        for timer in self._timers.values():
-            timer.cancel()
-        await cancel_and_wait(*self._tasks, *self._watches)
+        await super().close()
         await self.standby.close()
-
-
-def _start_cause(failure: Exception) -> Cause:
-    reason = failure.reason if isinstance(failure, InfctlError) else ""
-    return classify(Evidence(start_failed=True, start_reason=reason))

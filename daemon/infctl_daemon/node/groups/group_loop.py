@@ -24,8 +24,9 @@ from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
 from infctl.store.spec_hash import launch_hash
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.base_executor import STUCK
 from infctl_daemon.node.groups.conditions import ConditionTracker
-from infctl_daemon.node.groups.executor import STUCK, GroupExecutor
+from infctl_daemon.node.groups.executor import GroupExecutor
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
@@ -79,7 +80,6 @@ class GroupLoop:
         self.executor = GroupExecutor(context, name, self.post)
         self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
-        self.executor.on_stuck = self.publish_status
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
         self._is_stopped_replica = False
         self._spawned_at: float | None = None  # until the launch is ready

@@ -1,8 +1,4 @@
-"""Executes one member's effects, each as a task, and posts the results as events.
-
-Invariants: only effects from the member's `step` are executed; a kill and a fault notice from one step run
-concurrently; every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
-"""
+"""Executes one member's effects, each as a task, and posts the results as events."""
 
 from __future__ import annotations
 
@@ -10,16 +6,16 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from infctl.domain.causes import Cause, Evidence, classify
-from infctl.domain.errors import InfctlError, NotReady, StartFailed, StoreError
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady, StartFailed
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member_events import MemberEffect, MemberEvent
-from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice, GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classify_start_failure
 from infctl_daemon.node.launch import download, exit_record, hosts, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.exits import exit_of
@@ -30,7 +26,6 @@ from infctl_daemon.node.launch.stopped_ranks import wait_for_stopped_rank
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
-from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 LOAD_POLL = 0.2
 GPU_POLL = 0.5
@@ -43,8 +38,8 @@ def leave_after(spec: GroupSpec) -> float:
     return spec.drain.kill_grace + LEAVE_MARGIN_SECONDS
 
 
-class MemberExecutor:
-    """`post` puts an event into the member's queue; `plan_of` returns a launch's latest plan."""
+class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
+    """`plan_of` returns a launch's latest plan."""
 
     def __init__(
         self,
@@ -53,34 +48,24 @@ class MemberExecutor:
         post: Callable[[MemberEvent], None],
         plan_of: Callable[[str], LaunchPlan | None],
     ) -> None:
-        self._context = context
-        self._group = group
-        self._post = post
+        super().__init__(context, group, post)
         self._plan_of = plan_of
-        self._tasks = TaskSet()
-        self._watches = TaskSet()  # run until the launch ends
-        self._timers: dict[str, asyncio.TimerHandle] = {}
         self._notices = FaultNotices(context.node, group)
-        self.launch: Launch | None = None
-        self.stuck = ""
 
     def start(self, effect: MemberEffect) -> None:
         """Start one effect. Never waits or raises."""
         context = self._context
         match effect:
             case ev.SetTimer(name, launch, delay):
-                if name in self._timers:
-                    self._timers[name].cancel()
-                loop = asyncio.get_running_loop()
-                self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
+                self._set_timer(name, delay, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message):
                 context.events.emit(
                     kind, f"group/{self._group}", message=f"node/{context.node}: {message}", launch=launch
                 )
                 context.log_of(self._group, launch).info(kind, message=message)
             case ev.SayPart(launch, state) if state:
-                if self.launch is not None and self.launch.name == launch:
-                    hosts.publish_state(context, self.launch, state, self.stuck)
+                if current := self._find_launch(launch):
+                    hosts.publish_state(context, current, state, self.stuck)
             case ev.SayPart(launch, _):
                 hosts.withdraw(context, self._group, launch)
             case ev.SpawnPart(launch):
@@ -96,33 +81,20 @@ class MemberExecutor:
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillPart(launch, reason):
                 self._watches.cancel()
-                if self.launch and self.launch.name == launch and self.launch.tree:
-                    self.launch.tree.kill()  # now, without waiting for the task to be scheduled
+                self._kill_now(launch)
                 self._spawn(effect, self._end(launch, reason))
 
     def _spawn(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
         name = f"{self._group}:{type(effect).__name__}"
         self._tasks.start(self._guard(effect, work), name)
 
-    async def _guard(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
-        """Turn any exception from an effect into an event."""
+    def _on_failure(self, effect: MemberEffect, failure: Exception) -> None:
         launch = effect.launch
-        failure: InfctlError | Exception
-        try:
-            await work
-            return
-        except (StoreError, BadRecord, TimeoutError, StartFailed) as error:
-            failure = error
-        except Exception as error:
-            self._context.log_of(self._group, launch).exception("an effect failed", effect=type(effect).__name__)
-            failure = error
         match effect:
             case ev.WriteFault():
                 self._post(ev.StoreFailed(launch))
             case ev.SpawnPart() | ev.AwaitPart():
-                reason = failure.reason if isinstance(failure, InfctlError) else ""
-                cause = classify(Evidence(start_failed=True, start_reason=reason))
-                self._post(ev.PartRefused(launch, str(failure), cause))
+                self._post(ev.PartRefused(launch, str(failure), classify_start_failure(failure)))
             case ev.ProbeLeader():
                 self._post(ev.LeaderProbed(launch, True))  # a failure on our side is no evidence against the owner
             case ev.KillPart(_, reason):
@@ -155,8 +127,7 @@ class MemberExecutor:
                 context, launch, lambda process: self._on_exit(launch, process), lambda: self.start(timer)
             )
         except StartFailed as error:
-            cause = classify(Evidence(start_failed=True, start_reason=error.reason))
-            self._post(ev.PartRefused(name, error.message, cause))
+            self._post(ev.PartRefused(name, error.message, classify_start_failure(error)))
             return
         self._start_watches(launch)
         self._post(ev.PartSpawned(name, pid))
@@ -234,38 +205,17 @@ class MemberExecutor:
         self._post(ev.FaultWritten(notice.launch))
 
     async def _end(self, name: str, reason: str) -> None:
-        exit_info = None
-        if self.launch is not None and self.launch.name == name:
-            await lifecycle.end(self._context, self.launch, lambda text: self._report_stuck(name, text))
-        else:
-            exit_info = await lifecycle.end_recorded(
-                self._context, self._group, lambda text: self._report_stuck(name, text)
-            )
+        exit_info = await self._end_processes(name)
         notice = self._notices.of(name)
         await exit_record.save(self._context, self._group, name, self.launch, notice, reason, exit_info)
         self.stuck = ""
         self._post(ev.PartGone(name))
 
     def _report_stuck(self, name: str, evidence: str) -> None:
-        """Report processes that survived SIGKILL. The next member does not start until they exit."""
-        self.stuck = evidence
-        context = self._context
-        context.log_of(self._group, name).error("processes survived SIGKILL", reason="stuck", evidence=evidence)
-        context.events.emit(
-            "group.stuck",
-            f"group/{self._group}",
-            reason="stuck",
-            message=f"node/{context.node}: {evidence}",
-            launch=name,
-        )
-        if self.launch is not None and self.launch.name == name:
-            hosts.publish_state(context, self.launch, "stuck", evidence)
-
-    async def close(self) -> None:
-        """Cancel all tasks and timers. Engine processes keep running."""
-        for timer in self._timers.values():
-            timer.cancel()
-        await cancel_and_wait(*self._tasks, *self._watches)
+        message = f"node/{self._context.node}: {evidence}"
+        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=message, launch=name)
+        if launch := self._find_launch(name):
+            hosts.publish_state(self._context, launch, STUCK, evidence)
 
 
 def node_rank(plan: LaunchPlan, node: str) -> int:
