@@ -19,7 +19,6 @@ import psutil
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.request_store_finder import RequestStoreFinder
-from infctl.config.host_address import LOOPBACK
 from infctl.config.security.read_api import ReadApi
 from infctl.config.security.request_store import load_environment_credentials
 from infctl.domain.causes import Cause
@@ -85,15 +84,15 @@ class NodeSettings:
     node: str
     state_dir: Path
     run_dir: Path
-    address: str = LOOPBACK  # where engines listen
+    address: str  # where engines listen
+    stop_groups: bool  # on shutdown; otherwise the next daemon adopts them
+    log_level: str
     advertise: str = ""  # the engines' address for gateways, if different
     engine_tls: TlsFiles | None = None  # None: engines use plain HTTP
     limits: Limits = Limits()
     container: Kind | None = None  # None: the best kind that works on this host
     engine_user: EngineUser | None = None  # None: the daemon's own
     cleanup: Cleanup = Cleanup()
-    stop_groups: bool = False  # on shutdown; otherwise the next daemon adopts them
-    log_level: str = "info"
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
     hub: HubSettings = HubSettings()

@@ -20,6 +20,7 @@ import infctl_daemon
 from infctl.config.daemons.gateway import GatewayConfig
 from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
+from infctl.config.daemons.node_defaults import NodeDefaults
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, PermissionDenied
 from infctl.domain.ids import check_name
 from infctl_daemon.proc.systemd_unit import too_old
@@ -52,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--config", type=Path, help="configuration file (default /etc/infctl/node.yaml or gateway.yaml)"
     )
     parser.add_argument("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints for a new configuration")
-    parser.add_argument("--cluster", default="default", help="cluster name for a new configuration")
+    parser.add_argument("--cluster", default=NodeDefaults.cluster, help="cluster name for a new configuration")
     parser.add_argument("--root", type=Path, default=Path("/"), help="write under this directory, e.g. an image")
     args = parser.parse_args(argv)
     try:
@@ -140,7 +141,7 @@ def list_writable_paths(gateway: bool, config: Path | None) -> str:
         defaults = {gateway_config.state_dir: "/var/lib/infctl/gateway"}
     else:
         node = load_config(NodeConfig, config) if config else NodeConfig()
-        defaults = {node.state_dir: "/var/lib/infctl/node", node.run_dir: "/run/infctl/node"}
+        defaults = {node.state_dir: NodeDefaults.state_dir, node.run_dir: NodeDefaults.run_dir}
         defaults[node.hub.cache_dir] = ""
     return "".join(f" {quote_path(Path(path))}" for path, default in defaults.items() if path != default)
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from infctl.config.daemons.node_defaults import NodeDefaults
 from infctl.domain.errors import Conflict, InfctlError
 from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
 from infctl_daemon.node.options import add_options, find_settings, read_arguments
@@ -122,7 +123,7 @@ def _run(args: argparse.Namespace) -> int:
     # /proc is read in a thread; the default 5 ms would delay the loop just when it writes a fault
     sys.setswitchinterval(0.0005)
     limit_malloc_arenas()
-    log.configure(args.log_level or "info")
+    log.configure(args.log_level or NodeDefaults.log_level)
     try:
         settings = find_settings(args)
         log.set_level(settings.log_level)

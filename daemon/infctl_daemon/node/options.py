@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from infctl.config.daemons.node_defaults import RUN_DIR, STATE_DIR, default_node_name
-from infctl.config.host_address import LOOPBACK, host_address
+from infctl.config.daemons.node_defaults import NodeDefaults
+from infctl.config.host_address import host_address
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import check_name
@@ -87,16 +87,17 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         from infctl.config.daemons.node import NodeConfig
 
         config = load_config(NodeConfig, args.config)
+    fallback = config or NodeDefaults()
     settings = NodeSettings(
         etcd=find_etcd(args, config),
-        cluster=check_name(args.cluster or (config.cluster if config else "default"), "cluster"),
-        node=check_name(args.node or (config.node if config else default_node_name()), "node"),
-        address=choose_address(args, config),
+        cluster=check_name(args.cluster or fallback.cluster, "cluster"),
+        node=check_name(args.node or fallback.node, "node"),
+        address=choose_address(args, fallback),
         advertise=check_advertise(args.advertise),
-        state_dir=Path(args.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
-        run_dir=Path(args.run_dir or (config.run_dir if config else RUN_DIR)).absolute(),
-        stop_groups=bool(args.stop_groups_on_exit or (config and config.stop_groups_on_exit)),
-        log_level=args.log_level or (config.log_level if config else "info"),
+        state_dir=Path(args.state_dir or fallback.state_dir).absolute(),
+        run_dir=Path(args.run_dir or fallback.run_dir).absolute(),
+        stop_groups=args.stop_groups_on_exit or fallback.stop_groups_on_exit,
+        log_level=args.log_level or fallback.log_level,
         read_api=read_api(args, config),
         gpu=GpuSettings(simulated=args.simulated_gpus),
     )
@@ -124,9 +125,9 @@ def check_advertise(address: str) -> str:
         raise ConfigError(f"--advertise: {error}") from None
 
 
-def choose_address(args: argparse.Namespace, config: NodeConfig | None) -> str:
+def choose_address(args: argparse.Namespace, config: NodeConfig | NodeDefaults) -> str:
     """Raises ConfigError."""
     try:
-        return host_address(args.address) if args.address else config.address if config else LOOPBACK
+        return host_address(args.address) if args.address else config.address
     except ValueError as error:
         raise ConfigError(f"--address: {error}") from None

@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from infctl.config.daemons.node_defaults import NodeDefaults
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
 from infctl.domain.ids import launch_id
 from infctl_daemon.proc import cgroupfs, kill
@@ -27,7 +28,7 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.session import SessionDriver
 from infctl_daemon.proc.systemd_unit import SystemdDriver, too_old
 
-DEFAULT_STATE = Path("/var/lib/infctl/node")
+DEFAULT_STATE = Path(NodeDefaults.state_dir)
 SELF_TEST_TIMEOUT = 30.0
 KINDS: tuple[Kind, ...] = ("systemd", "cgroup", "session")
 

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from infctl.config.daemons.node_defaults import RUN_DIR, STATE_DIR, default_node_name
-from infctl.config.host_address import LOOPBACK, host_address
+from infctl.config.daemons.node_defaults import NodeDefaults, default_node_name
+from infctl.config.host_address import host_address
 from infctl.config.sections.gpu import GpuPart
 from infctl.config.sections.limits import LimitsPart
 from infctl.config.sections.read_api import ReadApiPart
@@ -50,17 +50,17 @@ class NodeConfig(Part):
 
     api_version: Literal["infctl/v1"] = "infctl/v1"
     kind: Literal["NodeConfig"] = "NodeConfig"
-    cluster: Name = "default"
+    cluster: Name = NodeDefaults.cluster
     node: Name = Field(default_factory=default_node_name)
     labels: dict[Name, Name] = Field(default_factory=dict)
-    address: HostAddress = LOOPBACK
+    address: HostAddress = NodeDefaults.address
     engine_tls: EngineTlsPart = Field(default_factory=EngineTlsPart)
     endpoints: list[str] = Field(default_factory=list)
     etcd_tls: EtcdTlsPart = Field(default_factory=EtcdTlsPart)
-    state_dir: str = STATE_DIR
-    run_dir: str = RUN_DIR
-    stop_groups_on_exit: bool = False
-    log_level: LogLevel = "info"
+    state_dir: str = NodeDefaults.state_dir
+    run_dir: str = NodeDefaults.run_dir
+    stop_groups_on_exit: bool = NodeDefaults.stop_groups_on_exit
+    log_level: LogLevel = NodeDefaults.log_level
     read_api: ReadApiPart = Field(default_factory=ReadApiPart)
     hub: HubPart = Field(default_factory=HubPart)
     images: ImagesPart = Field(default_factory=ImagesPart)

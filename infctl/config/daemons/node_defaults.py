@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 import socket
+from dataclasses import dataclass, field
+from typing import Literal
 
-STATE_DIR = "/var/lib/infctl/node"
-RUN_DIR = "/run/infctl/node"
+from infctl.config.host_address import LOOPBACK
 
 
 def default_node_name() -> str:
     """Return the first label of the host name as a valid name."""
     label = socket.gethostname().split(".")[0].lower().replace("_", "-").strip("-.")
     return label or "node"
+
+
+@dataclass(frozen=True)
+class NodeDefaults:
+    """The settings of node.yaml that have a flag. It stands in for the file if there is none."""
+
+    cluster: str = "default"
+    node: str = field(default_factory=default_node_name)
+    address: str = LOOPBACK
+    state_dir: str = "/var/lib/infctl/node"
+    run_dir: str = "/run/infctl/node"
+    stop_groups_on_exit: bool = False
+    log_level: Literal["info"] = "info"
