@@ -15,11 +15,12 @@ from pathlib import Path
 
 import msgspec
 
+from infctl.domain.engine import cores
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import GroupSpec, LaunchPlan, NodeLease
+from infctl.store.records import GroupSpec, LaunchPlan, NodeLease, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin
@@ -30,7 +31,6 @@ from infctl_daemon.engine.version import NOT_INSTALLED, Version, check_image
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import gate, kv_store
-from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_for
@@ -297,6 +297,33 @@ async def _choose_port(context: NodeContext, spec: GroupSpec) -> int:
         context.port_reservations.release(previous)
     context.ports[owner] = port
     return port
+
+
+def core_binding(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> dict[str, str]:
+    """Reserve a CPU engine's share of the cores if its spec leaves that to the daemon, and return the variables."""
+    if spec.env.get(cores.BIND) != cores.AUTO:
+        return {}
+    others = [other for other, _ in context.world.specs.values() if other.name != spec.name]
+    context.cores = {other.name: context.cores[other.name] for other in others if other.name in context.cores}
+    staying = [
+        other.name for other in others if other.env.get(cores.BIND) == cores.AUTO and not _is_replaced(other, spec)
+    ]
+    group_count = len(staying) + 1
+    if spec.template_hash and (role := pool.roles.get(spec.role)):  # its other replicas may not exist yet
+        replicas = role.replicas + role.spares
+        group_count = max(group_count, min(replicas, role.placement.max_per_node or replicas))
+    share = context.cores[spec.name] = cores.least_used(
+        sorted(os.sched_getaffinity(0)),
+        group_count,
+        spec.ranks_per_host,
+        [taken for name, taken in context.cores.items() if name in staying],
+        [taken for name, taken in context.cores.items() if name not in staying],
+    )
+    return {name: value for name, value in cores.binding(share).items() if name == cores.BIND or name not in spec.env}
+
+
+def _is_replaced(other: GroupSpec, by: GroupSpec) -> bool:
+    return other.pool == by.pool and other.template_hash != by.template_hash
 
 
 def why_unsupported(spec: GroupSpec) -> str:

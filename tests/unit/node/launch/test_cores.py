@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from infctl.domain.engine.cores import AUTO, BIND
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
-from infctl_daemon.node.launch.cores import core_binding
+from infctl_daemon.node.launch.prepare import core_binding
 
 TEMPLATE = GroupSpec(name="", pool="p", node="n", model_path="/m", max_running=1, max_queued=1, env={BIND: AUTO})
 POOL = PoolSpec(name="p", model="m", roles={"unified": RoleSpec(replicas=2, template=TEMPLATE)})
