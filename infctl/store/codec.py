@@ -6,7 +6,7 @@ to skip them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -67,15 +67,19 @@ def decode_stored(kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[
     return Stored(record, _unknown(record, raw), mod_revision)
 
 
-def _unknown(record: msgspec.Struct, raw: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of `raw` that `record` lacks, recursively."""
-    found: dict[str, Any] = {}
+def _unknown(record: Any, raw: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of `raw` that `record`, a struct or a dataclass, lacks, recursively."""
+    known_names = record.__struct_fields__ if isinstance(record, msgspec.Struct) else record.__dataclass_fields__
+    unknown: dict[str, Any] = {}
     for name, value in raw.items():
-        if name not in record.__struct_fields__:
-            found[name] = value
-        elif isinstance(inner := getattr(record, name), msgspec.Struct) and (deeper := _unknown(inner, value)):
-            found[name] = deeper
-    return found
+        if name not in known_names:
+            unknown[name] = value
+            continue
+        section = getattr(record, name)
+        has_fields = isinstance(section, msgspec.Struct) or is_dataclass(section)
+        if has_fields and (nested := _unknown(section, value)):
+            unknown[name] = nested
+    return unknown
 
 
 def _merged(known: dict[str, Any], unknown: dict[str, Any]) -> dict[str, Any]:

@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
+from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.image_records import ImageSpec, PullStatus
 from infctl.store.kv_store import KvStore
-from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
 

@@ -15,12 +15,12 @@ from infctl.client.ops import pool_changes
 from infctl.client.query.rollout import follow_pool
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, InfctlError
+from infctl.domain.operations.planner.spec import Autoscale, RolloutPolicy
 from infctl.store.codec import Record, decode, encode
 from infctl.store.controller_records import Leader, PoolRevision, PoolStatus, RoleStatus, RolloutControl
 from infctl.store.intent_records import Hold
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
-from infctl.store.replica_records import Autoscale, RolloutPolicy
 from infctl.store.spec_hash import template_hash
 from tests.cli.test_apply import GROUP, POOL, stored
 from tests.cli.test_schemas import shipped

@@ -6,6 +6,7 @@ touches the pool's groups; the controller does, so interrupting a command stops 
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from dataclasses import dataclass, field
 from typing import Any
@@ -80,7 +81,7 @@ def _scaled(name: str, role: RoleSpec, replicas: int | None, least: int | None, 
             f"pool/{name} autoscales between {auto.min} and {auto.max} replicas",
             hint=f"change the limits instead; --min {replicas} --max {replicas} fixes the count",
         )
-    auto = replace(auto, min=least or auto.min, max=most or auto.max)
+    auto = dataclasses.replace(auto, min=least or auto.min, max=most or auto.max)
     if auto.min > auto.max:
         raise UsageError(f"the minimum ({auto.min}) would exceed the maximum ({auto.max})", hint="pass --min and --max")
     return replace(role, autoscale=auto, replicas=min(max(role.replicas, auto.min), auto.max))
@@ -183,7 +184,8 @@ def _restore(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
     for name in roles.keys() & pool.roles.keys():
         then = roles[name]
         now = pool.roles[name]
-        roles[name] = replace(now, template=then.template, placement=replace(now.placement, hosts=then.placement.hosts))
+        placement = dataclasses.replace(now.placement, hosts=then.placement.hosts)
+        roles[name] = replace(now, template=then.template, placement=placement)
     if revision.template_hash != template_hash(pool):
         pool = apply_settings(pool, revision.settings)
     return replace(pool, roles=roles, restarted_at=revision.restarted_at)

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.image_records import ImageSpec
 from infctl.store.keys import Keys
 from infctl.store.kv_store import KvStore
 from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
-from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.slo_records import ObjectiveRecord, SloPolicy
 
 if TYPE_CHECKING:

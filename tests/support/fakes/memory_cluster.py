@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
+from infctl.domain.operations.planner.spec import RolloutPolicy
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
 from infctl.store.codec import BadRecord, Record, decode, encode
 from infctl.store.controller_records import Leader, PoolStatus
@@ -36,7 +37,6 @@ from infctl.store.records import (
     PoolSpec,
     RoleSpec,
 )
-from infctl.store.replica_records import RolloutPolicy
 from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller import driver, election, service
 from infctl_daemon.controller.service import Controller

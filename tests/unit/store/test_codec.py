@@ -70,6 +70,11 @@ def test_unknown_fields_inside_a_nested_record_survive_too() -> None:
     assert rewritten["env"] == {}, "a mapping of ours is replaced, not merged"
 
 
+def test_unknown_fields_of_a_nested_dataclass_survive() -> None:
+    stored = decode_stored(records.PoolSpec, b'{"name": "p", "model": "m", "rollout": {"jitter": 0.5}}')
+    assert raw(stored.encode(stored.record))["rollout"]["jitter"] == 0.5
+
+
 def test_a_field_that_we_know_is_never_overwritten_by_the_old_value() -> None:
     stored = decode_stored(Generation, b'{"generation": 3, "launch": "a-1"}')
     assert raw(stored.encode(Generation(generation=4, launch="a-2")))["launch"] == "a-2"

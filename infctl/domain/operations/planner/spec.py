@@ -1,7 +1,8 @@
 """What a pool asks for and what the controller reports about it.
 
-These mirror the stored records of the same names field by field, so `msgspec.convert(..., from_attributes=True)`
-translates in both directions. The records describe the fields.
+A type that has a namesake in `infctl.store` holds the fields of that record that plans use, and
+`msgspec.convert(..., from_attributes=True)` translates in both directions. The other dataclasses are stored as they
+are, so their fields keep their names.
 """
 
 from __future__ import annotations
@@ -34,18 +35,29 @@ class Template(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    selector: Mapping[str, str] = field(default_factory=dict)
+    """Where groups may run: on nodes that have all labels of `selector`, spread over the values of `spread_by`.
+
+    Each group takes `hosts` nodes and, with `use_gpus`, one free GPU per rank. `gpus` (indexes or UUIDs) restricts the
+    choice on every node. `max_per_node` limits the role's groups on a node; 0: the default.
+    """
+
+    selector: dict[str, str] = field(default_factory=dict)
     hosts: int = 1
     spread_by: str = ""
     use_gpus: bool = True
-    gpus: Sequence[str] = ()
+    gpus: list[str] = field(default_factory=list)
     max_per_node: int = 0
-    gpu_model: str = ""
-    min_gpu_memory: int = 0
+    gpu_model: str = ""  # whole words of the name that NVML reports
+    min_gpu_memory: int = 0  # bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Autoscale:
+    """Add groups above `queue` waiting requests per group, or above the share `kv_usage` of KV memory in use.
+
+    Pressure must last `up_after` seconds, and its absence `down_after` seconds for each group that is removed.
+    """
+
     min: int
     max: int
     queue: float = 1.0
@@ -65,6 +77,8 @@ class RoleSpec:
 
 @dataclass(frozen=True, slots=True)
 class RolloutPolicy:
+    """How a changed template replaces the old groups. Counts are groups of each role."""
+
     max_surge: int = 1
     max_unavailable: int = 1
     canary: int = 0
