@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.intents import CLOSED
 from infctl.ports.store import Compare, Events, Interrupted, KeyValue, Relist, Store
-from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.codec import BadRecord, decode
 from infctl.store.controller_records import PoolStatus, RolloutControl
 from infctl.store.fence import FenceTarget
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
+from infctl.store.record_table import match_key
 from infctl.store.records import (
     EndpointRecord,
     Generation,
@@ -62,51 +62,25 @@ class Snapshot:
     @staticmethod
     def of(keys: Keys, kvs: Iterable[KeyValue]) -> Snapshot:
         """Decode the listed keys. This is slow for a large cluster: call it in a thread."""
-        s = Snapshot(keys, {kv.key: kv for kv in kvs})
-        for key, kv in s.kvs.items():
-            if (place := s._place(key)) is not None:
-                table, name, kind = place
-                try:
-                    table[name] = decode(kind, kv.value)
-                except BadRecord:
-                    s.unreadable.add(key)
-        return s
+        snapshot = Snapshot(keys, {kv.key: kv for kv in kvs})
+        for key, kv in snapshot.kvs.items():
+            try:
+                snapshot._add_record(key, kv.value)
+            except BadRecord:
+                snapshot.unreadable.add(key)
+        return snapshot
 
-    def _place(self, key: str) -> tuple[dict[str, Any], str, type[Record]] | None:
-        match self.keys.parts(key):
-            case ("nodes", name, "spec"):
-                return self.node_specs, name, NodeSpec
-            case ("nodes", name, "status"):
-                return self.node_status, name, NodeStatus
-            case ("nodes", name, "lease"):
-                return self.node_leases, name, NodeLease
-            case ("pools", name, "spec"):
-                return self.pools, name, PoolSpec
-            case ("pools", name, "status"):
-                return self.pool_status, name, PoolStatus
-            case ("pools", name, "rollout"):
-                return self.controls, name, RolloutControl
-            case ("groups", name, "spec"):
-                return self.groups, name, GroupSpec
-            case ("groups", name, "status"):
-                return self.group_status, name, GroupStatus
-            case ("groups", name, "generation"):
-                return self.generations, name, Generation
-            case ("groups", name, "hold"):
-                return self.holds, name, Hold
-            case ("groups", _, "launches", name):
-                return self.launches, name, LaunchRecord
-            case ("groups", _, "ranks", _, _):
-                return self.ranks, key, RankPart
-            case ("endpoints", name):
-                return self.endpoints, name, EndpointRecord
-            case ("gateways", name):
-                return self.gateways, name, GatewayRecord
-            case ("intents", name):
-                return self.intents, name, Intent
-            case ("intents", name, "status", executor):
-                return self.intent_status.setdefault(name, {}), executor, IntentStatus
-        return None
+    def _add_record(self, key: str, value: bytes) -> None:
+        match match_key(self.keys.parts(key)):
+            case ("rollouts", _, (pool,)):
+                self.controls[pool] = decode(RolloutControl, value)
+            case ("parts", _, _):
+                self.ranks[key] = decode(RankPart, value)
+            case ("intent_status", _, (intent, executor)):
+                statuses = self.intent_status.setdefault(intent, {})
+                statuses[executor] = decode(IntentStatus, value)
+            case (field_name, record_type, (name,)) if hasattr(self, field_name):
+                getattr(self, field_name)[name] = decode(record_type, value)
 
     @property
     def paused(self) -> bool:

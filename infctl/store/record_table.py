@@ -1,0 +1,66 @@
+"""Which record is stored under which key, and where a snapshot of the cluster keeps it."""
+
+from __future__ import annotations
+
+import re
+
+from infctl.store import records
+from infctl.store.codec import Record
+from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
+from infctl.store.gateway_records import GatewayRecord
+from infctl.store.intent_records import Hold, Intent, IntentStatus
+from infctl.store.launch_forecast import LaunchTime
+
+# For each prefix of `Keys`: the rest of the key, the snapshot's field and the record's type.
+# `*` is a name that identifies the record; `_` is one that does not, because launch ids are unique.
+RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
+    "nodes": [
+        ("*/lease", "node_leases", records.NodeLease),
+        ("*/status", "node_status", records.NodeStatus),
+        ("*/spec", "node_specs", records.NodeSpec),
+        ("*/leader", "leaders", Leader),
+        ("*/pause", "pauses", ControllerPause),
+    ],
+    "pools": [
+        ("*/spec", "pools", records.PoolSpec),
+        ("*/status", "pool_status", PoolStatus),
+        ("*/rollout", "rollouts", RolloutControl),
+        ("*/answer", "answers", records.KnownAnswer),
+        ("*/launch-time", "launch_times", LaunchTime),
+    ],
+    "groups": [
+        ("*/spec", "groups", records.GroupSpec),
+        ("*/status", "group_status", records.GroupStatus),
+        ("*/hold", "holds", Hold),
+        ("*/generation", "generations", records.Generation),
+        ("_/launches/*", "launches", records.LaunchRecord),
+        ("_/launches/*/plan", "plans", records.LaunchPlan),
+        ("_/ranks/*/*", "parts", records.RankPart),
+    ],
+    "endpoints": [("*", "endpoints", records.EndpointRecord)],
+    "faults": [("*/*", "faults", records.FaultNotice)],
+    "suspicions": [("*/*/*", "suspicions", records.Suspicion)],
+    "streams": [("*", "streams", records.StreamRecord)],
+    "gateways": [("*", "gateways", GatewayRecord)],
+    "intents": [("*", "intents", Intent), ("*/status/*", "intent_status", IntentStatus)],
+    "events": [("*", "events", records.EventRecord)],
+}
+
+_PATTERNS = {
+    prefix: [
+        (re.compile(pattern.replace("*", "([^/]*)").replace("_", "[^/]*")), field, record_type)
+        for pattern, field, record_type in rows
+    ]
+    for prefix, rows in RECORDS.items()
+}
+
+
+def match_key(parts: tuple[str, ...]) -> tuple[str, type[Record], tuple[str, ...]] | None:
+    """Return the snapshot's field, the record's type and its names, for a key as `Keys.parts` splits it."""
+    if len(parts) < 2:
+        return None
+    rest = "/".join(parts[1:])
+    for pattern, field, record_type in _PATTERNS.get(parts[0], ()):
+        if match := pattern.fullmatch(rest):
+            return field, record_type, match.groups()
+    return None
