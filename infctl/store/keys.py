@@ -180,10 +180,6 @@ class Keys:
     def tokens(self) -> str:
         return f"{self.root}tokens/"
 
-    def stream_tokens(self, stream: str) -> str:
-        """Return the prefix of a stream's segments in all terms."""
-        return f"{self.tokens}{stream}/"
-
     def request_tokens(self, request: str) -> str:
         """Return the prefix of the segments of all choices of a request."""
         return f"{self.tokens}{request}"

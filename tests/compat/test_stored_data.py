@@ -30,8 +30,9 @@ from infctl.store.codec import Record, decode
 from infctl_daemon.gateway.routing.snapshot import SnapshotFile
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import StateFile
-from infctl_daemon.runtime.recorder import from_wire, to_wire
+from infctl_daemon.runtime.recorder import to_wire
 from tests.compat.release import TODAY, lost, python
+from tests.support.inputs.recorded_steps import from_wire
 
 RECORDS = {
     "disruptions/*": intent_records.Disruptions,

@@ -13,6 +13,7 @@ from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import StoreFull
 from infctl.ports.store import Delete, Put
 from tests.support.store.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.maintenance import defragment, disarm
 
 every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)
 
@@ -50,7 +51,7 @@ async def test_a_full_database_refuses_puts_but_not_deletes_and_is_repaired_in_t
         assert alarm.name == "NOSPACE"
 
         await store.compact(deleted.revision, physical=True, timeout=60)
-        await admin.defragment()
-        await admin.disarm(alarm)
+        await defragment(store)
+        await disarm(store, alarm)
         assert await admin.alarms() == ()
         await store.put("k", b"")

@@ -88,7 +88,7 @@ async def test_prefix_is_read_in_order_and_deleted(store, lease):
     for start in range(3):
         await store.txn([], [Put(key, b"", lease) for key in keys[start::3]])
     await store.txn([], [Put(KEYS.segment(request + "01", 1, 0), b"other", lease)])
-    prefix = KEYS.stream_tokens(request + "00")
+    prefix = f"{KEYS.tokens}{request}00/"
     whole, limited = (await store.txn([], [Get(prefix, prefix=True), Get(prefix, prefix=True, limit=2)])).gets
     assert [kv.key for kv in whole] == keys and limited == whole[:2]
     assert (await store.txn([], [Delete(prefix, prefix=True)])).deleted == 300

@@ -10,7 +10,7 @@ import dataclasses
 import os
 from io import FileIO
 from pathlib import Path
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import msgspec
 
@@ -19,19 +19,9 @@ class _Data(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
 
-T = TypeVar("T", bound=_Data)
-
-
 def to_wire(value: _Data) -> dict[str, Any]:
     """Convert a dataclass to plain data tagged with its type name."""
     return {"type": type(value).__name__, **dataclasses.asdict(value)}
-
-
-def from_wire(kinds: tuple[type[T], ...], data: dict[str, Any]) -> T:
-    """Invert `to_wire`. Raises KeyError for a type that is not in `kinds`."""
-    by_name = {k.__name__: k for k in kinds}
-    fields = {k: v for k, v in data.items() if k != "type"}
-    return msgspec.convert(fields, by_name[data["type"]])
 
 
 class Recorder:

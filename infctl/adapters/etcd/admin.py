@@ -1,7 +1,4 @@
-"""Administrative etcd calls for the doctor and operators; serving needs none of them.
-
-Defragmenting, which blocks a member, and disarming alarms happen only on explicit request.
-"""
+"""Read-only etcd calls for the doctor and operators; serving needs none of them."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ from infctl.adapters.etcd.messages import message
 from infctl.domain.errors import LeaseLost
 
 _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
-_DEACTIVATE = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +55,3 @@ class EtcdAdmin:
         if response.ttl < 0:
             raise LeaseLost(f"lease {lease_id:x} no longer exists")
         return float(response.ttl), float(response.granted_ttl)
-
-    async def disarm(self, alarm: EtcdAlarm, *, timeout: float = 5.0) -> None:
-        """Clear an alarm. For NOSPACE, first compact and defragment every member."""
-        request = message("AlarmRequest")(action=_DEACTIVATE, member_id=alarm.member_id, alarm=alarm.kind)
-        await self._store.call("Alarm", request, timeout)
-
-    async def defragment(self, *, timeout: float = 60.0) -> None:
-        """Release free space in the current member's file; it does not respond meanwhile."""
-        await self._store.call("Defragment", message("DefragmentRequest")(), timeout)

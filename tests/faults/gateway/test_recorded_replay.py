@@ -15,9 +15,10 @@ from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.health_events import HealthEvent
 from infctl.domain.request import machine as request
 from infctl.domain.request.events import RequestEvent
-from infctl_daemon.runtime.recorder import from_wire, to_wire
+from infctl_daemon.runtime.recorder import to_wire
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.inputs.recorded_steps import from_wire
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

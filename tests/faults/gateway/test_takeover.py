@@ -387,7 +387,7 @@ async def test_two_gateways_resume_one_stream_the_loser_relays_and_a_second_take
     await journalled(cluster, "gw3", streams=2)
     kill(cluster, "gw3")
     await asyncio.gather(task, whole, return_exceptions=True)
-    kept = await cluster.store.range(cluster.keys.stream_tokens(sure.stream))
+    kept = await cluster.store.range(f"{cluster.keys.tokens}{sure.stream}/")
     segments = [(1, one.start, one.ids) for one in (decode(SegmentRecord, kv.value) for kv in kept.kvs)]
     assert join_segments(segments, 1)[: len(sure.ids)] == sure.ids, "a client of `sync` has nothing that etcd has not"
     cached = (await cluster.stream(seen.stream)).cached_tokens

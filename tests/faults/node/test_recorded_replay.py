@@ -15,8 +15,9 @@ from infctl.domain.group.health import Health
 from infctl.domain.group.health import step as judge
 from infctl.domain.group.health_events import HealthEvent
 from infctl.domain.group.machine import Group, Phase, step
-from infctl_daemon.runtime.recorder import from_wire, to_wire
+from infctl_daemon.runtime.recorder import to_wire
 from tests.support.clusters.noded import CALM, node_cluster
+from tests.support.inputs.recorded_steps import from_wire
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

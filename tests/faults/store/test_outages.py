@@ -24,6 +24,7 @@ from tests.support.clusters import noded as nodes
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.network.delayed_proxy import late_proxy
 from tests.support.store.etcd import BINARIES, fill, live_etcd, store_on
+from tests.support.store.maintenance import defragment, disarm
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -198,9 +199,9 @@ async def test_nospace_the_dead_endpoint_still_leaves(tmp_path: Path, monkeypatc
                 await cluster.store.txn((), (Delete(f"filler/{n}"),))
             admin = EtcdAdmin(cluster.store)
             await cluster.store.compact((await cluster.store.status()).revision)
-            await admin.defragment()
+            await defragment(cluster.store)
             for alarm in await admin.alarms():
-                await admin.disarm(alarm)
+                await disarm(cluster.store, alarm)
             (again,) = await cluster.ready("a", above=before.generation)
         assert load.failures == [] and load.served == load.sent
         assert seen.error is None and seen.broken == [] and seen.done and len(seen.ids) == 100

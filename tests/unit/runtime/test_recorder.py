@@ -18,7 +18,8 @@ from infctl.domain.ids import Epoch
 from infctl.domain.request import events as request_events
 from infctl.domain.request import machine as request_machine
 from infctl.domain.request.machine import Request
-from infctl_daemon.runtime.recorder import Recorder, from_wire, to_wire
+from infctl_daemon.runtime.recorder import Recorder, to_wire
+from tests.support.inputs.recorded_steps import from_wire
 
 UNIONS: dict[str, tuple[type[Any], ...]] = {
     "group event": get_args(group_events.GroupEvent),

@@ -103,7 +103,7 @@ async def test_tokens_go_to_the_store_as_they_grow_and_all_of_it_goes_in_the_end
             if n % 30 == 0:
                 await asyncio.sleep(0.02)
         await until(lambda: journal.lag == 0 and not ledger_behind(ledger), 20, "written")
-        listed = (await store.range(KEYS.stream_tokens("r1"))).kvs
+        listed = (await store.range(f"{KEYS.tokens}r1/")).kvs
         assert 1 < len(listed) <= 3 and await store.get(KEYS.prompt("r1"))
         ledger.ended(stream, 0.05)
         await until(lambda: gone(store), 20, "nothing is left of it")
@@ -122,7 +122,7 @@ async def test_tokens_that_came_before_the_journal_was_opened_are_written_too() 
         stream.tokens.append(9)
         ledger.flush()
         await until(lambda: journal.lag == 0, 20, "written")
-    (segment,) = (await store.range(KEYS.stream_tokens("r1"))).kvs
+    (segment,) = (await store.range(f"{KEYS.tokens}r1/")).kvs
     assert decode(SegmentRecord, segment.value).ids == [7, 8, 9]
 
 
@@ -131,7 +131,7 @@ def ledger_behind(ledger: TokenLog) -> bool:
 
 
 async def gone(store: MemoryStore) -> bool:
-    return not (await store.range(KEYS.stream_tokens("r1"))).kvs and await store.get(KEYS.prompt("r1")) is None
+    return not (await store.range(f"{KEYS.tokens}r1/")).kvs and await store.get(KEYS.prompt("r1")) is None
 
 
 async def test_many_streams_share_the_writes_that_a_gateway_has(monkeypatch: pytest.MonkeyPatch) -> None:
