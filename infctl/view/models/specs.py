@@ -1,64 +1,154 @@
-"""Pool, group and policy specs as documents: the format of `infctl apply`, with all defaults filled in."""
+"""Pool, group and policy specs as documents: the format of `infctl apply`, with all defaults filled in.
+
+A field is declared in its record. The views, their schemas and the conversions in both directions follow from that, so
+this file names only the fields that differ between a record and its document.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast, get_type_hints
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from infctl.store.gpu_records import Policy
+from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
+from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.kv_store import KvStore
-from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
-from infctl.store.slo_records import ObjectiveRecord
+from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
+from infctl.store.slo_records import ObjectiveRecord, SloPolicy
 from infctl.view.models.base import View
 
+# the fields that a document has under another path than their name; None: under no key of its `spec`
+_PATHS: dict[type, dict[str, str | None]] = {
+    PoolSpec: {
+        **dict.fromkeys(("v", "name", "roles", "restarted_at")),
+        "launch_wait": "launch_wait_seconds",
+        "disruptions": "budgets.disruptions",
+        "recovery_tokens": "budgets.recovery_tokens",
+        "canary_prompt": "canary.prompt",
+        "canary_tokens": "canary.tokens",
+        "canary_answer": "canary.answer",
+        "canary_revision": "canary.revision",
+    },
+    KvStore: {"max_age": "max_age_seconds", "timeout": "timeout_seconds"},
+    Placement: {"selector": "node_selector", "hosts": "hosts_per_group"},
+    Autoscale: {
+        "min": "min_replicas",
+        "max": "max_replicas",
+        "up_after": "scale_up_seconds",
+        "down_after": "scale_down_seconds",
+    },
+    RolloutPolicy: {"min_healthy": "min_healthy_seconds", "progress_deadline": "progress_deadline_seconds"},
+    GroupSpec: {
+        **dict.fromkeys(("v", "name", "created_at", "template_hash")),
+        "tp": "tensor_parallel",
+        "pp": "pipeline_parallel",
+        "dp": "data_parallel",
+        "ep": "expert_parallel",
+        "warmup_served": "health.warmup_served",
+    },
+    Restart: {
+        "first_delay": "first_delay_seconds",
+        "max_delay": "max_delay_seconds",
+        "interval": "interval_seconds",
+        "load_deadline": "load_deadline_seconds",
+        "canary_deadline": "canary_deadline_seconds",
+    },
+    Drain: {"hand_over": "hand_over_seconds", "deadline": "deadline_seconds", "kill_grace": "kill_grace_seconds"},
+    Health: {"hang": "hang_seconds"},
+    Policy: {"v": None},
+    ObjectiveRecord: {"window": "window_seconds", "within": "within_seconds"},
+}
 
-class CanaryView(View, frozen=True, kw_only=True):
+
+class SpecField(NamedTuple):
+    """A record's field, and the `key` that holds it in a document: below `section`, unless that is empty."""
+
+    name: str
+    type: Any
+    section: str
+    key: str
+
+
+@cache
+def spec_fields(record_type: type) -> tuple[SpecField, ...]:
+    """Return the record's fields that documents have, in the record's order."""
+    fields = []
+    for name, field_type in get_type_hints(record_type).items():
+        if path := _PATHS.get(record_type, {}).get(name, name):
+            section, _, key = path.rpartition(".")
+            fields.append(SpecField(name, field_type, section, key))
+    return tuple(fields)
+
+
+class _SpecView(View, frozen=True):
+    if TYPE_CHECKING:  # the type checker cannot see the keys that `_derived_from` adds
+
+        def __getattr__(self, key: str) -> Any: ...
+
+
+V = TypeVar("V", bound=_SpecView)
+_VIEW_TYPES: dict[type, type[_SpecView]] = {}  # by record type
+
+
+def _derived_from(record_type: type, section: str = "") -> Callable[[type[V]], type[V]]:
+    """Add the record's fields to a view, after those that it declares to give them another type, default or order."""
+
+    def add_fields(declared: type[V]) -> type[V]:
+        fields = [
+            (field.key, _VIEW_TYPES.get(field.type, field.type))
+            for field in spec_fields(record_type)
+            if field.section == section and field.key not in declared.__struct_fields__
+        ]
+        namespace = {"__doc__": declared.__doc__, "__module__": __name__}
+        struct = msgspec.defstruct(declared.__name__, fields, bases=(declared,), kw_only=True, namespace=namespace)
+        view_type = cast("type[V]", struct)
+        if not section:
+            _VIEW_TYPES[record_type] = view_type
+        return view_type
+
+    return add_fields
+
+
+def _to_view(view_type: type[V], record: Any, section: str = "", /, **values: Any) -> V:
+    """Build a view from `values` and the record's other fields."""
+    for field in spec_fields(record.__class__):
+        if field.section == section and field.key not in values:
+            value = getattr(record, field.name)
+            nested_type = _VIEW_TYPES.get(field.type)
+            values[field.key] = _to_view(nested_type, value) if nested_type else value
+    return view_type(**values)
+
+
+@_derived_from(PoolSpec, "canary")
+class CanaryView(_SpecView, frozen=True, kw_only=True):
     """The test request whose output every launch must reproduce. `answer` is the expected output, if set."""
 
-    prompt: str
-    tokens: int
-    answer: list[int]
-    revision: str
 
-
-class BudgetsView(View, frozen=True, kw_only=True):
+@_derived_from(PoolSpec, "budgets")
+class BudgetsView(_SpecView, frozen=True, kw_only=True):
     """Limits on groups in planned downtime and on tokens being replayed after faults (0: no configured limit)."""
 
-    disruptions: int
-    recovery_tokens: int
 
-
-class KvStoreSpecView(View, frozen=True, kw_only=True):
+@_derived_from(KvStore)
+class KvStoreSpecView(_SpecView, frozen=True, kw_only=True):
     """The folder in which the pool's groups share KV, its limits, and how long a read may take."""
 
-    path: str
-    size_mib: int
-    max_age_seconds: float
-    timeout_seconds: float
 
-
-class RestartView(View, frozen=True, kw_only=True):
+@_derived_from(Restart)
+class RestartView(_SpecView, frozen=True, kw_only=True):
     """Restart backoff, restart limit and start-up timeouts."""
 
-    first_delay_seconds: float
-    max_delay_seconds: float
-    attempts: int
-    interval_seconds: float
-    load_deadline_seconds: float
-    canary_deadline_seconds: float
 
-
-class DrainView(View, frozen=True, kw_only=True):
+@_derived_from(Drain)
+class DrainView(_SpecView, frozen=True, kw_only=True):
     """Times from the start of a drain. SIGTERM is sent `killGraceSeconds` before the deadline, SIGKILL at it."""
 
-    hand_over_seconds: float
-    deadline_seconds: float
-    kill_grace_seconds: float
 
-
-class HealthView(View, frozen=True, kw_only=True):
+@_derived_from(GroupSpec, "health")
+class HealthView(_SpecView, frozen=True, kw_only=True):
     """How long a launch may stall before it is terminated, and whether new launches are warmed up."""
 
     hang_seconds: float
@@ -66,14 +156,16 @@ class HealthView(View, frozen=True, kw_only=True):
     warmup_served: bool = False
 
 
-class HostView(View, frozen=True, kw_only=True):
+_VIEW_TYPES[Health] = HealthView
+
+
+@_derived_from(Host)
+class HostView(_SpecView, frozen=True, kw_only=True):
     """One host of a group. `gpus` is empty if the spec does not name them."""
 
-    node: str
-    gpus: list[str]
 
-
-class GroupSpecView(View, frozen=True, kw_only=True):
+@_derived_from(GroupSpec)
+class GroupSpecView(_SpecView, frozen=True, kw_only=True):
     """One worker group as it was applied. `node` is the owner: the first of `hosts`."""
 
     pool: str
@@ -84,33 +176,14 @@ class GroupSpecView(View, frozen=True, kw_only=True):
     python: str
     image: str | UnsetType = UNSET
     mounts: list[str] | UnsetType = UNSET
-    model_path: str
-    tokenizer: str
-    revision: str
-    tensor_parallel: int
-    pipeline_parallel: int
-    data_parallel: int
-    expert_parallel: int
-    max_running: int
-    max_queued: int
-    context_length: int
-    deterministic: bool
-    engine_plugin: bool
-    standby: bool
-    port: int
-    engine_args: list[str]
-    env: dict[str, str]
-    restart: RestartView
-    drain: DrainView
-    health: HealthView
 
 
 TemplateView: Any = msgspec.defstruct(
     "TemplateView",
     [
-        (f.name, f.type, f.default)
-        for f in msgspec.structs.fields(GroupSpecView)
-        if f.name not in ("pool", "node", "hosts", "role")
+        (field.name, field.type, field.default)
+        for field in msgspec.structs.fields(GroupSpecView)
+        if field.name not in ("pool", "node", "hosts", "role")
     ],
     bases=(View,),
     kw_only=True,
@@ -118,7 +191,8 @@ TemplateView: Any = msgspec.defstruct(
 )
 
 
-class PlacementView(View, frozen=True, kw_only=True):
+@_derived_from(Placement)
+class PlacementView(_SpecView, frozen=True, kw_only=True):
     """Where the controller may put groups. `gpus` restricts the choice on every node; `maxPerNode` 0 means 64."""
 
     node_selector: dict[str, str]
@@ -131,30 +205,18 @@ class PlacementView(View, frozen=True, kw_only=True):
     min_gpu_memory: str | UnsetType = UNSET
 
 
-class AutoscaleView(View, frozen=True, kw_only=True):
+@_derived_from(Autoscale)
+class AutoscaleView(_SpecView, frozen=True, kw_only=True):
     """Groups are added above `queue` waiting requests per group, or above the share `kvUsage` of KV memory in use."""
 
-    min_replicas: int
-    max_replicas: int
-    queue: float
-    kv_usage: float
-    scale_up_seconds: float
-    scale_down_seconds: float
 
-
-class RolloutPolicyView(View, frozen=True, kw_only=True):
+@_derived_from(RolloutPolicy)
+class RolloutPolicyView(_SpecView, frozen=True, kw_only=True):
     """How a changed template replaces the old groups. Counts are groups of each role."""
 
-    max_surge: int
-    max_unavailable: int
-    canary: int
-    auto_promote: bool
-    auto_revert: bool
-    min_healthy_seconds: float
-    progress_deadline_seconds: float
 
-
-class RoleSpecView(View, frozen=True, kw_only=True):
+@_derived_from(RoleSpec)
+class RoleSpecView(_SpecView, frozen=True, kw_only=True):
     """The groups of one role that the controller keeps running."""
 
     replicas: int
@@ -164,7 +226,8 @@ class RoleSpecView(View, frozen=True, kw_only=True):
     autoscale: AutoscaleView | UnsetType = UNSET
 
 
-class PoolSpecView(View, frozen=True, kw_only=True):
+@_derived_from(PoolSpec)
+class PoolSpecView(_SpecView, frozen=True, kw_only=True):
     """`model` is the name that clients request. The keys from `replicas` on are present only with a template."""
 
     model: str
@@ -186,20 +249,18 @@ class PoolSpecView(View, frozen=True, kw_only=True):
     rollout: RolloutPolicyView | UnsetType = UNSET
 
 
-class XidRuleView(View, frozen=True, kw_only=True):
+@_derived_from(XidRule)
+class XidRuleView(_SpecView, frozen=True, kw_only=True):
     """Overrides the catalogue's class for an Xid (an SXid if `switch` is true)."""
 
     number: int
     switch: bool
     fault_class: str = msgspec.field(name="class")
-    reason: str
 
 
-class GpuResetView(View, frozen=True, kw_only=True):
+@_derived_from(GpuResetPolicy)
+class GpuResetView(_SpecView, frozen=True, kw_only=True):
     """Whether daemons may reset GPUs automatically, and how often per GPU and day."""
-
-    enabled: bool
-    per_day: int
 
 
 class TimedObjectiveView(View, frozen=True, kw_only=True):
@@ -217,7 +278,8 @@ class PlainObjectiveView(View, frozen=True, kw_only=True):
     window_seconds: float
 
 
-class SloPolicyView(View, frozen=True, kw_only=True):
+@_derived_from(SloPolicy)
+class SloPolicyView(_SpecView, frozen=True, kw_only=True):
     """Objectives for the impact of faults on clients; `infctl slo` reports on them."""
 
     service_rto: TimedObjectiveView
@@ -226,160 +288,83 @@ class SloPolicyView(View, frozen=True, kw_only=True):
     recovery_goodput: PlainObjectiveView
 
 
-class DrillsView(View, frozen=True, kw_only=True):
+@_derived_from(DrillPolicy)
+class DrillsView(_SpecView, frozen=True, kw_only=True):
     """Whether node daemons inject the faults that `infctl drill` requests."""
 
-    enabled: bool
 
-
-class PolicySpecView(View, frozen=True, kw_only=True):
+@_derived_from(Policy)
+class PolicySpecView(_SpecView, frozen=True, kw_only=True):
     """Cluster-wide policy for GPU faults, service level objectives and drills."""
 
     xids: list[XidRuleView]
-    gpu_reset: GpuResetView
-    slo: SloPolicyView
-    drills: DrillsView
 
 
 def policy_spec(policy: Policy) -> PolicySpecView:
-    return PolicySpecView(
-        xids=[
-            XidRuleView(number=rule.number, switch=rule.switch, fault_class=rule.fault_class, reason=rule.reason)
-            for rule in policy.xids
-        ],
-        gpu_reset=GpuResetView(enabled=policy.gpu_reset.enabled, per_day=policy.gpu_reset.per_day),
-        slo=SloPolicyView(
-            service_rto=_timed(policy.slo.service_rto),
-            request_rto=_timed(policy.slo.request_rto),
-            token_rpo=_plain(policy.slo.token_rpo),
-            recovery_goodput=_plain(policy.slo.recovery_goodput),
-        ),
-        drills=DrillsView(enabled=policy.drills.enabled),
+    slo = _to_view(
+        SloPolicyView,
+        policy.slo,
+        service_rto=_timed_objective(policy.slo.service_rto),
+        request_rto=_timed_objective(policy.slo.request_rto),
+        token_rpo=_plain_objective(policy.slo.token_rpo),
+        recovery_goodput=_plain_objective(policy.slo.recovery_goodput),
     )
+    return _to_view(PolicySpecView, policy, xids=[_to_view(XidRuleView, rule) for rule in policy.xids], slo=slo)
 
 
-def _timed(one: ObjectiveRecord) -> TimedObjectiveView:
-    return TimedObjectiveView(within_seconds=one.within or 0.0, target=one.target, window_seconds=one.window)
+def _timed_objective(record: ObjectiveRecord) -> TimedObjectiveView:
+    return TimedObjectiveView(within_seconds=record.within or 0.0, target=record.target, window_seconds=record.window)
 
 
-def _plain(one: ObjectiveRecord) -> PlainObjectiveView:
-    return PlainObjectiveView(target=one.target, window_seconds=one.window)
+def _plain_objective(record: ObjectiveRecord) -> PlainObjectiveView:
+    return PlainObjectiveView(target=record.target, window_seconds=record.window)
 
 
 def pool_spec(pool: PoolSpec) -> PoolSpecView:
     roles = {name: role_spec(role) for name, role in pool.roles.items()}
-    rollout = pool.rollout
-    policy = RolloutPolicyView(
-        max_surge=rollout.max_surge,
-        max_unavailable=rollout.max_unavailable,
-        canary=rollout.canary,
-        auto_promote=rollout.auto_promote,
-        auto_revert=rollout.auto_revert,
-        min_healthy_seconds=rollout.min_healthy,
-        progress_deadline_seconds=rollout.progress_deadline,
-    )
-    return PoolSpecView(
-        model=pool.model,
+    return _to_view(
+        PoolSpecView,
+        pool,
         aliases=tuple(pool.aliases),
-        min_ready=pool.min_ready,
-        routing=pool.routing,
-        seed_requests=pool.seed_requests,
-        launch_wait_seconds=pool.launch_wait,
         kv_store=kv_store_spec(pool.kv_store) if pool.kv_store else UNSET,
-        budgets=BudgetsView(disruptions=pool.disruptions, recovery_tokens=pool.recovery_tokens),
-        canary=CanaryView(
-            prompt=pool.canary_prompt,
-            tokens=pool.canary_tokens,
-            answer=list(pool.canary_answer),
-            revision=pool.canary_revision,
-        ),
+        budgets=_to_view(BudgetsView, pool, "budgets"),
+        canary=_to_view(CanaryView, pool, "canary"),
         **(msgspec.structs.asdict(roles["unified"]) if "unified" in roles else {}),
         prefill=roles.get("prefill", UNSET),
         decode=roles.get("decode", UNSET),
-        rollout=policy if roles else UNSET,
+        rollout=_to_view(RolloutPolicyView, pool.rollout) if roles else UNSET,
     )
 
 
 def role_spec(role: RoleSpec) -> RoleSpecView:
     group = group_spec(role.template)
-    placement = role.placement
-    scale = role.autoscale
-    return RoleSpecView(
-        replicas=role.replicas,
-        spares=role.spares,
-        template=TemplateView(**{name: getattr(group, name) for name in TemplateView.__struct_fields__}),
-        placement=PlacementView(
-            node_selector=dict(placement.selector),
-            hosts_per_group=placement.hosts,
-            spread_by=placement.spread_by or None,
-            use_gpus=placement.use_gpus,
-            gpus=list(placement.gpus),
-            max_per_node=placement.max_per_node,
-            gpu_model=placement.gpu_model or UNSET,
-            min_gpu_memory=_format_memory(placement.min_gpu_memory) if placement.min_gpu_memory else UNSET,
-        ),
-        autoscale=UNSET
-        if scale is None
-        else AutoscaleView(
-            min_replicas=scale.min,
-            max_replicas=scale.max,
-            queue=scale.queue,
-            kv_usage=scale.kv_usage,
-            scale_up_seconds=scale.up_after,
-            scale_down_seconds=scale.down_after,
-        ),
+    template = TemplateView(**{name: getattr(group, name) for name in TemplateView.__struct_fields__})
+    min_gpu_memory = role.placement.min_gpu_memory
+    placement = _to_view(
+        PlacementView,
+        role.placement,
+        spread_by=role.placement.spread_by or None,
+        gpu_model=role.placement.gpu_model or UNSET,
+        min_gpu_memory=_format_memory(min_gpu_memory) if min_gpu_memory else UNSET,
     )
+    autoscale = _to_view(AutoscaleView, role.autoscale) if role.autoscale else UNSET
+    return _to_view(RoleSpecView, role, template=template, placement=placement, autoscale=autoscale)
 
 
 def group_spec(spec: GroupSpec) -> GroupSpecView:
-    restart = spec.restart
-    drain = spec.drain
-    return GroupSpecView(
-        pool=spec.pool,
-        node=spec.node,
-        hosts=[HostView(node=h.node, gpus=list(h.gpus)) for h in spec.placement],
-        role=spec.role,
-        engine=spec.engine,
+    return _to_view(
+        GroupSpecView,
+        spec,
+        hosts=[_to_view(HostView, host) for host in spec.placement],
         python=(spec.image or spec).python or "",
         image=spec.image.name if spec.image else UNSET,
-        mounts=list(spec.image.mounts) if spec.image else UNSET,
-        model_path=spec.model_path,
-        tokenizer=spec.tokenizer,
-        revision=spec.revision,
-        tensor_parallel=spec.tp,
-        pipeline_parallel=spec.pp,
-        data_parallel=spec.dp,
-        expert_parallel=spec.ep,
-        max_running=spec.max_running,
-        max_queued=spec.max_queued,
-        context_length=spec.context_length,
-        deterministic=spec.deterministic,
-        engine_plugin=spec.engine_plugin,
-        standby=spec.standby,
-        port=spec.port,
-        engine_args=list(spec.engine_args),
-        env=dict(spec.env),
-        restart=RestartView(
-            first_delay_seconds=restart.first_delay,
-            max_delay_seconds=restart.max_delay,
-            attempts=restart.attempts,
-            interval_seconds=restart.interval,
-            load_deadline_seconds=restart.load_deadline,
-            canary_deadline_seconds=restart.canary_deadline,
-        ),
-        drain=DrainView(
-            hand_over_seconds=drain.hand_over,
-            deadline_seconds=drain.deadline,
-            kill_grace_seconds=drain.kill_grace,
-        ),
-        health=HealthView(hang_seconds=spec.health.hang, warmup=spec.health.warmup, warmup_served=spec.warmup_served),
+        mounts=spec.image.mounts if spec.image else UNSET,
+        health=_to_view(HealthView, spec, "health", hang_seconds=spec.health.hang, warmup=spec.health.warmup),
     )
 
 
 def kv_store_spec(store: KvStore) -> KvStoreSpecView:
-    return KvStoreSpecView(
-        path=store.path, size_mib=store.size_mib, max_age_seconds=store.max_age, timeout_seconds=store.timeout
-    )
+    return _to_view(KvStoreSpecView, store)
 
 
 def _format_memory(size: int) -> str:

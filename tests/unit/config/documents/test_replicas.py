@@ -11,6 +11,7 @@ import yaml
 from infctl.client.ops.diff import TakesEffect, canonical, changes
 from infctl.client.ops.specs import to_specs
 from infctl.config.documents.load import load_documents, read_documents
+from infctl.config.validation.check import Part
 from infctl.domain.errors import ConfigError
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.spec_hash import template_hash
@@ -65,6 +66,21 @@ def test_every_key_is_stored() -> None:
     assert (shown["replicas"], shown["spares"]) == (3, 1)
     assert (shown["autoscale"], shown["rollout"]) == (FULL["autoscale"], FULL["rollout"])
     assert shown["placement"] == {**FULL["placement"], "gpus": ["1"], "useGpus": True}  # type: ignore[dict-item]
+
+
+def assert_same_keys(part: Part, shown: dict[str, Any]) -> None:
+    for name, field in type(part).model_fields.items():
+        value = getattr(part, name)
+        if isinstance(value, Part):
+            assert_same_keys(value, shown[field.alias])
+        elif value is not None:
+            assert field.alias in shown, f"no record stores {type(part).__name__}.{name}"
+
+
+def test_no_accepted_key_is_dropped() -> None:
+    spec = FULL | {"kvStore": {"path": "/kv"}, "template": FULL["template"] | {"engine": "sglang", "image": "sglang"}}
+    (located,) = load_documents(source(spec))
+    assert_same_keys(located.document, canonical(stored(spec)))
 
 
 def test_the_example_is_valid_and_draws_no_note() -> None:
