@@ -22,7 +22,7 @@ from infctl.domain.errors import ConfigError, InfctlError
 Version = tuple[int, int, int]
 
 _ENV = "INFCTL_ETCD"
-_VERSION_S = 10.0
+_VERSION_TIMEOUT_S = 10.0
 QUOTA_BYTES = 2 << 30  # etcd's default, set explicitly because the journal stops at a share of it
 
 
@@ -43,18 +43,18 @@ class EtcdBinary:
     @property
     def warnings(self) -> tuple[str, ...]:
         """Known bugs of this release; it is still fine for development and tests."""
-        found = []
+        warnings = []
         if self.forgets:
-            found.append(
+            warnings.append(
                 f"etcd {self.version_text}: a kill can undo an acknowledged write, with any number of members "
                 "(fixed in 3.5.3); do not use it in production"
             )
         if self.version < (3, 4, 31) or (3, 5, 0) <= self.version < (3, 5, 13):
-            found.append(
+            warnings.append(
                 f"etcd {self.version_text}: progress responses are wrong and watches can lose events after a "
                 "compaction (fixed in 3.4.31 and 3.5.13)"
             )
-        return tuple(found)
+        return tuple(warnings)
 
 
 def parse_version(text: str) -> Version:
@@ -88,16 +88,16 @@ def find_etcd(configured: str | os.PathLike[str] | None = None, env: Mapping[str
     A download blocks for some seconds. Raises InfctlError.
     """
     env = os.environ if env is None else env
-    named = configured or env.get(_ENV)
-    if named:
-        path = shutil.which(named)
+    program = configured or env.get(_ENV)
+    if program:
+        path = shutil.which(program)
         if path is None:
-            raise ConfigError(f"{named} is not an executable", hint=f"check the configured etcd path, or {_ENV}")
+            raise ConfigError(f"{program} is not an executable", hint=f"check the configured etcd path, or {_ENV}")
         return read_version(Path(path))
     on_path = shutil.which("etcd", path=env.get("PATH"))
-    for found in filter(None, (on_path, packaged_etcd(), etcd_beside(), *cached_etcds(env))):
+    for candidate in filter(None, (on_path, packaged_etcd(), etcd_beside(), *cached_etcds(env))):
         with contextlib.suppress(ConfigError):
-            binary = read_version(Path(found))
+            binary = read_version(Path(candidate))
             if binary.version >= OLDEST:
                 return binary
     return read_version(unpack_etcd(env))
@@ -106,10 +106,12 @@ def find_etcd(configured: str | os.PathLike[str] | None = None, env: Mapping[str
 def read_version(path: Path) -> EtcdBinary:
     """Run `etcd --version`. Raises ConfigError."""
     try:
-        done = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=_VERSION_S, check=True)
+        process = subprocess.run(
+            [path, "--version"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True
+        )
     except (OSError, subprocess.SubprocessError) as error:
         raise ConfigError(f"{path} --version failed: {error}") from error
-    return EtcdBinary(path, parse_version(done.stdout))
+    return EtcdBinary(path, parse_version(process.stdout))
 
 
 def check_upgrade(binary: EtcdBinary, recorded: str | None) -> None:
@@ -117,14 +119,14 @@ def check_upgrade(binary: EtcdBinary, recorded: str | None) -> None:
     if recorded is None:
         return
     try:
-        before = tuple(int(part) for part in recorded.split("."))
+        data_version = tuple(int(part) for part in recorded.split("."))
     except ValueError:
         raise ConfigError(f"the recorded etcd version is not a version: {recorded!r}") from None
-    if binary.version[:2] < before[:2]:
+    if binary.version[:2] < data_version[:2]:
         raise InfctlError(
             f"the data was written by etcd {recorded}, this is {binary.version_text}",
             reason="EtcdDowngrade",
-            hint=f"use etcd {before[0]}.{before[1]} or newer ({_ENV}), or another data directory",
+            hint=f"use etcd {data_version[0]}.{data_version[1]} or newer ({_ENV}), or another data directory",
         )
 
 

@@ -42,13 +42,13 @@ class EmbeddedCluster:
         if size == 1:
             self.members["etcd"] = EmbeddedEtcd(self.dir, binary=binary, unsafe_no_fsync=unsafe_no_fsync)
         elif ports := self._read_ports():
-            self._make(ports)
+            self._add_members(ports)
 
     @property
     def running(self) -> dict[str, RunningEtcd]:
         """The running members, whichever process started them."""
-        found = {name: member.running for name, member in self.members.items() if member.dir.exists()}
-        return {name: running for name, running in found.items() if running is not None}
+        processes = {name: member.running for name, member in self.members.items() if member.dir.exists()}
+        return {name: running for name, running in processes.items() if running is not None}
 
     @property
     def attached(self) -> bool:
@@ -58,36 +58,36 @@ class EmbeddedCluster:
     async def start(self, timeout: float = 30.0) -> list[RunningEtcd]:
         """Start the members that are not running, and wait for a quorum. Raises like `EmbeddedEtcd.start`."""
         if not self.members:
-            self._make(self._choose_ports())
+            self._add_members(self._choose_ports())
         members = list(self.members.values())
-        done = await asyncio.gather(*(member.start(timeout) for member in members), return_exceptions=True)
-        failed = [each for each in done if isinstance(each, BaseException)]
-        if failed:
+        outcomes = await asyncio.gather(*(member.start(timeout) for member in members), return_exceptions=True)
+        errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
+        if errors:
             await asyncio.gather(*(member.stop() for member in members if not member.attached), return_exceptions=True)
-            raise failed[0]
-        return [each for each in done if isinstance(each, RunningEtcd)]
+            raise errors[0]
+        return [outcome for outcome in outcomes if isinstance(outcome, RunningEtcd)]
 
     async def stop(self, timeout: float = 10.0) -> list[str]:
         """Stop all members and return the names of those that were running.
 
         Stop them one at a time: a leader waits for seconds to transfer leadership if the others exit with it.
         """
-        found = {name: member for name, member in self.members.items() if member.dir.exists()}
-        return [name for name, member in found.items() if await member.stop(timeout)]
+        members = {name: member for name, member in self.members.items() if member.dir.exists()}
+        return [name for name, member in members.items() if await member.stop(timeout)]
 
-    def _make(self, ports: dict[str, int]) -> None:
+    def _add_members(self, ports: dict[str, int]) -> None:
         for name in ports:
             self.members[name] = EmbeddedEtcd(
                 self.dir / name, name=name, cluster=ports, binary=self._binary, unsafe_no_fsync=self._unsafe_no_fsync
             )
 
     def _choose_ports(self) -> dict[str, int]:
-        chosen = {f"etcd-{i}": port for i, port in enumerate(free_ports(self.size), 1)}
+        ports = {f"etcd-{i}": port for i, port in enumerate(free_ports(self.size), 1)}
         self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fresh = self.dir / ".cluster.json.new"
-        fresh.write_text(json.dumps({"peer_ports": chosen}), encoding="utf-8")
-        os.replace(fresh, self.dir / "cluster.json")
-        return chosen
+        temporary = self.dir / ".cluster.json.new"
+        temporary.write_text(json.dumps({"peer_ports": ports}), encoding="utf-8")
+        os.replace(temporary, self.dir / "cluster.json")
+        return ports
 
     def _read_ports(self) -> dict[str, int]:
         path = self.dir / "cluster.json"

@@ -23,7 +23,7 @@ from infctl.domain.errors import NotFound
 _log = logging.getLogger(__name__)
 
 OLDEST = (3, 4)
-_STEP_S = 300.0
+_STEP_TIMEOUT_S = 300.0
 # the etcd of these releases is too old or has known bugs, and that of the next release runs on them
 _NEXT_RELEASE = {"bookworm": "trixie", "jammy": "noble"}
 _HINT = (
@@ -38,35 +38,37 @@ class _StepFailed(Exception):
 
 def cached_etcds(env: Mapping[str, str]) -> list[Path]:
     """Return the programs that were unpacked before, the latest first."""
-    found = [path for cache in _caches(env) if _is_ours(cache) for path in cache.glob("etcd-*/usr/bin/etcd")]
-    return sorted(found, key=lambda path: [int(n) for n in re.findall(r"\d+", path.parents[2].name)], reverse=True)
+    programs = [
+        path for cache in _list_caches(env) if _has_trusted_owner(cache) for path in cache.glob("etcd-*/usr/bin/etcd")
+    ]
+    return sorted(programs, key=lambda path: [int(n) for n in re.findall(r"\d+", path.parents[2].name)], reverse=True)
 
 
 def unpack_etcd(env: Mapping[str, str], suite: str = "") -> Path:
     """Download etcd and etcdctl into the cache and return etcd's path. Raises NotFound."""
-    own = _own_release()
-    suites = [suite] if suite else [*filter(None, [_NEXT_RELEASE.get(own)]), own]
+    own_release = _read_own_release()
+    suites = [suite] if suite else [*filter(None, [_NEXT_RELEASE.get(own_release)]), own_release]
     try:
-        sources = _source_files(own, env)
-        cache = _writable_cache(env)
+        sources = _find_source_files(own_release, env)
+        cache = _find_writable_cache(env)
         _log.warning("downloading etcd into %s (once, about 20 MB)", cache)
         for candidate in suites[:-1]:
             with contextlib.suppress(_StepFailed):
-                return _unpack(sources, own, candidate, cache, env)
-        return _unpack(sources, own, suites[-1], cache, env)
+                return _unpack(sources, own_release, candidate, cache, env)
+        return _unpack(sources, own_release, suites[-1], cache, env)
     except (_StepFailed, OSError) as error:
         message = f"no etcd was found, and the distribution's package cannot be unpacked: {error}"
         raise NotFound(message, reason="EtcdNotFound", hint=_HINT) from None
 
 
-def _unpack(sources: set[Path], own: str, suite: str, cache: Path, env: Mapping[str, str]) -> Path:
+def _unpack(sources: set[Path], own_release: str, suite: str, cache: Path, env: Mapping[str, str]) -> Path:
     """Unpack one suite's packages. The folder appears by a rename, so nobody sees half of it."""
     with tempfile.TemporaryDirectory(prefix=".etcd-", dir=cache) as temporary:
         work = Path(temporary)
         for folder in ("sources", "lists/partial", "cache/archives/partial"):
             (work / folder).mkdir(parents=True)
         for number, file in enumerate(sorted(sources)):
-            text = re.sub(rf"(?<=\s){re.escape(own)}\b".encode(), suite.encode(), file.read_bytes())
+            text = re.sub(rf"(?<=\s){re.escape(own_release)}\b".encode(), suite.encode(), file.read_bytes())
             (work / "sources" / f"{number}{file.suffix}").write_bytes(text)
         # the machine's hooks would update its own databases, which takes root
         (work / "apt.conf").write_text(
@@ -97,7 +99,7 @@ def _unpack(sources: set[Path], own: str, suite: str, cache: Path, env: Mapping[
             raise _StepFailed(f"{suite} has only {banner.splitlines()[0] if banner else 'an unknown version'}")
         target = cache / f"etcd-{minor[1]}.{minor[2]}"
         program = target / "usr/bin/etcd"
-        if target.exists() and not _runs(program, env):
+        if target.exists() and not _can_run(program, env):
             target.rename(work / "damaged")
         try:
             (work / "root").rename(target)
@@ -107,14 +109,14 @@ def _unpack(sources: set[Path], own: str, suite: str, cache: Path, env: Mapping[
         return program
 
 
-def _source_files(own: str, env: Mapping[str, str]) -> set[Path]:
+def _find_source_files(own_release: str, env: Mapping[str, str]) -> set[Path]:
     """Return the files of apt's sources that name this release, or all of them if none does."""
-    listed = _run(["apt-get", "indextargets", "--no-release-info", "--format", "$(RELEASE) $(SOURCESENTRY)"], env)
-    entries = re.findall(r"^(\S*) (.+):\d+$", listed.stdout, re.MULTILINE)
-    return {Path(file) for release, file in entries if release == own} or {Path(file) for _, file in entries}
+    listing = _run(["apt-get", "indextargets", "--no-release-info", "--format", "$(RELEASE) $(SOURCESENTRY)"], env)
+    entries = re.findall(r"^(\S*) (.+):\d+$", listing.stdout, re.MULTILINE)
+    return {Path(file) for release, file in entries if release == own_release} or {Path(file) for _, file in entries}
 
 
-def _own_release() -> str:
+def _read_own_release() -> str:
     try:
         release = platform.freedesktop_os_release()
     except OSError:
@@ -122,14 +124,14 @@ def _own_release() -> str:
     return release.get("UBUNTU_CODENAME") or release.get("VERSION_CODENAME", "")
 
 
-def _caches(env: Mapping[str, str]) -> list[Path]:
+def _list_caches(env: Mapping[str, str]) -> list[Path]:
     """Return the user's cache, and a substitute for users without a writable home."""
     homes = [env.get("XDG_CACHE_HOME", ""), os.path.join(env.get("HOME", os.path.expanduser("~")), ".cache")]
-    usual = [Path(home) / "infctl" for home in homes if os.path.isabs(home)]
-    return [*usual[:1], Path(env.get("TMPDIR") or "/tmp") / f"infctl-cache-{os.geteuid()}"]
+    user_caches = [Path(home) / "infctl" for home in homes if os.path.isabs(home)]
+    return [*user_caches[:1], Path(env.get("TMPDIR") or "/tmp") / f"infctl-cache-{os.geteuid()}"]
 
 
-def _is_ours(cache: Path) -> bool:
+def _has_trusted_owner(cache: Path) -> bool:
     """Check the owner, because anybody can plant a program in a temporary folder."""
     try:
         return cache.lstat().st_uid in (os.geteuid(), 0)
@@ -137,16 +139,16 @@ def _is_ours(cache: Path) -> bool:
         return False
 
 
-def _writable_cache(env: Mapping[str, str]) -> Path:
-    for cache in _caches(env):
+def _find_writable_cache(env: Mapping[str, str]) -> Path:
+    for cache in _list_caches(env):
         with contextlib.suppress(OSError):
             cache.mkdir(mode=0o755, parents=True, exist_ok=True)
-        if _is_ours(cache) and os.access(cache, os.W_OK):
+        if _has_trusted_owner(cache) and os.access(cache, os.W_OK):
             return cache
     raise _StepFailed("no cache folder is writable; set XDG_CACHE_HOME")
 
 
-def _runs(program: Path, env: Mapping[str, str]) -> bool:
+def _can_run(program: Path, env: Mapping[str, str]) -> bool:
     try:
         return bool(_run([str(program), "--version"], env).stdout)
     except _StepFailed:
@@ -158,18 +160,24 @@ def _run(
 ) -> subprocess.CompletedProcess[str]:
     name = Path(argv[0]).name
     try:
-        done = subprocess.run(
-            argv, env=env, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_STEP_S
+        process = subprocess.run(
+            argv,
+            env=env,
+            cwd=cwd,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            timeout=_STEP_TIMEOUT_S,
         )
     except OSError as error:
         raise _StepFailed(f"{name}: {error.strerror}") from None
     except subprocess.TimeoutExpired:
-        raise _StepFailed(f"{name} did not finish within {_STEP_S:g} s") from None
-    if done.returncode == -signal.SIGINT:  # Ctrl-C reaches it too: try no other suite
+        raise _StepFailed(f"{name} did not finish within {_STEP_TIMEOUT_S:g} s") from None
+    if process.returncode == -signal.SIGINT:  # Ctrl-C reaches it too: try no other suite
         raise InterruptedError(f"{name} was interrupted")
-    if check and done.returncode:
-        raise _StepFailed(f"{name}: {done.stderr.strip()[-300:]}")
-    return done
+    if check and process.returncode:
+        raise _StepFailed(f"{name}: {process.stderr.strip()[-300:]}")
+    return process
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 _POLL_S = 0.02
 _KILL_S = 5.0  # SIGKILL needs no more, unless the disk hangs
-_LOG_TAIL = 2000
+_LOG_TAIL_BYTES = 2000
 _warned: set[str] = set()  # warn once for all members
 
 
@@ -76,7 +76,7 @@ class EmbeddedEtcd:
         self.dir = Path(data_dir).absolute()
         self._client_port = client_port
         self._peer_port = cluster[name] if cluster else peer_port
-        self._configured = binary
+        self._configured_binary = binary
         self._name = name
         self._cluster = cluster
         self._unsafe_no_fsync = unsafe_no_fsync
@@ -94,13 +94,13 @@ class EmbeddedEtcd:
     @property
     def running(self) -> RunningEtcd | None:
         """The member running in this directory, whichever process started it."""
-        found = self._read(self.pid_path)
+        content = self._read_json(self.pid_path)
         with contextlib.suppress(KeyError, TypeError, ValueError):
-            known = RunningEtcd(**found)
-            if known.alive:
-                return known
-            _reap(known.pid)
-        return self._search()
+            running = RunningEtcd(**content)
+            if running.alive:
+                return running
+            _reap(running.pid)
+        return self._find_process()
 
     @property
     def endpoint(self) -> str:
@@ -116,7 +116,7 @@ class EmbeddedEtcd:
         Raises NotFound, ConfigError or InfctlError for problems that need fixing, otherwise StartFailed.
         """
         if self.running is None:
-            self.binary = find_etcd(self._configured)  # a download does not count against the timeout
+            self.binary = find_etcd(self._configured_binary)  # a download does not count against the timeout
         deadline = asyncio.get_running_loop().time() + timeout
         self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         for attempt in range(3):
@@ -153,10 +153,10 @@ class EmbeddedEtcd:
             if not running.alive:  # the pid was reused before the pidfd was opened
                 return False
             pidfd_send_signal(pidfd, signal.SIGTERM)
-            if not await _ended(pidfd, timeout):
+            if not await _wait_for_exit(pidfd, timeout):
                 _log.warning("etcd %d ignored SIGTERM for %g s: killed", running.pid, timeout)
                 pidfd_send_signal(pidfd, signal.SIGKILL)
-                if not await _ended(pidfd, _KILL_S):
+                if not await _wait_for_exit(pidfd, _KILL_S):
                     raise InfctlError(
                         f"etcd {running.pid} does not exit", reason="EtcdStuck", hint="is its disk hanging?"
                     )
@@ -187,25 +187,29 @@ class EmbeddedEtcd:
             os.close(lock)  # etcd has inherited it
 
     def _spawn(self, lock: int) -> RunningEtcd:
-        binary = self.binary = self.binary or find_etcd(self._configured)
-        kept = self._read(self.dir / "etcd.json")
-        check_upgrade(binary, kept.get("version"))
+        binary = self.binary = self.binary or find_etcd(self._configured_binary)
+        saved = self._read_json(self.dir / "etcd.json")
+        check_upgrade(binary, saved.get("version"))
         for warning in set(binary.warnings) - _warned:
             _log.warning("%s", warning)
             _warned.add(warning)
         # the peers' ports are taken, although they look free until their members start
         peers = tuple((self._cluster or {}).values()) or (self._peer_port or 0,)
-        client_port = self._client_port or free_port(kept.get("client_port"), other_than=peers)
-        peer_port = self._peer_port or free_port(kept.get("peer_port"), other_than=(client_port,))
+        client_port = self._client_port or free_port(saved.get("client_port"), other_than=peers)
+        peer_port = self._peer_port or free_port(saved.get("peer_port"), other_than=(client_port,))
         # before it can touch the data: a newer minor may change the files and die before it is ready
-        self._write("etcd.json", {"version": binary.version_text, "client_port": client_port, "peer_port": peer_port})
+        self._write_json(
+            "etcd.json", {"version": binary.version_text, "client_port": client_port, "peer_port": peer_port}
+        )
         argv = command(
             binary,
             name=self._name,
             data_dir=self.dir / "data",
             client_url=f"http://127.0.0.1:{client_port}",
             peer_url=f"http://127.0.0.1:{peer_port}",
-            cluster={n: f"http://127.0.0.1:{p}" for n, p in (self._cluster or {self._name: peer_port}).items()},
+            cluster={
+                name: f"http://127.0.0.1:{port}" for name, port in (self._cluster or {self._name: peer_port}).items()
+            },
             unsafe_no_fsync=self._unsafe_no_fsync,
         )
         with open(self.log_path, "wb") as log:
@@ -220,66 +224,66 @@ class EmbeddedEtcd:
             )
         process.returncode = 0  # we wait for it by pid; Popen would complain of a child that outlives the object
         running = RunningEtcd(process.pid, start_ticks(process.pid) or 0, client_port, peer_port, binary.version_text)
-        self._write(self.pid_path.name, asdict(running))
+        self._write_json(self.pid_path.name, asdict(running))
         return running
 
     async def _wait_ready(self, running: RunningEtcd, deadline: float) -> None:
         loop = asyncio.get_running_loop()
         store = EtcdStore([running.endpoint])
-        why = "no answer"
+        problem = "no answer"
         try:
             while loop.time() < deadline:
                 if not running.alive:
                     raise StartFailed(f"etcd exited during start-up: {self._log_tail()}", reason="EtcdStartFailed")
-                if await _healthy(running.client_port, deadline - loop.time()):
+                if await _is_healthy(running.client_port, deadline - loop.time()):
                     try:
                         await store.get("ready", timeout=max(0.1, min(2.0, deadline - loop.time())))
                         return
                     except StoreError as error:
-                        why = error.message
+                        problem = error.message
                 await asyncio.sleep(_POLL_S)
         finally:
             await store.close()
-        raise StartFailed(f"etcd is not ready ({why}): {self._log_tail()}", reason="EtcdStartFailed")
+        raise StartFailed(f"etcd is not ready ({problem}): {self._log_tail()}", reason="EtcdStartFailed")
 
-    def _search(self) -> RunningEtcd | None:
+    def _find_process(self) -> RunningEtcd | None:
         """Find the process by its arguments, in case its parent died before writing the pid file."""
-        kept = self._read(self.dir / "etcd.json")
-        wanted = str(self.dir / "data").encode()
-        for entry in Path("/proc").iterdir() if kept else ():
-            if not entry.name.isdigit():
+        saved = self._read_json(self.dir / "etcd.json")
+        data_dir = str(self.dir / "data").encode()
+        for proc_dir in Path("/proc").iterdir() if saved else ():
+            if not proc_dir.name.isdigit():
                 continue
             with contextlib.suppress(OSError, KeyError):
-                argv = (entry / "cmdline").read_bytes().split(b"\0")
-                if b"--data-dir" in argv and argv[argv.index(b"--data-dir") + 1] == wanted:
-                    ticks = start_ticks(int(entry.name))
-                    if ticks is not None and entry.stat().st_uid == os.geteuid():
+                argv = (proc_dir / "cmdline").read_bytes().split(b"\0")
+                if b"--data-dir" in argv and argv[argv.index(b"--data-dir") + 1] == data_dir:
+                    ticks = start_ticks(int(proc_dir.name))
+                    if ticks is not None and proc_dir.stat().st_uid == os.geteuid():
                         return RunningEtcd(
-                            int(entry.name), ticks, kept["client_port"], kept["peer_port"], kept["version"]
+                            int(proc_dir.name), ticks, saved["client_port"], saved["peer_port"], saved["version"]
                         )
         return None
 
     def _log_tail(self) -> str:
         try:
-            return self.log_path.read_bytes()[-_LOG_TAIL:].decode(errors="replace").strip()
+            return self.log_path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace").strip()
         except OSError:
             return ""
 
-    def _read(self, path: Path) -> dict[str, Any]:
+    def _read_json(self, path: Path) -> dict[str, Any]:
         try:
-            found = json.loads(path.read_bytes())
+            content = json.loads(path.read_bytes())
         except (OSError, ValueError):
             return {}
-        return found if isinstance(found, dict) else {}
+        return content if isinstance(content, dict) else {}
 
-    def _write(self, name: str, content: dict[str, Any]) -> None:
+    def _write_json(self, name: str, content: dict[str, Any]) -> None:
         """Write a file atomically."""
-        new = self.dir / f".{name}.new"
-        with open(new, "w") as file:
+        temporary = self.dir / f".{name}.new"
+        with open(temporary, "w") as file:
             json.dump(content, file)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(new, self.dir / name)
+        os.replace(temporary, self.dir / name)
 
 
 def _reap(pid: int) -> None:
@@ -297,7 +301,7 @@ def start_ticks(pid: int) -> int | None:
     return None if fields[0] in "ZX" else int(fields[19])
 
 
-async def _ended(pidfd: int, timeout: float) -> bool:
+async def _wait_for_exit(pidfd: int, timeout: float) -> bool:
     """Wait on a pidfd: it becomes readable when the process is dead, reaped or not."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
@@ -311,7 +315,7 @@ async def _ended(pidfd: int, timeout: float) -> bool:
         loop.remove_reader(pidfd)
 
 
-async def _healthy(port: int, timeout: float) -> bool:
+async def _is_healthy(port: int, timeout: float) -> bool:
     """Check that GET /health returns 200."""
     try:
         async with asyncio.timeout(max(0.1, min(2.0, timeout))):

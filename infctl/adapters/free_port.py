@@ -2,7 +2,7 @@
 
 Ports lie below the kernel's ephemeral range (32768 and up), where an outgoing connection could take them during a
 restart, and above the engines' range (12000 to 29999). To prevent a second choice of the same port before its server
-binds, each process reserves its last `HELD` ports with abstract Unix sockets.
+binds, each process reserves its last `MAX_RESERVATIONS` ports with abstract Unix sockets.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ FIRST = 30000
 LAST = 32767
 # An engine also uses the 299 ports above its own. Node daemons choose theirs below 22000.
 FIXED_ENGINE_PORTS = range(22200, FIRST, 300)
-HELD = 64
-_held: OrderedDict[int, socket.socket] = OrderedDict()
+MAX_RESERVATIONS = 64
+_reservations: OrderedDict[int, socket.socket] = OrderedDict()
 
 
 @atexit.register
 def _release() -> None:
-    for reservation in _held.values():
+    for reservation in _reservations.values():
         reservation.close()
 
 
@@ -35,7 +35,7 @@ def free_port(preferred: int | None = None, *, other_than: Collection[int] = ())
     if preferred and preferred not in other_than and _is_free(preferred):
         return preferred
     for port in random.sample(range(FIRST, LAST + 1), 200):
-        if port not in other_than and _is_free(port) and _take(port):
+        if port not in other_than and _is_free(port) and _reserve(port):
             return port
     with socket.socket() as probe, contextlib.suppress(OSError):
         probe.bind(("127.0.0.1", 0))
@@ -45,16 +45,16 @@ def free_port(preferred: int | None = None, *, other_than: Collection[int] = ())
 
 def free_ports(count: int) -> list[int]:
     """Return `count` distinct free ports."""
-    found: list[int] = []
+    ports: list[int] = []
     for _ in range(count):
-        found.append(free_port(other_than=found))
-    return found
+        ports.append(free_port(other_than=ports))
+    return ports
 
 
 def free_engine_port(hosts: Collection[str] = ("127.0.0.1",)) -> int:
     """Reserve a port for a group's `spec.port` that is free on all `hosts`. Raises StartFailed."""
     for port in random.sample(FIXED_ENGINE_PORTS, len(FIXED_ENGINE_PORTS)):
-        if all(_is_free(port, host) for host in hosts) and _take(port):
+        if all(_is_free(port, host) for host in hosts) and _reserve(port):
             return port
     raise StartFailed("no free port for an engine")
 
@@ -70,15 +70,15 @@ def _is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
-def _take(port: int) -> bool:
+def _reserve(port: int) -> bool:
     """Reserve the port in this network namespace; return False if it is already reserved."""
-    name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    reservation = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        name.bind(f"\0infctl/port/{port}")
+        reservation.bind(f"\0infctl/port/{port}")
     except OSError:
-        name.close()
+        reservation.close()
         return False
-    _held[port] = name
-    if len(_held) > HELD:
-        _held.popitem(last=False)[1].close()
+    _reservations[port] = reservation
+    if len(_reservations) > MAX_RESERVATIONS:
+        _reservations.popitem(last=False)[1].close()
     return True

@@ -45,8 +45,8 @@ async def sweep(folder: Path, seconds: float, *, patient: bool = False, **order:
     except OSError as error:
         raise KvFolderUnusable(f"cannot inspect {folder}: {error}") from None
     try:
-        asked = msgspec.json.encode({"folder": str(folder), **order})
-        out, err = await asyncio.wait_for(child.communicate(asked), seconds)
+        request = msgspec.json.encode({"folder": str(folder), **order})
+        out, err = await asyncio.wait_for(child.communicate(request), seconds)
         return msgspec.json.decode(out, type=FolderReport)
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):
@@ -55,8 +55,8 @@ async def sweep(folder: Path, seconds: float, *, patient: bool = False, **order:
             await child.wait()
         raise KvFolderUnusable(f"{folder} was not read within {seconds:g} s") from None
     except msgspec.MsgspecError:
-        why = err.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {child.returncode}"
-        raise KvFolderUnusable(f"the KV store cannot be used: {why}") from None
+        reason = err.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {child.returncode}"
+        raise KvFolderUnusable(f"the KV store cannot be used: {reason}") from None
     finally:
         with contextlib.suppress(ProcessLookupError):
             child.kill()

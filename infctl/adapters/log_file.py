@@ -16,7 +16,7 @@ _OVERLAP = 256  # characters repeated where a longer line is cut, so that no mes
 _MAX_LAYERS = 3
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\x00": "lzma"}
 # by offset and first bytes: what the file is, and how to get the text
-_REFUSED = {
+_UNSUPPORTED_FORMATS = {
     (0, b"\x28\xb5\x2f\xfd"): ("compressed with zstd", "zstdcat FILE | infctl xid parse"),
     (0, b"\x04\x22\x4d\x18"): ("compressed with lz4", "lz4cat FILE | infctl xid parse"),
     (0, b"PK\x03\x04"): ("a zip archive or an office document", "unpack it, or save it as plain text"),
@@ -28,13 +28,13 @@ _REFUSED = {
     (0, b"\x89PNG"): ("a PNG image", "save the log as text"),
     (0, b"\xff\xd8\xff"): ("a JPEG image", "save the log as text"),
 }
-_MARKS = {
+_BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_WIDE = {"utf-16-le": re.compile(rb"(?:[^\0]\0){4}"), "utf-16-be": re.compile(rb"(?:\0[^\0]){4}")}
+_WIDE_ENCODINGS = {"utf-16-le": re.compile(rb"(?:[^\0]\0){4}"), "utf-16-be": re.compile(rb"(?:\0[^\0]){4}")}
 # terminal escapes, also as `cat -v`, rsyslog and the clipboard spell them; NULs; invisible characters
 _INVISIBLE = re.compile(
     r"(?:\x1b|\^\[|#033|\u241b)(?:\[[0-9;:?]{0,32}[A-Za-z]|\([AB0])|\x1b\][^\x07\x1b]{0,256}(?:\x07|\x1b\\)"
@@ -49,14 +49,14 @@ def text_lines(log: BinaryIO, name: str) -> Iterator[str]:
     head = stream.peek(512)
     layers: list[str] = []
     try:
-        while len(layers) < _MAX_LAYERS and (kind := _first(_COMPRESSED, head)):
+        while len(layers) < _MAX_LAYERS and (kind := _match_prefix(_COMPRESSED, head)):
             layers.append(kind)
             stream = io.BufferedReader(importlib.import_module(kind).open(stream))
             head = stream.peek(512)
-        for (offset, magic), (what, hint) in _REFUSED.items():
+        for (offset, magic), (file_type, hint) in _UNSUPPORTED_FORMATS.items():
             if head.startswith(magic, offset):
-                raise UsageError(f"{name} is {what}, not a text log", hint=hint)
-        yield from _lines(stream, head)
+                raise UsageError(f"{name} is {file_type}, not a text log", hint=hint)
+        yield from _decode_lines(stream, head)
     except UsageError:
         raise
     except Exception as error:  # each decompressor has its own error types
@@ -65,18 +65,20 @@ def text_lines(log: BinaryIO, name: str) -> Iterator[str]:
         raise UsageError(f"{name}: its {layers[-1]} data is damaged or cut short: {error}") from None
 
 
-def _first(table: dict[bytes, str], head: bytes) -> str:
+def _match_prefix(table: dict[bytes, str], head: bytes) -> str:
     return next((value for start, value in table.items() if head.startswith(start)), "")
 
 
-def _lines(stream: Any, head: bytes) -> Iterator[str]:
+def _decode_lines(stream: Any, head: bytes) -> Iterator[str]:
     """Without its NULs, ASCII in any other wide encoding reads as UTF-8, also if it was appended to a UTF-8 log."""
-    wide = _first(_MARKS, head) or next((name for name, start in _WIDE.items() if start.match(head)), "")
-    text = io.TextIOWrapper(stream, wide or "utf-8", "replace" if wide else "surrogateescape")
-    rest = ""
+    wide_encoding = _match_prefix(_BYTE_ORDER_MARKS, head) or next(
+        (name for name, start in _WIDE_ENCODINGS.items() if start.match(head)), ""
+    )
+    text = io.TextIOWrapper(stream, wide_encoding or "utf-8", "replace" if wide_encoding else "surrogateescape")
+    overlap = ""
     while part := text.readline(_MAX_LINE):
-        line = rest + part
-        rest = "" if part.endswith("\n") else part[-_OVERLAP:]
+        line = overlap + part
+        overlap = "" if part.endswith("\n") else part[-_OVERLAP:]
         if not line.isascii() and _UNDECODED.search(line):
             line = line.encode("utf-8", "surrogateescape").decode("cp1252", "replace")
         yield _INVISIBLE.sub("", line.rstrip("\n"))

@@ -88,7 +88,7 @@ class MemoryStore:
             if value and lease.timer:
                 lease.timer.cancel()
             elif not value:
-                self._arm(lease_id, lease)
+                self._schedule_expiry(lease_id, lease)
         self._wake()
 
     def expire(self, lease_id: int) -> None:
@@ -104,18 +104,18 @@ class MemoryStore:
         """Do nothing: this database cannot be replaced."""
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
-        self._check()
+        self._check_available()
         return self._now.get(key)
 
     async def range(
         self, prefix: str, *, limit: int = 0, revision: int = 0, keys_only: bool = False, timeout: float = 10.0
     ) -> RangeResult:
-        self._check()
-        found = list(self.under(prefix) if not revision else self._under_at(prefix, revision))
+        self._check_available()
+        kvs = list(self.under(prefix) if not revision else self._under_at(prefix, revision))
         if keys_only:
-            found = [msgspec.structs.replace(kv, value=b"") for kv in found]
-        cut = found[:limit] if limit else found
-        return RangeResult(tuple(cut), revision or self.revision, len(cut) < len(found))
+            kvs = [msgspec.structs.replace(kv, value=b"") for kv in kvs]
+        page = kvs[:limit] if limit else kvs
+        return RangeResult(tuple(page), revision or self.revision, len(page) < len(kvs))
 
     async def put(self, key: str, value: bytes, *, lease: int = 0, timeout: float = 5.0) -> int:
         return (await self.txn((), (Put(key, value, lease),), timeout=timeout)).revision
@@ -128,38 +128,38 @@ class MemoryStore:
         *,
         timeout: float = 5.0,
     ) -> TxnResult:
-        self._check()
+        self._check_available()
         _validate(compares, then, orelse)
-        succeeded = all(self._holds(compare) for compare in compares)
+        succeeded = all(self._evaluate(compare) for compare in compares)
         ops = then if succeeded else orelse
         self._check_puts(ops)
         gets, deleted = self._write(ops)
         if not all(isinstance(op, Get) for op in then):
-            self._maybe_unclear()
+            self._drop_reply_if_due()
         return TxnResult(succeeded, self.revision, gets, deleted)
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:
-        self._check()
+        self._check_available()
         lease_id = self._next_lease
         self._next_lease = self._next_lease + 1
         lease = self._leases[lease_id] = _Lease(float(max(1, math.ceil(ttl_s))), 0.0)
-        self._arm(lease_id, lease)
+        self._schedule_expiry(lease_id, lease)
         return Lease(lease_id, lease.ttl)
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
-        self._check()
+        self._check_available()
         lease = self._lease(lease_id)
-        self._arm(lease_id, lease)
+        self._schedule_expiry(lease_id, lease)
         return lease.ttl
 
     async def time_to_live(self, lease_id: int, *, timeout: float = 5.0) -> float:
-        self._check()
+        self._check_available()
         return self._lease(lease_id).ends_at - asyncio.get_running_loop().time()
 
     async def revoke(self, lease_id: int, *, timeout: float = 5.0) -> None:
-        self._check()
+        self._check_available()
         self.expire(lease_id)
-        self._maybe_unclear()
+        self._drop_reply_if_due()
 
     def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> MemoryWatch:
         watch = MemoryWatch(self, prefix, start_revision, on_close=self._watches.discard)
@@ -167,21 +167,21 @@ class MemoryStore:
         return watch
 
     async def compact(self, revision: int, *, timeout: float = 5.0) -> None:
-        self._check()
+        self._check_available()
         self._check_revision(revision, oldest=self.compact_revision + 1)
         self.compact_revision = revision
         self.history = [event for event in self.history if event.mod_revision > revision]
         for key, versions in list(self._versions.items()):
-            at = bisect.bisect_right(versions, revision, key=lambda version: version[0])
-            kept = versions[max(0, at - 1) :]
-            if kept[0][1] is None and kept[0][0] <= revision:
-                kept = kept[1:]
-            self._versions[key] = kept
-            if not kept:
+            index = bisect.bisect_right(versions, revision, key=lambda version: version[0])
+            retained = versions[max(0, index - 1) :]
+            if retained[0][1] is None and retained[0][0] <= revision:
+                retained = retained[1:]
+            self._versions[key] = retained
+            if not retained:
                 del self._versions[key]
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
-        self._check()
+        self._check_available()
         size = sum(len(kv.key) + len(kv.value) for kv in self._now.values())
         return StoreStatus("memory", self.cluster_id, 1, 1, self.revision, size, size)
 
@@ -196,13 +196,13 @@ class MemoryStore:
         for watch in list(self._watches):
             await watch.aclose()
 
-    def _check(self) -> None:
+    def _check_available(self) -> None:
         if self._closed:
             raise StoreUnavailable("the store is closed")
         if self._unavailable:
             raise StoreUnavailable("the store is set unavailable")
 
-    def _maybe_unclear(self) -> None:
+    def _drop_reply_if_due(self) -> None:
         if self.unclear_writes > 0:
             self.unclear_writes -= 1
             raise StoreUnavailable("applied, but the answer was lost")
@@ -219,7 +219,7 @@ class MemoryStore:
         except KeyError:
             raise LeaseLost(f"lease {lease_id:x} no longer exists") from None
 
-    def _arm(self, lease_id: int, lease: _Lease) -> None:
+    def _schedule_expiry(self, lease_id: int, lease: _Lease) -> None:
         loop = asyncio.get_running_loop()
         if lease.timer:
             lease.timer.cancel()
@@ -233,22 +233,22 @@ class MemoryStore:
         self._check_revision(revision, oldest=self.compact_revision)
         for key in sorted(self._versions):
             versions = self._versions[key]
-            at = bisect.bisect_right(versions, revision, key=lambda version: version[0])
-            kv = versions[at - 1][1] if at else None
+            index = bisect.bisect_right(versions, revision, key=lambda version: version[0])
+            kv = versions[index - 1][1] if index else None
             if kv is not None and key.startswith(prefix):
                 yield kv
 
-    def _holds(self, compare: Compare) -> bool:
+    def _evaluate(self, compare: Compare) -> bool:
         if not compare.prefix:
-            return _holds(compare, self._now.get(compare.key))
-        under = list(self.under(compare.key))
-        return all(_holds(compare, kv) for kv in under) if under else _holds(compare, None)
+            return _is_satisfied(compare, self._now.get(compare.key))
+        kvs = list(self.under(compare.key))
+        return all(_is_satisfied(compare, kv) for kv in kvs) if kvs else _is_satisfied(compare, None)
 
     def _check_puts(self, ops: Sequence[Op]) -> None:
         for op in ops:
             if isinstance(op, Put):
                 if op.keep_lease and op.key not in self._now:
-                    raise _invalid(f"key not found: {op.key}")
+                    raise _invalid_request(f"key not found: {op.key}")
                 if op.lease and not op.keep_lease:
                     self._lease(op.lease)
 
@@ -261,16 +261,16 @@ class MemoryStore:
         for op in ops:
             match op:
                 case Get():
-                    one = self._now.get(op.key)
-                    found = list(self.under(op.key)) if op.prefix else [one] if one else []
-                    gets.append(tuple(found[: op.limit] if op.limit else found))
+                    current = self._now.get(op.key)
+                    kvs = list(self.under(op.key)) if op.prefix else [current] if current else []
+                    gets.append(tuple(kvs[: op.limit] if op.limit else kvs))
                 case Put():
                     events.append(self._put(op, revision))
                 case Delete():
-                    doomed = [kv.key for kv in self.under(op.key)] if op.prefix else [op.key]
-                    gone = [self._delete(key, revision) for key in doomed if key in self._now]
-                    deleted += len(gone)
-                    events += gone
+                    keys = [kv.key for kv in self.under(op.key)] if op.prefix else [op.key]
+                    deletions = [self._delete(key, revision) for key in keys if key in self._now]
+                    deleted += len(deletions)
+                    events += deletions
         if events:
             self.revision = revision
             self.history += events
@@ -312,7 +312,7 @@ class MemoryWatch:
     ) -> None:
         self._store = store
         self._prefix = prefix
-        self._next = start_revision or store.revision + 1
+        self._next_revision = start_revision or store.revision + 1
         self._on_close = on_close
         self._woken = asyncio.Event()
         self._closed = False
@@ -329,7 +329,7 @@ class MemoryWatch:
         loop = asyncio.get_running_loop()
         while not self._closed:
             self._woken.clear()
-            item = self._pending(loop.time())
+            item = self._next_item(loop.time())
             if item is not None:
                 self._alive_at = loop.time() + ALIVE_S
                 return item
@@ -345,7 +345,7 @@ class MemoryWatch:
         self._on_close(self)
         self.wake()
 
-    def _pending(self, now: float) -> WatchItem | None:
+    def _next_item(self, now: float) -> WatchItem | None:
         store = self._store
         if store.unavailable:
             if self._interrupted:
@@ -354,43 +354,43 @@ class MemoryWatch:
             return Interrupted("the store is set unavailable")
         recovered = self._interrupted
         self._interrupted = False
-        if 0 < self._next <= store.compact_revision:
-            self._next = store.revision + 1
+        if 0 < self._next_revision <= store.compact_revision:
+            self._next_revision = store.revision + 1
             return Relist(tuple(store.under(self._prefix)), store.revision)
-        first = bisect.bisect_left(store.history, self._next, key=lambda event: event.mod_revision)
+        first = bisect.bisect_left(store.history, self._next_revision, key=lambda event: event.mod_revision)
         events = tuple(event for event in store.history[first:] if event.key.startswith(self._prefix))
-        self._next = max(self._next, store.revision + 1)
+        self._next_revision = max(self._next_revision, store.revision + 1)
         if events:
             return Events(events, events[-1].mod_revision)
         return Alive(store.revision) if recovered or now >= self._alive_at else None
 
 
-def _holds(compare: Compare, kv: KeyValue | None) -> bool:
+def _is_satisfied(compare: Compare, kv: KeyValue | None) -> bool:
     if kv is None and compare.target is Target.VALUE:
         return False
     actual = getattr(kv, compare.target.value) if kv else 0
     return bool(_RELATIONS[compare.relation](actual, compare.operand))
 
 
-def _invalid(text: str) -> StoreError:
+def _invalid_request(text: str) -> StoreError:
     return StoreError(f"the store refused the request: {text}", reason="InvalidRequest", hint="this is a bug")
 
 
 def _validate(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op]) -> None:
     """Reject what etcd rejects in any state."""
     if max(len(compares), len(then), len(orelse)) > MAX_OPS:
-        raise _invalid("too many operations")
+        raise _invalid_request("too many operations")
     for branch in (then, orelse):
         puts: set[str] = set()
         for op in branch:
             if not op.key and not getattr(op, "prefix", False):
-                raise _invalid("key is not provided")
+                raise _invalid_request("key is not provided")
             if isinstance(op, Put):
                 if len(op.value) > MAX_VALUE:
-                    raise _invalid("request is too large")
+                    raise _invalid_request("request is too large")
                 if op.key in puts:
-                    raise _invalid(f"duplicate key: {op.key}")
+                    raise _invalid_request(f"duplicate key: {op.key}")
                 puts.add(op.key)
         for op in branch:
             if isinstance(op, Delete) and any(p == op.key or (op.prefix and p.startswith(op.key)) for p in puts):
-                raise _invalid(f"duplicate key: {op.key}")
+                raise _invalid_request(f"duplicate key: {op.key}")

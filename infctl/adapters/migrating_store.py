@@ -63,10 +63,10 @@ class MigratingStore:
         return False
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
-        found = await self._valkey.get(key, timeout=timeout)
-        if found is None and key.startswith(self._in_etcd):
+        kv = await self._valkey.get(key, timeout=timeout)
+        if kv is None and key.startswith(self._in_etcd):
             return await self._etcd.get(key, timeout=timeout)
-        return found
+        return kv
 
     async def range(self, prefix: str, *, timeout: float = 10.0) -> RangeResult:
         listing = await self._valkey.range(prefix, timeout=timeout)
@@ -94,7 +94,7 @@ class MigratingStore:
         etcd_result = await self._etcd.txn([], etcd_ops, timeout=timeout)
         older = dict(zip([op for op in etcd_ops if isinstance(op, Get)], etcd_result.gets, strict=True))
         newer = zip([op for op in ops if isinstance(op, Get)], result.gets, strict=True)
-        gets = tuple(merge(older.get(get, ()), found)[: get.limit or None] for get, found in newer)
+        gets = tuple(merge(older.get(get, ()), kvs)[: get.limit or None] for get, kvs in newer)
         return replace(result, gets=gets, deleted=result.deleted + etcd_result.deleted)
 
     def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:

@@ -8,14 +8,14 @@ from __future__ import annotations
 import os
 import signal
 
-_OPEN, _SEND = 434, 424  # system call numbers, the same on all architectures
+_SYS_OPEN, _SYS_SEND_SIGNAL = 434, 424  # system call numbers, the same on all architectures
 
 
 def pidfd_open(pid: int, flags: int = 0) -> int:
     """Open a descriptor that becomes readable when the process exits. Raises OSError, e.g. ProcessLookupError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid, flags)
-    return _call(_OPEN, pid, flags)
+    return _call(_SYS_OPEN, pid, flags)
 
 
 def pidfd_send_signal(fd: int, number: int) -> None:
@@ -23,7 +23,7 @@ def pidfd_send_signal(fd: int, number: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(fd, number)
     else:
-        _call(_SEND, fd, number, None, 0)
+        _call(_SYS_SEND_SIGNAL, fd, number, None, 0)
 
 
 def _call(number: int, *arguments: int | None) -> int:

@@ -14,8 +14,8 @@ from typing import BinaryIO
 from infctl.adapters.log_file import text_lines
 from infctl.domain.gpu.kernel.parse import parse
 
-_WIDE = ("utf-16-le", "utf-16-be")
-_WORDS = ("nvrm", "xid", "suppressed", "fallen")
+_WIDE_ENCODINGS = ("utf-16-le", "utf-16-be")
+_KEYWORDS = ("nvrm", "xid", "suppressed", "fallen")
 # the start of a driver message, however it is spaced or capitalised, and also without `NVRM:`
 _START = re.compile(
     r"(?:NVRM\s{0,8}:\s{0,8})?(?<![a-z])(?P<xid>Xid\s{0,8}\(\s{0,8})(?=PCI|[0-9a-f]{1,8}:)|(?P<nvrm>NVRM\s{0,8}:\s{0,8})"
@@ -39,15 +39,15 @@ class SavedKernelLog:
         self._lines = text_lines(log, name)
         self.number = 0
         self.text = ""
-        self._problem = ""
-        self._problems = 0
+        self._first_problem = ""
+        self._problem_count = 0
         self._has_text = False
         self.empty = True
 
     @property
     def warning(self) -> str:
-        if self._problem:
-            return self._problem + (f" (and {self._problems - 1} more)" if self._problems > 1 else "")
+        if self._first_problem:
+            return self._first_problem + (f" (and {self._problem_count - 1} more)" if self._problem_count > 1 else "")
         return "" if self.empty or self._has_text else "it holds no readable text; is it encoded or encrypted?"
 
     def __iter__(self) -> Iterator[str]:
@@ -57,23 +57,25 @@ class SavedKernelLog:
             text = self.text = html.unescape(_from_json(raw) if raw.startswith("{") else raw)
             self._has_text = self._has_text or bool(_TEXT.search(text))
             if not text.isprintable() and len(_BINARY.findall(text)) > 3:
-                self._note("is binary data, perhaps a compressed log that was appended")
-            elif not text.isascii() and any(b"NVRM" in text.encode(wide, "replace") for wide in _WIDE):
-                self._note("is in another encoding than the lines before it")
+                self._note_problem("is binary data, perhaps a compressed log that was appended")
+            elif not text.isascii() and any(
+                b"NVRM" in text.encode(encoding, "replace") for encoding in _WIDE_ENCODINGS
+            ):
+                self._note_problem("is in another encoding than the lines before it")
             elif self.number < 8 and _DENIED.search(text):
-                self._note(f"shows that the log could not be read: {text.strip()[:80]}")
+                self._note_problem(f"shows that the log could not be read: {text.strip()[:80]}")
             lower = text.lower()
-            if not any(word in lower for word in _WORDS):
+            if not any(word in lower for word in _KEYWORDS):
                 yield ""
                 continue
-            for message in _split(text):
+            for message in _split_messages(text):
                 if _FAULT.search(message) and parse(message) is None:
-                    self._note(f"mentions a GPU fault in an unknown form: {message.strip()[:120]}")
+                    self._note_problem(f"mentions a GPU fault in an unknown form: {message.strip()[:120]}")
                 yield message
 
-    def _note(self, problem: str) -> None:
-        self._problems += 1
-        self._problem = self._problem or f"line {self.number} {problem}"
+    def _note_problem(self, problem: str) -> None:
+        self._problem_count += 1
+        self._first_problem = self._first_problem or f"line {self.number} {problem}"
 
 
 def _from_json(text: str) -> str:
@@ -85,7 +87,7 @@ def _from_json(text: str) -> str:
         return text
 
 
-def _split(text: str) -> Iterator[str]:
+def _split_messages(text: str) -> Iterator[str]:
     """Split a line that holds several messages, and undo changes to their spacing. The first keeps the prefix."""
     starts = list(_START.finditer(text))
     if not starts:
@@ -94,7 +96,7 @@ def _split(text: str) -> Iterator[str]:
     prefix = text[: starts[0].start()].lstrip()
     if _FAULT.search(prefix):
         yield prefix
-    for start, end in zip(starts, [*(one.start() for one in starts[1:]), len(text)], strict=True):
+    for start, end in zip(starts, [*(match.start() for match in starts[1:]), len(text)], strict=True):
         head = "NVRM: Xid (" if start["xid"] else "NVRM: " if start["nvrm"] else "nvidia-nvswitch"
         yield prefix + head + " ".join(text[start.end() : end].split())
         prefix = ""

@@ -25,8 +25,8 @@ from infctl.domain.errors import ConfigError, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 
-_LOGIN = ("user", "password_file")
-_TLS = ("ca", "cert", "key", "server_name")
+_LOGIN_KEYS = ("user", "password_file")
+_TLS_KEYS = ("ca", "cert", "key", "server_name")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +40,15 @@ class Context:
     login: PasswordLogin | None = None
 
     @property
-    def words(self) -> dict[str, edit.Value]:
+    def table(self) -> dict[str, edit.Value]:
         """The context's TOML table, in file order."""
-        words: dict[str, edit.Value] = {"endpoints": list(self.endpoints), "cluster": self.cluster}
-        files = ((key, str(getattr(self.tls, key) or "")) for key in _TLS) if self.tls else ()
-        words |= {key: word for key, word in files if word}
-        words |= {"read_token_file": str(self.read_token_file)} if self.read_token_file else {}
+        table: dict[str, edit.Value] = {"endpoints": list(self.endpoints), "cluster": self.cluster}
+        files = ((key, str(getattr(self.tls, key) or "")) for key in _TLS_KEYS) if self.tls else ()
+        table |= {key: value for key, value in files if value}
+        table |= {"read_token_file": str(self.read_token_file)} if self.read_token_file else {}
         if self.login:
-            words |= {"user": self.login.user, "password_file": str(self.login.password_file)}
-        return words | ({"protected": True} if self.protected else {})
+            table |= {"user": self.login.user, "password_file": str(self.login.password_file)}
+        return table | ({"protected": True} if self.protected else {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +103,10 @@ def _parse(text: str, path: Path) -> Contexts:
     if not isinstance(table, dict):
         problems.append(f"{path}: contexts: expected tables [contexts.NAME]")
         table = {}
-    for name, entry in table.items():
-        made = _context(path, name, entry, problems)
-        if made is not None:
-            contexts[name] = made
+    for name, settings in table.items():
+        context = _parse_context(path, name, settings, problems)
+        if context is not None:
+            contexts[name] = context
     if not isinstance(current, str) or (current and current not in table):
         known = ", ".join(sorted(table)) or "none"
         problems.append(f"{path}: current: no context {current!r} (known: {known})")
@@ -115,83 +115,87 @@ def _parse(text: str, path: Path) -> Contexts:
     return Contexts(path, current, contexts)
 
 
-def _context(path: Path, name: str, entry: object, problems: list[str]) -> Context | None:
-    if not isinstance(entry, dict):
+def _parse_context(path: Path, name: str, settings: object, problems: list[str]) -> Context | None:
+    if not isinstance(settings, dict):
         problems.append(f"{path}: contexts.{name}: expected a table")
         return None
-    for key in sorted(set(entry) - {"endpoints", "cluster", "read_token_file", "protected", *_LOGIN, *_TLS}):
+    for key in sorted(
+        set(settings) - {"endpoints", "cluster", "read_token_file", "protected", *_LOGIN_KEYS, *_TLS_KEYS}
+    ):
         problems.append(f"{path}: contexts.{name}.{key}: unknown key")
-    endpoints = entry.get("endpoints", [])
-    cluster = entry.get("cluster", "default")
+    endpoints = settings.get("endpoints", [])
+    cluster = settings.get("cluster", "default")
     if not isinstance(endpoints, list) or not all(isinstance(e, str) and e for e in endpoints):
         problems.append(f"{path}: contexts.{name}.endpoints: expected a list of host:port")
         return None
     if not isinstance(cluster, str):
         problems.append(f"{path}: contexts.{name}.cluster: expected a name")
         return None
-    protected = entry.get("protected", False)
+    protected = settings.get("protected", False)
     if not isinstance(protected, bool):
         problems.append(f"{path}: contexts.{name}.protected: expected true or false")
         return None
-    keys = (*_TLS, *_LOGIN, "read_token_file")
-    *words, user, password, token = named = [entry.get(key, "") for key in keys]
-    if wrong := [k for k, word in zip(keys, named, strict=True) if not isinstance(word, str)]:
-        problems.extend(f"{path}: contexts.{name}.{key}: expected a string" for key in wrong)
+    keys = (*_TLS_KEYS, *_LOGIN_KEYS, "read_token_file")
+    *tls_values, user, password, token = values = [settings.get(key, "") for key in keys]
+    if invalid_keys := [k for k, value in zip(keys, values, strict=True) if not isinstance(value, str)]:
+        problems.extend(f"{path}: contexts.{name}.{key}: expected a string" for key in invalid_keys)
         return None
-    if problem := missing_half(entry.get("cert"), entry.get("key")):
+    if problem := missing_half(settings.get("cert"), settings.get("key")):
         problems.append(f"{path}: contexts.{name}: {problem}")
         return None
     if bool(user) != bool(password):
         problems.append(f"{path}: contexts.{name}: user and password_file must be set together")
         return None
 
-    def file(word: str) -> Path:
-        return Path(os.path.abspath(path.parent / os.path.expanduser(word)))
+    def resolve_path(text: str) -> Path:
+        return Path(os.path.abspath(path.parent / os.path.expanduser(text)))
 
-    login = PasswordLogin(user, file(password)) if user else None
-    token_file = file(token) if token else None
-    return Context(name, tuple(endpoints), cluster, from_words(words, folder=path.parent), token_file, protected, login)
+    login = PasswordLogin(user, resolve_path(password)) if user else None
+    token_file = resolve_path(token) if token else None
+    return Context(
+        name, tuple(endpoints), cluster, from_words(tls_values, folder=path.parent), token_file, protected, login
+    )
 
 
 def save_context(context: Context, *, make_current: bool, path: Path | None = None) -> Path:
     """Add or replace one context."""
-    have = load_contexts(path)
-    current = context.name if make_current or not have.current else have.current
+    stored = load_contexts(path)
+    current = context.name if make_current or not stored.current else stored.current
 
     def change(text: str) -> str:
-        text = edit.set_context(text, context.name, context.words)
+        text = edit.set_context(text, context.name, context.table)
         return edit.set_current(text, current)
 
-    _write(replace(have, current=current, contexts={**have.contexts, context.name: context}), change)
-    return have.path
+    _write(replace(stored, current=current, contexts={**stored.contexts, context.name: context}), change)
+    return stored.path
 
 
 def use_context(name: str, path: Path | None = None) -> bool:
     """Select a context; return False if it was already current. Raises UsageError if it does not exist."""
-    have = load_contexts(path)
-    if name not in have.contexts:
-        raise unknown_context(name, have)
-    if name == have.current:
+    stored = load_contexts(path)
+    if name not in stored.contexts:
+        raise unknown_context(name, stored)
+    if name == stored.current:
         return False
-    _write(replace(have, current=name), lambda text: edit.set_current(text, name))
+    _write(replace(stored, current=name), lambda text: edit.set_current(text, name))
     return True
 
 
-def unknown_context(name: str, have: Contexts) -> UsageError:
+def unknown_context(name: str, stored: Contexts) -> UsageError:
     """Build the error for an unknown context, listing the known ones."""
-    known = ", ".join(sorted(have.contexts)) or "none"
-    return UsageError(f"no context {name!r} in {have.path}", reason="NoContext", hint=f"known contexts: {known}")
+    known = ", ".join(sorted(stored.contexts)) or "none"
+    return UsageError(f"no context {name!r} in {stored.path}", reason="NoContext", hint=f"known contexts: {known}")
 
 
 def remove_context(name: str, path: Path | None = None) -> bool:
     """Remove a context; return False if it does not exist."""
-    have = load_contexts(path)
-    if name not in have.contexts:
+    stored = load_contexts(path)
+    if name not in stored.contexts:
         return False
-    contexts = {k: v for k, v in have.contexts.items() if k != name}
-    current = "" if have.current == name else have.current
+    contexts = {k: v for k, v in stored.contexts.items() if k != name}
+    current = "" if stored.current == name else stored.current
     _write(
-        replace(have, current=current, contexts=contexts),
+        replace(stored, current=current, contexts=contexts),
         lambda text: edit.set_current(edit.drop_context(text, name), current),
     )
     return True
@@ -201,7 +205,7 @@ def text_of(contexts: Contexts) -> str:
     """Serialise the whole file."""
     text = edit.set_current("", contexts.current)
     for name, context in sorted(contexts.contexts.items()):
-        text = edit.set_context(text, name, context.words)
+        text = edit.set_context(text, name, context.table)
     return text
 
 
@@ -212,10 +216,10 @@ def _write(wanted: Contexts, change: Callable[[str], str]) -> None:
         text = change(path.read_text(encoding="utf-8"))
     except (FileNotFoundError, NotADirectoryError):
         text = change("")
-    replace_file(path, text if _same(text, wanted) else text_of(wanted))
+    replace_file(path, text if _parses_to(text, wanted) else text_of(wanted))
 
 
-def _same(text: str, wanted: Contexts) -> bool:
+def _parses_to(text: str, wanted: Contexts) -> bool:
     try:
         return _parse(text, wanted.path) == wanted
     except ConfigError:

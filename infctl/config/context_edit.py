@@ -17,37 +17,37 @@ _CURRENT = re.compile(r"\s*current\s*=")
 def set_current(text: str, name: str) -> str:
     """Set `current`; an empty name removes the line."""
     lines = text.splitlines()
-    end = _first_header(lines)
-    kept = [line for line in lines[:end] if not _CURRENT.match(line)]
-    at = next((i for i, line in enumerate(lines[:end]) if _CURRENT.match(line)), len(_comments(kept)))
+    end = _find_first_header(lines)
+    preamble = [line for line in lines[:end] if not _CURRENT.match(line)]
+    position = next((i for i, line in enumerate(lines[:end]) if _CURRENT.match(line)), len(_leading_comment(preamble)))
     line = [f"current = {quote(name)}"] if name else []
-    return _joined([*kept[:at], *line, *kept[at:], *lines[end:]])
+    return _join_lines([*preamble[:position], *line, *preamble[position:], *lines[end:]])
 
 
-def set_context(text: str, name: str, words: Mapping[str, Value]) -> str:
+def set_context(text: str, name: str, settings: Mapping[str, Value]) -> str:
     """Replace a context's table in place, or append it."""
-    table = [f"[contexts.{key_of(name)}]", *(f"{key} = {value_of(word)}" for key, word in words.items())]
+    table = [f"[contexts.{key_of(name)}]", *(f"{key} = {value_of(value)}" for key, value in settings.items())]
     lines = text.splitlines()
-    found = _table(lines, name)
-    if found is None:
+    span = _find_table(lines, name)
+    if span is None:
         while lines and not lines[-1].strip():
             lines.pop()
-        return _joined([*lines, *([""] if lines else []), *table])
-    start, end = found
-    return _joined([*lines[:start], *table, *lines[end:]])
+        return _join_lines([*lines, *([""] if lines else []), *table])
+    start, end = span
+    return _join_lines([*lines[:start], *table, *lines[end:]])
 
 
 def drop_context(text: str, name: str) -> str:
     """Remove a context's table."""
     lines = text.splitlines()
-    found = _table(lines, name)
-    if found is None:
+    span = _find_table(lines, name)
+    if span is None:
         return text
-    start, end = found
+    start, end = span
     rest = lines[end:]
     while start and rest and not lines[start - 1].strip() and not rest[0].strip():
         rest.pop(0)
-    return _joined([*lines[:start], *rest])
+    return _join_lines([*lines[:start], *rest])
 
 
 def key_of(name: str) -> str:
@@ -55,11 +55,11 @@ def key_of(name: str) -> str:
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else quote(name)
 
 
-def value_of(word: Value) -> str:
+def value_of(value: Value) -> str:
     """Format a string, a boolean or a list of strings."""
-    if isinstance(word, bool):
-        return "true" if word else "false"
-    return quote(word) if isinstance(word, str) else f"[{', '.join(quote(w) for w in word)}]"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    return quote(value) if isinstance(value, str) else f"[{', '.join(quote(text) for text in value)}]"
 
 
 def quote(text: str) -> str:
@@ -72,28 +72,28 @@ def _escape(char: str) -> str:
     return f"\\u{ord(char):04x}" if ord(char) <= 0xFFFF else f"\\U{ord(char):08x}"
 
 
-def _first_header(lines: list[str]) -> int:
+def _find_first_header(lines: list[str]) -> int:
     return next((i for i, line in enumerate(lines) if _HEADER.fullmatch(line)), len(lines))
 
 
-def _comments(lines: list[str]) -> list[str]:
+def _leading_comment(lines: list[str]) -> list[str]:
     """Return the file's leading comment."""
     count = next((i for i, line in enumerate(lines) if not line.lstrip().startswith("#")), len(lines))
     return lines[:count]
 
 
-def _table(lines: list[str], name: str) -> tuple[int, int] | None:
+def _find_table(lines: list[str], name: str) -> tuple[int, int] | None:
     """Return the line range of a context's table, without trailing blank lines and comments."""
     for start, line in enumerate(lines):
-        if _HEADER.fullmatch(line) and _names(line) == name:
-            end = start + 1 + _first_header(lines[start + 1 :])
+        if _HEADER.fullmatch(line) and _parse_header(line) == name:
+            end = start + 1 + _find_first_header(lines[start + 1 :])
             while end > start + 1 and (not lines[end - 1].strip() or lines[end - 1].lstrip().startswith("#")):
                 end -= 1
             return start, end
     return None
 
 
-def _names(header: str) -> str | None:
+def _parse_header(header: str) -> str | None:
     """Return the context that a table header names."""
     try:
         data = tomllib.loads(header)
@@ -103,5 +103,5 @@ def _names(header: str) -> str | None:
     return next(iter(contexts), None) if isinstance(contexts, dict) and len(data) == 1 else None
 
 
-def _joined(lines: list[str]) -> str:
+def _join_lines(lines: list[str]) -> str:
     return "\n".join(lines).strip("\n") + "\n" if lines else ""

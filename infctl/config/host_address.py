@@ -35,13 +35,13 @@ def only_this_host(listen: str) -> bool:
     return listen == "localhost" or is_loopback(listen)
 
 
-def within_reach(url: str, at: str, here: str) -> bool:
-    """Check whether a client on loopback `here` can reach `url` on loopback `at` ("": unknown)."""
+def within_reach(url: str, server_loopback: str, client_loopback: str) -> bool:
+    """Check whether a client can reach `url`, given the ids of both loopback interfaces ("": unknown)."""
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:
         return False
-    return not is_loopback(host) or (bool(at) and at == here)
+    return not is_loopback(host) or (bool(server_loopback) and server_loopback == client_loopback)
 
 
 def in_url(address: str) -> str:

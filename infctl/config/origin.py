@@ -10,7 +10,7 @@ _DEFAULT_PORT = re.compile(r"^(http://.*):80$|^(https://.*):443$")
 
 def origin(text: str) -> str:
     """Return the origin as a browser sends it. Raises ValueError."""
-    plain = text.strip().lower().removesuffix("/")
-    if not _ORIGIN.fullmatch(plain):
+    normalised = text.strip().lower().removesuffix("/")
+    if not _ORIGIN.fullmatch(normalised):
         raise ValueError(f"expected an origin such as https://app.example.com, or *, not {text!r}")
-    return _DEFAULT_PORT.sub(r"\1\2", plain)
+    return _DEFAULT_PORT.sub(r"\1\2", normalised)

@@ -15,20 +15,20 @@ def replace_file(path: Path, text: str, *, mode: int = 0o666) -> None:
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        fresh = path.with_name(f".{path.name}.{os.getpid()}")
+        temporary = path.with_name(f".{path.name}.{os.getpid()}")
         try:
-            with open(fresh, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            with open(temporary, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())
             if path.exists():
-                old, new = path.stat(), fresh.stat()
+                old, new = path.stat(), temporary.stat()
                 if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-                    os.chown(fresh, old.st_uid, old.st_gid)
-                os.chmod(fresh, old.st_mode & 0o777)
-            os.replace(fresh, path)
+                    os.chown(temporary, old.st_uid, old.st_gid)
+                os.chmod(temporary, old.st_mode & 0o777)
+            os.replace(temporary, path)
         finally:
-            fresh.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
         folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(folder)

@@ -21,22 +21,22 @@ _FOLDER = files("infctl.config").joinpath("data", "xid")
 
 @lru_cache(maxsize=1)
 def load() -> Catalogue:
-    about = json.loads(_text("catalogue.json"))
-    xids = {int(row["number"]): _xid(row) for row in _rows("xid.csv")}
-    sxids = {int(row["number"]): _sxid(row) for row in _rows("sxid.csv")}
-    nvlink5 = tuple(_nvlink(row) for row in _rows("nvlink5.csv"))
-    return Catalogue(str(about["version"]), about["sources"], xids, sxids, nvlink5)
+    metadata = json.loads(_read_text("catalogue.json"))
+    xids = {int(row["number"]): _parse_xid(row) for row in _read_rows("xid.csv")}
+    sxids = {int(row["number"]): _parse_sxid(row) for row in _read_rows("sxid.csv")}
+    nvlink5 = tuple(_parse_nvlink(row) for row in _read_rows("nvlink5.csv"))
+    return Catalogue(str(metadata["version"]), metadata["sources"], xids, sxids, nvlink5)
 
 
-def _text(name: str) -> str:
+def _read_text(name: str) -> str:
     return _FOLDER.joinpath(name).read_text(encoding="utf-8")
 
 
-def _rows(name: str) -> Iterator[dict[str, str]]:
-    return iter(csv.DictReader(_text(name).splitlines()))
+def _read_rows(name: str) -> Iterator[dict[str, str]]:
+    return iter(csv.DictReader(_read_text(name).splitlines()))
 
 
-def _xid(row: dict[str, str]) -> XidMeaning:
+def _parse_xid(row: dict[str, str]) -> XidMeaning:
     return XidMeaning(
         number=int(row["number"]),
         name=row["name"],
@@ -49,7 +49,7 @@ def _xid(row: dict[str, str]) -> XidMeaning:
     )
 
 
-def _sxid(row: dict[str, str]) -> XidMeaning:
+def _parse_sxid(row: dict[str, str]) -> XidMeaning:
     return XidMeaning(
         number=int(row["number"]),
         name=row["name"],
@@ -61,13 +61,13 @@ def _sxid(row: dict[str, str]) -> XidMeaning:
     )
 
 
-def _nvlink(row: dict[str, str]) -> NvlinkRow:
+def _parse_nvlink(row: dict[str, str]) -> NvlinkRow:
     return NvlinkRow(
         number=int(row["number"]),
         units=tuple(row["units"].split("/")),
         subcode=int(row["subcode"]),
-        old=_bits(row["old"]),
-        new=_bits(row["new"]),
+        old=_parse_bits(row["old"]),
+        new=_parse_bits(row["new"]),
         status=int(row["status"], 16),
         severity=Severity(row["severity"]),
         fault_class=FaultClass(row["class"]),
@@ -76,7 +76,7 @@ def _nvlink(row: dict[str, str]) -> NvlinkRow:
     )
 
 
-def _bits(text: str) -> tuple[int, int]:
+def _parse_bits(text: str) -> tuple[int, int]:
     """Parse `0xc2/10`, meaning that the lowest ten bits are 0xc2."""
     value, _, bits = text.partition("/")
     return int(value, 16), int(bits)

@@ -54,7 +54,7 @@ class Stored(Generic[R]):
 
     def encode(self, record: R) -> bytes:
         """Encode `record`, keeping the unknown fields."""
-        return msgspec.json.encode(_merged(msgspec.to_builtins(record), self.unknown))
+        return msgspec.json.encode(_merge_unknown(msgspec.to_builtins(record), self.unknown))
 
 
 def decode_stored(kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[R]:
@@ -64,10 +64,10 @@ def decode_stored(kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[
         raw = _decoder.decode(value)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise BadRecord(f"{kind.__name__}: {error}") from None
-    return Stored(record, _unknown(record, raw), mod_revision)
+    return Stored(record, _find_unknown(record, raw), mod_revision)
 
 
-def _unknown(record: Any, raw: dict[str, Any]) -> dict[str, Any]:
+def _find_unknown(record: Any, raw: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of `raw` that `record`, a struct or a dataclass, lacks, recursively."""
     known_names = record.__struct_fields__ if isinstance(record, msgspec.Struct) else record.__dataclass_fields__
     unknown: dict[str, Any] = {}
@@ -77,12 +77,12 @@ def _unknown(record: Any, raw: dict[str, Any]) -> dict[str, Any]:
             continue
         section = getattr(record, name)
         has_fields = isinstance(section, msgspec.Struct) or is_dataclass(section)
-        if has_fields and (nested := _unknown(section, value)):
+        if has_fields and (nested := _find_unknown(section, value)):
             unknown[name] = nested
     return unknown
 
 
-def _merged(known: dict[str, Any], unknown: dict[str, Any]) -> dict[str, Any]:
+def _merge_unknown(known: dict[str, Any], unknown: dict[str, Any]) -> dict[str, Any]:
     for name, value in unknown.items():
-        known[name] = _merged(known[name], value) if name in known else value
+        known[name] = _merge_unknown(known[name], value) if name in known else value
     return known

@@ -18,9 +18,9 @@ def withdrawn(keys: Keys, group: str) -> list[Op]:
     return [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
 
 
-def ended(keys: Keys, notice: FaultNotice, begun: LaunchRecord, lease: int) -> list[Op]:
-    """Return the writes that record the end of launch `begun`. Notice and event expire with `lease`."""
-    record = msgspec.structs.replace(begun, ended_at=notice.at, ended_by=notice.by, ended_why=notice.reason)
+def ended(keys: Keys, notice: FaultNotice, launch: LaunchRecord, lease: int) -> list[Op]:
+    """Return the writes that record the end of `launch`. Notice and event expire with `lease`."""
+    record = msgspec.structs.replace(launch, ended_at=notice.at, ended_by=notice.by, ended_why=notice.reason)
     event = EventRecord(
         at=notice.at,
         kind="fault.written",
@@ -41,5 +41,5 @@ def ended(keys: Keys, notice: FaultNotice, begun: LaunchRecord, lease: int) -> l
 
 def event_of(notice: FaultNotice) -> str:
     """Derive a time-ordered event id from a fault id ("f…", or "gpu-…" for a finding)."""
-    _, dash, rest = notice.fault_id.partition("gpu-")
-    return f"e{rest if dash else notice.fault_id[1:]}-{notice.group}"
+    _, gpu_prefix, rest = notice.fault_id.partition("gpu-")
+    return f"e{rest if gpu_prefix else notice.fault_id[1:]}-{notice.group}"

@@ -31,11 +31,11 @@ class FenceTarget:
 
 
 def fence(
-    keys: Keys, seen: FenceTarget, *, by: str, cause: Cause, evidence: str, notice_lease: int, at: str = ""
+    keys: Keys, target: FenceTarget, *, by: str, cause: Cause, evidence: str, notice_lease: int, at: str = ""
 ) -> tuple[list[Compare], list[Op]]:
     """Return the transaction that raises the generation and, given a `notice_lease`, also ends the launch."""
-    group = seen.group
-    before = seen.generation
+    group = target.group
+    before = target.generation
     at = at or now_text()
     raised = replace(before, generation=before.generation + 1, owner=BY_INFCTL, at=at, fenced=not notice_lease)
     ops: list[Op] = [Put(keys.group_generation(group), encode(raised))]
@@ -44,10 +44,10 @@ def fence(
             fault_id=fault_id(), group=group, launch=before.launch, generation=before.generation, reason=str(cause),
             evidence=evidence, by=by, at=at, at_ms=now_ms(),
         )  # fmt: skip
-        ops += [*withdrawn(keys, group), *ended(keys, notice, seen.launch, notice_lease)]
+        ops += [*withdrawn(keys, group), *ended(keys, notice, target.launch, notice_lease)]
     compares = [
-        Compare.unchanged(keys.group_generation(group), seen.generation_at),
-        Compare.unchanged(keys.group_launch(group, before.launch), seen.launch_at),
+        Compare.unchanged(keys.group_generation(group), target.generation_at),
+        Compare.unchanged(keys.group_launch(group, before.launch), target.launch_at),
         Compare.absent(keys.fault(group, before.launch)),
     ]
     return compares, ops

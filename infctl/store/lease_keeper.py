@@ -21,7 +21,7 @@ from infctl.ports.store import Lease
 
 _log = logging.getLogger(__name__)
 
-TRY_S = 1.5  # timeout of one renewal, after which the next member is tried
+RENEWAL_TIMEOUT_S = 1.5  # timeout of one renewal, after which the next member is tried
 RETRY_S = 0.2
 
 
@@ -46,30 +46,30 @@ class LeaseKeeper:
         self._on_change = on_change
         self._sleep = sleep
         self._clock: LeaseClock | None = None
-        self._told = LeaseState.HELD
+        self._reported_state = LeaseState.HELD
         self._tasks: list[asyncio.Task[None]] = []
-        self._answered = asyncio.Event()
+        self._renewed = asyncio.Event()
         self.lost = asyncio.Event()
         self.uncertain = asyncio.Event()
 
     @property
     def lease_id(self) -> int:
-        return self._known.lease
+        return self._granted_clock.lease
 
     @property
     def deadline(self) -> float:
         """The time until which nobody else can hold what this lease protects."""
-        return self._known.deadline
+        return self._granted_clock.deadline
 
     @property
     def ttl_s(self) -> float:
         """The granted TTL."""
-        return self._known.ttl
+        return self._granted_clock.ttl
 
     @property
     def holding(self) -> LeaseState:
         """What the holder may do at this moment."""
-        return self._known.holding(self._now())
+        return self._granted_clock.holding(self._now())
 
     async def start(self, *, resume: int = 0, timeout: float = 5.0) -> int:
         """Grant a lease, or `resume` one from a previous run, and start renewing it; return its id.
@@ -86,7 +86,7 @@ class LeaseKeeper:
         self._clock = LeaseClock.granted(lease.id, lease.ttl_s, sent_at)
         self._tasks = [
             asyncio.create_task(self._renew(), name=f"lease-renew {lease.id:x}"),
-            asyncio.create_task(self._guard(), name=f"lease-guard {lease.id:x}"),
+            asyncio.create_task(self._watch_deadline(), name=f"lease-guard {lease.id:x}"),
         ]
         return lease.id
 
@@ -113,49 +113,49 @@ class LeaseKeeper:
         await self.stop()
 
     @property
-    def _known(self) -> LeaseClock:
+    def _granted_clock(self) -> LeaseClock:
         if self._clock is None:
             raise InvariantBroken("the lease was not granted yet")
         return self._clock
 
     async def _renew(self) -> None:
         failed = False
-        while not self._known.lost:
-            wait = self._known.next_renewal(self._now())
+        while not self._granted_clock.lost:
+            wait = self._granted_clock.next_renewal(self._now())
             await self._sleep(min(wait, RETRY_S) if failed else wait)
             sent_at = self._now()
             try:
-                ttl = await self._store.keep_alive(self._known.lease, timeout=TRY_S)
+                ttl = await self._store.keep_alive(self._granted_clock.lease, timeout=RENEWAL_TIMEOUT_S)
             except LeaseLost:
-                self._clock = self._known.answered_gone()
+                self._clock = self._granted_clock.answered_gone()
             except Exception as error:  # any other error leaves the lease's fate unknown
                 if not failed:
                     level = logging.WARNING if isinstance(error, StoreError) else logging.ERROR
-                    _log.log(level, "lease %x was not renewed, retrying: %s", self._known.lease, error)
+                    _log.log(level, "lease %x was not renewed, retrying: %s", self._granted_clock.lease, error)
                 failed = True
             else:
-                self._clock = self._known.renewed(ttl, sent_at)
+                self._clock = self._granted_clock.renewed(ttl, sent_at)
                 failed = False
-                self._answered.set()
+                self._renewed.set()
             self._notify()
 
-    async def _guard(self) -> None:
+    async def _watch_deadline(self) -> None:
         """Report the deadline on time, even during a renewal."""
-        while not self._known.lost:
-            left = self._known.deadline - self._now()
-            if left > 0:
-                await self._sleep(left)
+        while not self._granted_clock.lost:
+            remaining = self._granted_clock.deadline - self._now()
+            if remaining > 0:
+                await self._sleep(remaining)
                 continue
             # after the deadline only a response changes the state
-            self._answered.clear()
+            self._renewed.clear()
             self._notify()
-            await self._answered.wait()
+            await self._renewed.wait()
 
     def _notify(self) -> None:
         holding = self.holding
-        if holding is self._told:
+        if holding is self._reported_state:
             return
-        self._told = holding
+        self._reported_state = holding
         if holding is LeaseState.LOST:
             self.lost.set()
         if holding is LeaseState.UNCERTAIN:
@@ -166,4 +166,4 @@ class LeaseKeeper:
             try:
                 self._on_change(holding)
             except Exception:
-                _log.exception("the listener of lease %x failed; renewal continues", self._known.lease)
+                _log.exception("the listener of lease %x failed; renewal continues", self._granted_clock.lease)

@@ -30,7 +30,7 @@ class Grant:
     write: bool = False
 
 
-_SHOWN = (
+_READ_BY_ALL = (
     *("nodes/", "pools/", "groups/", "endpoints/", "faults/", "suspicions/", "gateways/", "streams/", "intents/"),
     *("disruptions/", "events/", "policy", "format", "dedicated", "tools/"),
 )
@@ -61,5 +61,5 @@ def grants(keys: Keys, role: Role) -> Iterator[Grant]:
         yield Grant(keys.root, write=True)
         return
     writes = _WRITES[role]
-    for name in dict.fromkeys((*_SHOWN, *_READS.get(role, ()), *writes)):
+    for name in dict.fromkeys((*_READ_BY_ALL, *_READS.get(role, ()), *writes)):
         yield Grant(keys.root + name, write=name in writes)

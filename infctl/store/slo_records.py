@@ -6,7 +6,7 @@ import msgspec
 
 from infctl.domain.operations.slo import DEFAULTS, LONGEST, Indicator, Objective
 
-_DEFAULT = {one.aim: one for one in DEFAULTS}
+_DEFAULT = {objective.aim: objective for objective in DEFAULTS}
 
 
 class ObjectiveRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -17,20 +17,22 @@ class ObjectiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     within: float | None = None
 
 
-def _default(aim: Indicator) -> ObjectiveRecord:
-    one = _DEFAULT[aim]
-    return ObjectiveRecord(target=one.target, window=one.window, within=one.limit)
+def _default_record(indicator: Indicator) -> ObjectiveRecord:
+    objective = _DEFAULT[indicator]
+    return ObjectiveRecord(target=objective.target, window=objective.window, within=objective.limit)
 
 
 class SloPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The objectives for fault recovery."""
 
-    service_rto: ObjectiveRecord = _default(Indicator.SERVICE_RTO)
-    request_rto: ObjectiveRecord = _default(Indicator.REQUEST_RTO)
-    token_rpo: ObjectiveRecord = _default(Indicator.TOKEN_RPO)
-    recovery_goodput: ObjectiveRecord = _default(Indicator.GOODPUT)
+    service_rto: ObjectiveRecord = _default_record(Indicator.SERVICE_RTO)
+    request_rto: ObjectiveRecord = _default_record(Indicator.REQUEST_RTO)
+    token_rpo: ObjectiveRecord = _default_record(Indicator.TOKEN_RPO)
+    recovery_goodput: ObjectiveRecord = _default_record(Indicator.GOODPUT)
 
     def objectives(self) -> list[Objective]:
         """Return the objectives in display order."""
-        held = zip(Indicator, (self.service_rto, self.request_rto, self.token_rpo, self.recovery_goodput), strict=True)
-        return [Objective(aim, one.target, one.window, one.within) for aim, one in held]
+        records = zip(
+            Indicator, (self.service_rto, self.request_rto, self.token_rpo, self.recovery_goodput), strict=True
+        )
+        return [Objective(indicator, record.target, record.window, record.within) for indicator, record in records]

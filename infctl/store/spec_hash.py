@@ -24,7 +24,7 @@ def launch_hash(spec: GroupSpec, model: str, kv_store: KvStore | None = None) ->
 
 def template_hash(pool: PoolSpec) -> str:
     """Identify the pool's templates. All roles share one hash, so prefill and decode groups roll out together."""
-    roles = {role: [_launch_settings(one.template), one.placement.hosts] for role, one in pool.roles.items()}
+    roles = {role: [_launch_settings(spec.template), spec.placement.hosts] for role, spec in pool.roles.items()}
     return _hash([roles, pool.model, pool.restarted_at, *_kv_settings(pool.kv_store)])
 
 

@@ -32,15 +32,15 @@ async def read_streams(store: RequestStore, keys: Keys, request: str) -> list[St
 
 
 async def _read_streams(store: RequestStore, keys: Keys, request: str) -> list[StreamRecord]:
-    found = []
+    records = []
     for kv in (await store.range(keys.stream(request))).kvs:
         try:
             record = decode(StreamRecord, kv.value)
         except BadRecord:
             continue
         if record.stream == request or record.stream[:-2] == request:
-            found.append(record)
-    return found
+            records.append(record)
+    return records
 
 
 def about_streams(
@@ -53,12 +53,12 @@ def about_streams(
     parameters: Mapping[str, Any] | None = None,
 ) -> Intent:
     """Build an intent from the records of running streams; there must be at least one."""
-    terms = {r.stream: r.term for r in records}
+    terms = {record.stream: record.term for record in records}
     return about(
         kind,
         f"stream/{request}",
         max(terms.values()),
-        sorted({r.owner for r in records}),
+        sorted({record.owner for record in records}),
         by=by,
         reason=reason,
         parameters={**(parameters or {}), "terms": terms},

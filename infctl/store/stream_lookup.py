@@ -16,13 +16,13 @@ PAUSES = (2 * LEISURE, 0.3, 0.5, 1.0)  # seconds between reads; the first is eno
 Found = TypeVar("Found")
 
 
-async def read_patiently(named: str, read: Callable[[], Awaitable[Found]]) -> Found:
+async def read_patiently(stream_id: str, read: Callable[[], Awaitable[Found]]) -> Found:
     """Call `read`; if it finds nothing and the stream id is recent, retry for two seconds."""
-    found = await read()
-    if found or not is_stream_id(named) or abs(stamp.now_ms() - made_at(named)) > YOUNG * 1000.0:
-        return found
+    result = await read()
+    if result or not is_stream_id(stream_id) or abs(stamp.now_ms() - made_at(stream_id)) > YOUNG * 1000.0:
+        return result
     for pause in PAUSES:
         await asyncio.sleep(pause)
-        if found := await read():
+        if result := await read():
             break
-    return found
+    return result

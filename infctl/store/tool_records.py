@@ -58,13 +58,13 @@ class ToolEntry:
         return self.record.execution.current_state(leased=bool(self.lease))
 
 
-def calls_in(keys: Keys, found: Sequence[KeyValue]) -> list[tuple[ToolKey, str, KeyValue, int]]:
+def calls_in(keys: Keys, kvs: Sequence[KeyValue]) -> list[tuple[ToolKey, str, KeyValue, int]]:
     """Return the key, principal, undecoded record and lease of each call in a listing under `Keys.tool_calls`."""
-    leases = {kv.key.removesuffix(LEASE): kv.lease for kv in found if kv.key.endswith(LEASE)}
+    leases = {kv.key.removesuffix(LEASE): kv.lease for kv in kvs if kv.key.endswith(LEASE)}
     calls = []
-    for kv in found:
-        *_, principal, name, last = keys.parts(kv.key)
-        if last == RECORD and (key := parse_key(name)):
+    for kv in kvs:
+        *_, principal, name, suffix = keys.parts(kv.key)
+        if suffix == RECORD and (key := parse_key(name)):
             calls.append((key, principal, kv, leases.get(kv.key.removesuffix(RECORD), 0)))
     return calls
 

@@ -20,12 +20,12 @@ class Action:
     command: tuple[str, ...]
     label: str
     kinds: frozenset[Kind]
-    then: str  # one sentence on its effect
-    plan: bool = False  # supports --dry-run
-    together: bool = False  # one invocation takes all selected streams
-    named: frozenset[Kind] = frozenset()  # kinds for which it is irreversible, so the name must be typed
-    yes: str = ""  # button text, if not the label
-    why: bool = False  # requires a reason
+    effect: str  # one sentence on its effect
+    has_dry_run: bool = False
+    combines_streams: bool = False  # one invocation takes all selected streams
+    irreversible_for: frozenset[Kind] = frozenset()  # for these kinds, the name must be typed
+    button: str = ""  # button text, if not the label
+    needs_reason: bool = False
 
     @property
     def word(self) -> str:
@@ -37,7 +37,7 @@ _GROUP = Kind.GROUP
 _STREAM = Kind.STREAM
 ACTIONS = (
     Action("ctrl+d", ("drain",), "drain", frozenset({_NODE, _GROUP}),
-           "Running streams finish or migrate, then it stays stopped until it is undrained.", plan=True),
+           "Running streams finish or migrate, then it stays stopped until it is undrained.", has_dry_run=True),
     Action("ctrl+u", ("undrain",), "undrain", frozenset({_NODE, _GROUP}),
            "Cancels the drain and restarts whatever it stopped."),
     Action("ctrl+o", ("cordon",), "cordon", frozenset({_NODE}),
@@ -48,19 +48,19 @@ ACTIONS = (
     Action("ctrl+g", ("bump",), "bump", frozenset({_GROUP}),
            "Fences the current launch at once, even if its daemon is down. Streams migrate and the group restarts."),
     Action("ctrl+t", ("migrate",), "migrate", frozenset({_STREAM, _GROUP, _NODE}),
-           "Streams continue on another group from their next token.", plan=True, together=True),
+           "Streams continue on another group from their next token.", has_dry_run=True, combines_streams=True),
     Action("ctrl+x", ("cancel",), "cancel", frozenset({_STREAM, _GROUP, _NODE}),
-           "Stops the streams; their clients receive the error `cancelled`.", plan=True, together=True,
-           named=frozenset({_GROUP, _NODE}), yes="Cancel streams"),
+           "Stops the streams; their clients receive the error `cancelled`.", has_dry_run=True, combines_streams=True,
+           irreversible_for=frozenset({_GROUP, _NODE}), button="Cancel streams"),
     Action("ctrl+k", ("gpu", "clear"), "clear findings", frozenset({Kind.GPU}),
-           "Closes the GPU's findings. A fault that persists is detected again.", why=True),
+           "Closes the GPU's findings. A fault that persists is detected again.", needs_reason=True),
 )  # fmt: skip
 BY_KEY = {action.key: action for action in ACTIONS}
 
 
 def to_type(action: Action, kind: Kind, targets: Sequence[str]) -> str:
     """Return the text to type as confirmation: the name, the number of targets, or "" if the button is enough."""
-    if kind not in action.named:
+    if kind not in action.irreversible_for:
         return ""
     return targets[0].partition("/")[2] if len(targets) == 1 else str(len(targets))
 
@@ -69,24 +69,25 @@ def commands(
     action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[str], reason: str = ""
 ) -> list[tuple[str, ...]]:
     """Return the argument lists of the confirmed commands. `cluster` holds the cluster selection flags."""
-    several = action.together and kind is Kind.STREAM
-    of = [tuple(targets)] if several else [(target,) for target in targets]
-    why = ("-m", reason) if reason else ()
-    named = kind in action.named
+    is_combined = action.combines_streams and kind is Kind.STREAM
+    batches = [tuple(targets)] if is_combined else [(target,) for target in targets]
+    reason_flags = ("-m", reason) if reason else ()
+    needs_name = kind in action.irreversible_for
     return [
-        (*action.command, *names, *why, *(("--confirm", names[0]) if named else ("--yes",)), *cluster) for names in of
+        (*action.command, *names, *reason_flags, *(("--confirm", names[0]) if needs_name else ("--yes",)), *cluster)
+        for names in batches
     ]
 
 
 def plans(action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[str]) -> list[tuple[str, ...]]:
     """Return the argument lists of the action's dry runs, if it has any."""
-    if not action.plan:
+    if not action.has_dry_run:
         return []
-    several = action.together and kind is Kind.STREAM
-    of = [tuple(targets)] if several else [(target,) for target in targets]
-    return [(*action.command, *names, "--dry-run", *cluster) for names in of]
+    is_combined = action.combines_streams and kind is Kind.STREAM
+    batches = [tuple(targets)] if is_combined else [(target,) for target in targets]
+    return [(*action.command, *names, "--dry-run", *cluster) for names in batches]
 
 
-def line(words: Iterable[str]) -> str:
+def line(arguments: Iterable[str]) -> str:
     """Format arguments as a shell command."""
-    return shlex.join(("infctl", *words))
+    return shlex.join(("infctl", *arguments))

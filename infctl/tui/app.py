@@ -52,13 +52,13 @@ if TYPE_CHECKING:  # imported in the background by `_load_in_background`
 
     from infctl.tui.detail import Detail
 
-LATER = (
+LATE_IMPORTS = (
     *("infctl.tui.live_stats", "infctl.tui.detail", "infctl.tui.dialog", "yaml"),
     *("infctl.view.explain.pages", "infctl.view.explain.stream"),
 )
-AT_ONCE = 500  # rows
-SUMMARY = 14
-INTENTS = 3
+ROWS_PER_BATCH = 500  # rows
+MAX_SUMMARY_LINES = 14
+MAX_INTENT_LINES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Settings:
 
 
 class Dashboard(App[str]):
-    """Displays `feed` and calls `on_whole` after the first complete snapshot. With `once`, returns the screen text."""
+    """Displays `feed` and calls `on_loaded` after the first complete snapshot. With `once`, returns the screen text."""
 
     CSS_PATH = "dashboard.tcss"
     ENABLE_COMMAND_PALETTE = False
@@ -102,32 +102,32 @@ class Dashboard(App[str]):
         Binding("q,ctrl+c", "quit", show=False, priority=False),
     ]
 
-    def __init__(self, feed: Feed, settings: Settings, on_whole: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, feed: Feed, settings: Settings, on_loaded: Callable[[], None] = lambda: None) -> None:
         install()
         super().__init__(TerminalDriver, ansi_color=True)  # the terminal's own colours, or with NO_COLOR its own two
         self.theme = "ansi-light" if settings.light else "ansi-dark"
         self.feed = feed
         self.settings = settings
-        self._plain = (AsciiFilter(),) if settings.plain else ()
+        self._line_filters = (AsciiFilter(),) if settings.plain else ()
         self.board = Board()
         self.beat: FeedUpdate | None = None
         self.view: View = BY_NAME[settings.view]
         self.locked = settings.locked
-        self.held = False
-        self._on_whole = on_whole
+        self.paused = False
+        self._on_loaded = on_loaded
         self._complete = False
         self.failure: Exception | None = None
         self.jobs = Jobs(self._on_job_output)
         self.detail: Detail | None = None
         self._wide = False
-        self._places: dict[str, GridState] = {}
+        self._grid_states: dict[str, GridState] = {}
         self._orders: dict[str, SortOrder] = {}
         self._sieves: dict[str, str] = {}
-        self._missed: frozenset[tuple[str, ...]] = frozenset()
+        self._missed_changes: frozenset[tuple[str, ...]] = frozenset()
         self._key_at = -math.inf  # time of the last key press
-        self._all: tuple[str, list[Row]] | None = None  # (view name, its rows); None when out of date
+        self._all_rows: tuple[str, list[Row]] | None = None  # (view name, its rows); None when out of date
         self._summary: tuple[object, Sequence[Line]] | None = None  # (cache key, lines)
-        self._shown: tuple[object, ...] = ()
+        self._layout_key: tuple[object, ...] = ()
         self._rows: Sequence[Row] = ()
 
     def compose(self) -> ComposeResult:
@@ -155,15 +155,15 @@ class Dashboard(App[str]):
     @work(exclusive=True, group="feed", exit_on_error=False)
     async def _follow(self) -> None:
         try:
-            async for beat in self.feed.updates():
-                await self.take(beat)
-                if self.settings.once and not beat.missing:
+            async for update in self.feed.updates():
+                await self.take(update)
+                if self.settings.once and not update.missing:
                     await asyncio.sleep(0.05)  # let the screen paint
                     self.exit(self.text)
                     return
-                if not (beat.missing or self._complete):
+                if not (update.missing or self._complete):
                     self._complete = True
-                    self._on_whole()
+                    self._on_loaded()
                     self._load_in_background()
         except Exception as error:  # bugs too: without a feed, the screen would keep showing its data as fresh
             self.failure = error
@@ -172,41 +172,41 @@ class Dashboard(App[str]):
     @work(exclusive=True, group="rows", exit_on_error=False)
     async def _load_in_background(self) -> None:
         """Preload the modules that the first screen does not need, then poll live stats for the visible rows."""
-        for name in LATER:
+        for name in LATE_IMPORTS:
             await asyncio.to_thread(import_module, name)
         if self.settings.place is not None:
             from infctl.tui.live_stats import poll_visible_rows
 
-            await poll_visible_rows(self.board, self.settings.place, self._looked_at)
+            await poll_visible_rows(self.board, self.settings.place, self._visible_rows)
 
-    async def take(self, beat: FeedUpdate) -> None:
+    async def take(self, update: FeedUpdate) -> None:
         """Apply an update in steps, letting key presses go first between them."""
-        if self.held:
-            self._missed |= beat.changed
-            self.beat = replace(beat, snapshot=self.board.snapshot)
+        if self.paused:
+            self._missed_changes |= update.changed
+            self.beat = replace(update, snapshot=self.board.snapshot)
             self._paint_frame()
             return
-        began = time.monotonic()
-        changed = beat.changed | self._missed
-        self._missed = frozenset()
+        started_at = time.monotonic()
+        changed = update.changed | self._missed_changes
+        self._missed_changes = frozenset()
         kinds: set[Kind] = set()
-        for kind in self.board.take(beat.snapshot, changed):
+        for kind in self.board.take(update.snapshot, changed):
             kinds |= {kind} if kind else set()
-            await self._let_keys_first(began)
-        self.board.history.take(beat.snapshot, beat.now.timestamp())
-        await self._let_keys_first(began)
-        self.beat = beat
+            await self._yield_to_keys(started_at)
+        self.board.history.take(update.snapshot, update.now.timestamp())
+        await self._yield_to_keys(started_at)
+        self.beat = update
         if self.view.name == "Overview":
-            self._summarised(beat)
-            await self._let_keys_first(began)
-        if self.view.kind in kinds or (self.view.always and changed):
-            self._all = None
+            self._get_summary(update)
+            await self._yield_to_keys(started_at)
+        if self.view.kind in kinds or (self.view.depends_on_others and changed):
+            self._all_rows = None
         self._paint()
-        await self._let_keys_first(began)
+        await self._yield_to_keys(started_at)
         gc.collect(0)  # collect while it is cheap: replaced records do not trigger the collector and would pile up
 
-    async def _let_keys_first(self, began: float) -> None:
-        await asyncio.sleep(wait_for_keys(time.monotonic(), self._key_at, began))
+    async def _yield_to_keys(self, started_at: float) -> None:
+        await asyncio.sleep(wait_for_keys(time.monotonic(), self._key_at, started_at))
 
     async def on_event(self, event: Event) -> None:
         if isinstance(event, Key):
@@ -216,12 +216,12 @@ class Dashboard(App[str]):
     @property
     def text(self) -> str:
         """Return the screen as plain text."""
-        shown = [w for w in self.screen.children if isinstance(w, Lines | Grid) and w.display]
-        text = "\n".join(text for widget in shown if (text := widget.text.rstrip()))
+        widgets = [widget for widget in self.screen.children if isinstance(widget, Lines | Grid) and widget.display]
+        text = "\n".join(text for widget in widgets if (text := widget.text.rstrip()))
         return ascii_of(text) if self.settings.plain else text
 
     def get_line_filters(self) -> Sequence[LineFilter]:
-        return [*super().get_line_filters(), *self._plain]
+        return [*super().get_line_filters(), *self._line_filters]
 
     @property
     def _kind(self) -> Kind:
@@ -236,49 +236,52 @@ class Dashboard(App[str]):
             self._paint_detail()
             return
         if self.view.name == "Overview":
-            self.query_one("#summary", Lines).show(self._summarised(self.beat))
+            self.query_one("#summary", Lines).show(self._get_summary(self.beat))
         self._paint_grid()
 
-    def _summarised(self, beat: FeedUpdate) -> Sequence[Line]:
+    def _get_summary(self, update: FeedUpdate) -> Sequence[Line]:
         """Return the overview summary, cached per update because it scans the whole snapshot."""
-        of = beat.now, self.size.width - 2, min(SUMMARY, max(4, self.size.height - 12))
-        if self._summary is None or self._summary[0] != of:
-            self._summary = of, summary_lines(self.board.snapshot, *of)
+        cache_key = update.now, self.size.width - 2, min(MAX_SUMMARY_LINES, max(4, self.size.height - 12))
+        if self._summary is None or self._summary[0] != cache_key:
+            self._summary = cache_key, summary_lines(self.board.snapshot, *cache_key)
         return self._summary[1]
 
     def _paint_frame(self) -> None:
         """Paint the header, tabs, banner, pending intents and key hints."""
-        beat = self.beat
+        update = self.beat
         width = self.size.width
-        sieve = "" if self.detail or self.query_one(Prompt).display else self._sieves.get(self.view.name, "")
-        self.screen.set_class(is_old(beat), "old")
+        filter_text = "" if self.detail or self.query_one(Prompt).display else self._sieves.get(self.view.name, "")
+        self.screen.set_class(is_old(update), "old")
         lines: dict[str, Sequence[Line]] = {
-            "header": [header(self.feed.title, beat, width, self._mark())],
+            "header": [header(self.feed.title, update, width, self._format_marks())],
             "tabs": [tab_line(self.view.name, width)],
-            "banner": banner(beat),
-            "keys": foot(self._kind if self.may_act else None, width, sieve, near=self.detail is not None),
+            "banner": banner(update),
+            "keys": foot(self._kind if self.may_act else None, width, filter_text, in_detail=self.detail is not None),
             "intents": [],
         }
-        if beat is not None:
-            wanted = intent_lines(self.board.snapshot, beat.now, width - 2, INTENTS)
-            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in wanted), *self._job_lines(wanted)]
-        for name, found in lines.items():
+        if update is not None:
+            intents = intent_lines(self.board.snapshot, update.now, width - 2, MAX_INTENT_LINES)
+            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in intents), *self._job_lines(intents)]
+        for name, widget_lines in lines.items():
             widget = self.query_one(f"#{name}", Lines)
-            widget.display = bool(found)
-            widget.show(found)
+            widget.display = bool(widget_lines)
+            widget.show(widget_lines)
         self.query_one("#summary").display = self.view.name == "Overview" and self.detail is None
 
-    def _mark(self) -> str:
-        words = ["paused" if self.held else "", "protected" if self.settings.protected else "",
-                 "locked" if self.locked and not self.settings.protected else ""]  # fmt: skip
-        return ", ".join(word for word in words if word)
+    def _format_marks(self) -> str:
+        marks = [
+            "paused" if self.paused else "",
+            "protected" if self.settings.protected else "",
+            "locked" if self.locked and not self.settings.protected else "",
+        ]
+        return ", ".join(mark for mark in marks if mark)
 
-    def _job_lines(self, wanted: Sequence[str]) -> list[Line]:
+    def _job_lines(self, intents: Sequence[str]) -> list[Line]:
         """Return the last output line of each command started here, unless an intent already shows its progress."""
-        jobs = [job for job in self.jobs.running if not any(" ".join(job.words[:2]) in line for line in wanted)]
+        jobs = [job for job in self.jobs.running if not any(" ".join(job.words[:2]) in line for line in intents)]
         return [
             ((f"  {job.words[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
-            for job in jobs[-INTENTS:]
+            for job in jobs[-MAX_INTENT_LINES:]
         ]
 
     def _paint_grid(self) -> None:
@@ -288,17 +291,17 @@ class Dashboard(App[str]):
         name = self.view.name
         columns = [column for column in self.view.columns if self._wide or not column.wide]
         order = self._orders.get(name, SortOrder())
-        sieve = self._sieves.get(name, "")
-        shown = (name, order, sieve, self._wide)
-        if self._all is None or self._all[0] != name:
-            self._all = (name, self.view.rows(self.board))
-            self._shown = ()
-        if shown != self._shown:
-            self._rows = arrange(self._all[1], columns, order, RowFilter.of(sieve), self.beat.now)
-            self._shown = shown
+        filter_text = self._sieves.get(name, "")
+        layout_key = (name, order, filter_text, self._wide)
+        if self._all_rows is None or self._all_rows[0] != name:
+            self._all_rows = (name, self.view.rows(self.board))
+            self._layout_key = ()
+        if layout_key != self._layout_key:
+            self._rows = arrange(self._all_rows[1], columns, order, RowFilter.of(filter_text), self.beat.now)
+            self._layout_key = layout_key
         grid = self.query_one(Grid)
-        place = self._places.setdefault(name, GridState(news=self.view.kind is Kind.EVENT))
-        grid.show(place, columns, self._rows, order, self.beat.now, self._with_live_stats)
+        state = self._grid_states.setdefault(name, GridState(follows_newest=self.view.kind is Kind.EVENT))
+        grid.show(state, columns, self._rows, order, self.beat.now, self._with_live_stats)
 
     def _paint_table(self) -> None:
         """Repaint after a change of sorting, filter or columns."""
@@ -306,11 +309,11 @@ class Dashboard(App[str]):
         self._paint_grid()
 
     def _with_live_stats(self, document: Doc) -> Doc:
-        return self.board.close.with_live_values(self.board.snapshot, document, time.monotonic())
+        return self.board.live_values.with_live_values(self.board.snapshot, document, time.monotonic())
 
-    def _looked_at(self) -> tuple[Kind, Sequence[Row]]:
-        still = self.held or self.detail is not None or self.beat is None
-        return self.view.kind, () if still else self.query_one(Grid).on_screen
+    def _visible_rows(self) -> tuple[Kind, Sequence[Row]]:
+        is_hidden = self.paused or self.detail is not None or self.beat is None
+        return self.view.kind, () if is_hidden else self.query_one(Grid).on_screen
 
     # detail view
     def _paint_detail(self) -> None:
@@ -330,50 +333,50 @@ class Dashboard(App[str]):
         detail.display = True
         detail.scroll_to(y=0, animate=False)
         detail.focus()
-        self._closer(self.detail)
+        self._follow_detail(self.detail)
         self._paint()
 
-    @work(exclusive=True, group="closer", exit_on_error=False)
-    async def _closer(self, detail: Detail) -> None:
+    @work(exclusive=True, group="detail", exit_on_error=False)
+    async def _follow_detail(self, detail: Detail) -> None:
         """Refresh the detail view with data from the gateway or daemon while it is open."""
-        async for _ in detail.closer(lambda: self.board.snapshot):
+        async for _ in detail.follow_live_data(lambda: self.board.snapshot):
             if self.detail is not detail:
                 return
             view = self.query_one("#detail", Lines)
             at_end = view.is_vertical_scroll_end
-            if not self.held:
+            if not self.paused:
                 self._paint_detail()
             if detail.mode is Mode.LOG and at_end:
                 view.scroll_end(animate=False)
 
     def close_detail(self) -> None:
         self.detail = None
-        self.workers.cancel_group(self, "closer")
+        self.workers.cancel_group(self, "detail")
         self.query_one("#detail").display = False
         grid = self.query_one(Grid)
         grid.display = True
         grid.focus()
 
     @on(Grid.Opened)
-    def _opened(self) -> None:
+    def _open_selected(self) -> None:
         self.action_detail("log" if self.view.name == "Logs" else "page")
 
     def action_detail(self, mode: str) -> None:
-        (kind, name), wanted = self._one, Mode(mode)
-        if wanted is Mode.LOG and kind is Kind.STREAM and (record := self.board.snapshot.streams.get(name)):
+        (kind, name), detail_mode = self._selected, Mode(mode)
+        if detail_mode is Mode.LOG and kind is Kind.STREAM and (record := self.board.snapshot.streams.get(name)):
             kind = Kind.GROUP
             name = record.group
-        if name and (wanted is not Mode.LOG or kind is Kind.GROUP):
-            self.open(kind, name, wanted)
+        if name and (detail_mode is not Mode.LOG or kind is Kind.GROUP):
+            self.open(kind, name, detail_mode)
 
     def action_events(self) -> None:
-        kind, name = self._one
+        kind, name = self._selected
         if name and kind is not Kind.EVENT:
             self._sieves["Events"] = f"{kind.value}/{name}"
             self.action_view("events")
 
     @property
-    def _one(self) -> tuple[Kind, str]:
+    def _selected(self) -> tuple[Kind, str]:
         """Return the object in the detail view or under the cursor. The name is empty if there is none."""
         if self.detail is not None:
             return self.detail.kind, self.detail.name
@@ -389,9 +392,9 @@ class Dashboard(App[str]):
 
     def action_leave(self) -> None:
         """Go back one step: close the prompt, else the detail view, else clear the filter, else the marks."""
-        ask = self.query_one(Prompt)
-        if ask.display:
-            ask.display = False
+        prompt = self.query_one(Prompt)
+        if prompt.display:
+            prompt.display = False
             self._focus_view()
             self._paint_frame()
         elif self.detail is not None:
@@ -409,14 +412,14 @@ class Dashboard(App[str]):
     def action_ask(self, sign: str) -> None:
         self.query_one(Prompt).begin(sign, self._sieves.get(self.view.name, "") if sign == FILTER else "")
         if sign == FILTER:
-            self._make_texts()
+            self._cache_search_texts()
 
     @work(exclusive=True, group="texts")
-    async def _make_texts(self) -> None:
+    async def _cache_search_texts(self) -> None:
         """Precompute the rows' search text before the user starts typing a filter."""
-        rows = self._all[1] if self._all else []
-        for first in range(0, len(rows), AT_ONCE):
-            for row in rows[first : first + AT_ONCE]:
+        rows = self._all_rows[1] if self._all_rows else []
+        for first in range(0, len(rows), ROWS_PER_BATCH):
+            for row in rows[first : first + ROWS_PER_BATCH]:
                 row.text  # noqa: B018 (fills the cache)
             await asyncio.sleep(0)
 
@@ -424,12 +427,12 @@ class Dashboard(App[str]):
         self.query_one("#detail" if self.detail else "#grid").focus()
 
     @on(Prompt.FilterChanged)
-    def _sieved(self, event: Prompt.FilterChanged) -> None:
+    def _apply_filter(self, event: Prompt.FilterChanged) -> None:
         self._sieves[self.view.name] = event.text
         self._paint_table()
 
     @on(Prompt.Entered)
-    def _sent(self, event: Prompt.Entered) -> None:
+    def _jump_to_target(self, event: Prompt.Entered) -> None:
         """Jump to a view or an object."""
         self._focus_view()
         self._paint_frame()
@@ -450,15 +453,18 @@ class Dashboard(App[str]):
 
     def action_sort(self) -> None:
         """Sort by the next column; after the last one, return to the default order."""
-        titles = ["", *(c.title for c in self.view.columns if c.sorts and (self._wide or not c.wide))]
+        titles = [
+            "",
+            *(column.title for column in self.view.columns if column.sorts and (self._wide or not column.wide)),
+        ]
         order = self._orders.get(self.view.name, SortOrder())
-        at = titles.index(order.column) if order.column in titles else 0
-        self._orders[self.view.name] = SortOrder(titles[(at + 1) % len(titles)])
+        index = titles.index(order.column) if order.column in titles else 0
+        self._orders[self.view.name] = SortOrder(titles[(index + 1) % len(titles)])
         self._paint_table()
 
     def action_turn(self) -> None:
         order = self._orders.get(self.view.name, SortOrder())
-        self._orders[self.view.name] = replace(order, down=not order.down)
+        self._orders[self.view.name] = replace(order, descending=not order.descending)
         self._paint_table()
 
     def action_wide(self) -> None:
@@ -466,7 +472,7 @@ class Dashboard(App[str]):
         self._paint_table()
 
     def action_hold(self) -> None:
-        self.held = not self.held
+        self.paused = not self.paused
         self._paint_frame()
 
     def action_help(self) -> None:
@@ -478,8 +484,8 @@ class Dashboard(App[str]):
     @property
     def may_act(self) -> bool:
         """Return whether actions are allowed: the data is live and fresh, and neither locked nor protected."""
-        changes = self.settings.place is not None and not self.settings.protected and not self.locked
-        return changes and not is_old(self.beat)
+        is_unlocked = self.settings.place is not None and not self.settings.protected and not self.locked
+        return is_unlocked and not is_old(self.beat)
 
     def action_lock(self) -> None:
         self.locked = not self.locked
@@ -523,10 +529,10 @@ class Dashboard(App[str]):
         if isinstance(self.screen, Dialog):
             self.screen.refresh_output(job)
         elif job.code is not None:
-            good = job.code == 0
-            last = flat(job.lines[-1]) if job.lines else f"exit code {job.code}"
-            severity: SeverityLevel = "information" if good else "error"
-            self.notify(last, title=" ".join(job.words[:2]), severity=severity, markup=False)
+            succeeded = job.code == 0
+            message = flat(job.lines[-1]) if job.lines else f"exit code {job.code}"
+            severity: SeverityLevel = "information" if succeeded else "error"
+            self.notify(message, title=" ".join(job.words[:2]), severity=severity, markup=False)
 
     async def on_unmount(self) -> None:
         await self.jobs.close()

@@ -7,14 +7,14 @@ from rich.segment import Segment
 from textual.color import Color
 from textual.filter import LineFilter
 
-_LIKE = dict(zip("▁▂▃▄▅▆▇█░…·–—─│╭╮╰╯°\N{NO-BREAK SPACE}", "_.-=+*#@.~.---|++++  ", strict=True))
+_SUBSTITUTES = dict(zip("▁▂▃▄▅▆▇█░…·–—─│╭╮╰╯°\N{NO-BREAK SPACE}", "_.-=+*#@.~.---|++++  ", strict=True))
 
 
 def ascii_of(text: str) -> str:
     """Return `text` in ASCII with the same cell width. Characters without a substitute become `?`."""
     if text.isascii():
         return text
-    return "".join(c if c.isascii() else _LIKE.get(c, "?" * cell_len(c)) for c in text)
+    return "".join(c if c.isascii() else _SUBSTITUTES.get(c, "?" * cell_len(c)) for c in text)
 
 
 class AsciiFilter(LineFilter):

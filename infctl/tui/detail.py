@@ -29,23 +29,23 @@ from infctl.view.streams.gateway_models import StreamInfo
 from infctl.view.streams.report import page_of
 from infctl.view.wrap import hang
 
-KEPT = 5000  # log lines
-ASK_AGAIN = 1.0
-LAUNCHES_AGAIN = 5.0
+MAX_LOG_LINES = 5000  # log lines
+STREAM_POLL_SECONDS = 1.0
+LAUNCH_POLL_SECONDS = 5.0
 
 
 class Detail:
-    """Renders one object with `lines`; `closer` fetches live data from its gateway or daemon."""
+    """Renders one object with `lines`; `follow_live_data` fetches live data from its gateway or daemon."""
 
-    def __init__(self, kind: Kind, name: str, mode: Mode, place: ClusterTarget | None) -> None:
+    def __init__(self, kind: Kind, name: str, mode: Mode, target: ClusterTarget | None) -> None:
         self.kind = kind
         self.name = name
         self.mode = mode
-        self._place = place
-        self._told: StreamInfo | None = None
+        self._target = target
+        self._stream_info: StreamInfo | None = None
         self._launches: list[LaunchInfo] = []
-        self._log: deque[str] = deque(maxlen=KEPT)
-        self._last: list[Line] = []
+        self._log: deque[str] = deque(maxlen=MAX_LOG_LINES)
+        self._last_lines: list[Line] = []
 
     def lines(self, board: Board, now: datetime, width: int, series: Series | None) -> list[Line]:
         """Render the object. A deleted object keeps its last rendering, with a notice."""
@@ -54,67 +54,69 @@ class Detail:
         if not exists(board.snapshot, self.kind, self.name):
             return [
                 ((f"{self.kind.value}/{self.name} no longer exists; showing its last known state", "yellow"),),
-                *self._last,
+                *self._last_lines,
             ]
-        self._last = list(self._made(board, now, width, series))
-        return self._last
+        self._last_lines = list(self._render(board, now, width, series))
+        return self._last_lines
 
-    def _made(self, board: Board, now: datetime, width: int, series: Series | None) -> Iterator[Line]:
-        look = PageContext(board.snapshot, now)
+    def _render(self, board: Board, now: datetime, width: int, series: Series | None) -> Iterator[Line]:
+        context = PageContext(board.snapshot, now)
         if self.mode is Mode.DOCUMENT:
-            yield from self._document(board)
+            yield from self._render_document(board)
             return
-        yield from page_lines(self._page(look), width)
+        yield from page_lines(self._build_page(context), width)
         if self._launches and self.mode is Mode.PAGE:
             yield ()
             yield (("Launches, newest first", "bold"),)
-            yield from (((text, ""),) for one in self._launches for text in hang("  ", sentence(one), "    ", width))
+            yield from (
+                ((text, ""),) for launch in self._launches for text in hang("  ", sentence(launch), "    ", width)
+            )
         if self.kind is Kind.GROUP and self.mode is Mode.PAGE and series is not None:
             yield ()
             yield (("Last two minutes", "bold"),)
-            room = max(10, width - 34)
+            spark_width = max(10, width - 34)
             for label, values, unit in (
-                ("TTFT", series.first_token, "ms"),
-                ("ITL", series.between, "ms"),
+                ("TTFT", series.ttft_ms, "ms"),
+                ("ITL", series.itl_ms, "ms"),
                 ("Tokens", series.rate, "/s"),
             ):
                 newest = f"{values[-1]:.0f}{unit}" if values and (values[-1] or unit == "/s") else "-"
-                yield (f"  {label:<16}{newest:>9}  ", ""), (spark(values, room), "cyan")
+                yield (f"  {label:<16}{newest:>9}  ", ""), (spark(values, spark_width), "cyan")
 
-    def _page(self, look: PageContext) -> Page:
+    def _build_page(self, context: PageContext) -> Page:
         if self.mode is Mode.WHY:
             from infctl.view.explain import fault, pages, stream
 
             if self.kind in (Kind.GROUP, Kind.ENDPOINT):
-                return pages.endpoint(look, self.name).page
+                return pages.endpoint(context, self.name).page
             if self.kind is Kind.NODE:
-                return pages.node(look, self.name).page
+                return pages.node(context, self.name).page
             if self.kind is Kind.STREAM:
-                return stream.stream(look, self.name).page
-            if self.kind is Kind.EVENT and (found := look.snapshot.events[self.name].fault_id):
-                return fault.fault(look, found).page
-        record = look.snapshot.streams.get(self.name) if self.kind is Kind.STREAM else None
-        if record is not None and self._told is not None:
-            return page_of(look, record, self._told)
-        return DESCRIBE[self.kind](look, self.name)
+                return stream.stream(context, self.name).page
+            if self.kind is Kind.EVENT and (fault_id := context.snapshot.events[self.name].fault_id):
+                return fault.fault(context, fault_id).page
+        record = context.snapshot.streams.get(self.name) if self.kind is Kind.STREAM else None
+        if record is not None and self._stream_info is not None:
+            return page_of(context, record, self._stream_info)
+        return DESCRIBE[self.kind](context, self.name)
 
-    def _document(self, board: Board) -> Iterator[Line]:
+    def _render_document(self, board: Board) -> Iterator[Line]:
         import yaml
 
         if (row := board.find(self.kind, self.name)) is not None:
             text = yaml.safe_dump(row.document, sort_keys=False, allow_unicode=True)
             yield from (((flat(line), ""),) for line in text.splitlines())
 
-    async def closer(self, snapshot: Callable[[], Snapshot]) -> AsyncGenerator[None, None]:
+    async def follow_live_data(self, snapshot: Callable[[], Snapshot]) -> AsyncGenerator[None, None]:
         """Yield whenever new live data has arrived. Returns once there can be no more."""
-        if self._place is None:
+        if self._target is None:
             if self.mode is Mode.LOG:
                 self._log.append("logs are not available in a recording")
                 yield
             return
         if self.mode is Mode.LOG:
             try:
-                async for line in log_of(snapshot(), self._place, self.name):
+                async for line in log_of(snapshot(), self._target, self.name):
                     self._log.append(line)
                     yield
                 self._log.append("-- the launch has ended")
@@ -123,10 +125,10 @@ class Detail:
             yield
         while self.kind in SHOW_TOKENS and self.mode is Mode.PAGE:
             if self.kind is Kind.STREAM:
-                self._told = await stream_now(snapshot(), self._place, self.name) or self._told
+                self._stream_info = await stream_now(snapshot(), self._target, self.name) or self._stream_info
             else:
-                await update_positions(snapshot(), self._place)
+                await update_positions(snapshot(), self._target)
             if self.kind is Kind.GROUP:
-                self._launches = await launches_of(snapshot(), self._place, self.name) or self._launches
+                self._launches = await launches_of(snapshot(), self._target, self.name) or self._launches
             yield
-            await asyncio.sleep(ASK_AGAIN if self.kind is Kind.STREAM else LAUNCHES_AGAIN)
+            await asyncio.sleep(STREAM_POLL_SECONDS if self.kind is Kind.STREAM else LAUNCH_POLL_SECONDS)

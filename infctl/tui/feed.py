@@ -24,10 +24,10 @@ from infctl.domain.errors import ConfigError
 from infctl.view.state.snapshot import Snapshot
 
 Parts = tuple[str, ...]
-EVERY = 0.5
-AT_LEAST = 1.0
-FIRST = 0.2
-SHARE = 0.25  # fraction of a core that updates may use
+MIN_INTERVAL_SECONDS = 0.5
+MAX_WAIT_SECONDS = 1.0
+LOADING_INTERVAL_SECONDS = 0.2
+MAX_CPU_SHARE = 0.25  # fraction of a core that updates may use
 LONGEST_GAP = 10.0  # seconds; longer idle periods in a recording are shortened to this
 
 
@@ -56,15 +56,15 @@ class Feed(Protocol):
 
 
 class ClusterFeed:
-    """Follows the cluster at `place`, optionally recording to `record`. Raises ConfigError."""
+    """Follows the cluster at `target`, optionally recording to `record`. Raises ConfigError."""
 
-    def __init__(self, place: ClusterTarget, record: Path | None = None) -> None:
-        self.title = f"{place.cluster} ({place.origin})"
-        self._place = place
+    def __init__(self, target: ClusterTarget, record: Path | None = None) -> None:
+        self.title = f"{target.cluster} ({target.origin})"
+        self._target = target
         self._recorder: Recorder | None = None
         if record is not None:
             try:
-                self._recorder = Recorder(record, place.cluster, place.origin)
+                self._recorder = Recorder(record, target.cluster, target.origin)
             except OSError as error:
                 raise ConfigError(f"{record}: {error.strerror}") from None
 
@@ -73,7 +73,7 @@ class ClusterFeed:
         tap = recorder.tap if recorder else None
         etcd: list[EtcdStatus | None] = [None]
         async with (
-            open_cluster(self._place) as (store, keys),
+            open_cluster(self._target) as (store, keys),
             poll_status(store, etcd) as polled,
             gathering(store, keys, EVERYTHING, tap) as live,
         ):
@@ -82,7 +82,7 @@ class ClusterFeed:
                     changed: frozenset[Parts] = frozenset()
                     away = live.away
                     with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(AT_LEAST):
+                        async with asyncio.timeout(MAX_WAIT_SECONDS):
                             # gateways publish their load constantly, which alone does not justify an early update
                             while live.away == away and all(parts[0] == "gateways" for parts in changed):
                                 changed |= await live.next_changes()
@@ -91,26 +91,30 @@ class ClusterFeed:
                     now = datetime.now().astimezone()
                     if recorder is not None:
                         recorder.mark(now, live.snapshot.revision, live.away, tuple(sorted(live.missing)))
-                    began, worked = time.monotonic(), time.process_time()
+                    started_at, cpu_before = time.monotonic(), time.process_time()
                     yield FeedUpdate(
                         snapshot=live.snapshot,
                         changed=changed,
                         now=now,
-                        age=_age(live),
+                        age=_age_of(live),
                         away=live.away,
                         request_store_away=live.request_store_away,
                         missing=frozenset(live.missing),
                         etcd=etcd[0],
                     )
-                    took, work = time.monotonic() - began, time.process_time() - worked
+                    elapsed, cpu_seconds = time.monotonic() - started_at, time.process_time() - cpu_before
                     # update rarely during the initial load, which each update slows down
-                    await asyncio.sleep(FIRST if live.missing else max(0.0, EVERY - took, work / SHARE - took))
+                    await asyncio.sleep(
+                        LOADING_INTERVAL_SECONDS
+                        if live.missing
+                        else max(0.0, MIN_INTERVAL_SECONDS - elapsed, cpu_seconds / MAX_CPU_SHARE - elapsed)
+                    )
             finally:
                 if recorder is not None:
                     recorder.close()
 
 
-def _age(live: LiveSnapshot) -> float | None:
+def _age_of(live: LiveSnapshot) -> float | None:
     return time.monotonic() - live.current_at if live.current_at else None
 
 
@@ -118,37 +122,37 @@ class RecordingFeed:
     """Replays a `--record` file at its original speed. Raises ConfigError."""
 
     def __init__(self, path: Path) -> None:
-        self._tape = Recording(path)
-        self.title = f"{self._tape.head.cluster} (recording {path.name})"
+        self._recording = Recording(path)
+        self.title = f"{self._recording.head.cluster} (recording {path.name})"
 
     async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
         snapshot = Snapshot()
-        shown: datetime | None = None
+        shown_at: datetime | None = None
         last = FeedUpdate(snapshot, frozenset(), datetime.now().astimezone())
         try:
-            for moment in self._tape.moments():
-                at = _time(moment.at)
-                gap = 0.0 if shown is None else (at - shown).total_seconds()
+            for moment in self._recording.moments():
+                at = _parse_time(moment.at)
+                gap = 0.0 if shown_at is None else (at - shown_at).total_seconds()
                 pause = min(max(0.0, gap), LONGEST_GAP)
-                while pause > AT_LEAST and shown is not None:
-                    await asyncio.sleep(AT_LEAST)
-                    pause -= AT_LEAST
-                    shown += timedelta(seconds=AT_LEAST)
-                    yield FeedUpdate(snapshot, frozenset(), shown, last.age, last.away, last.missing, recorded=True)
+                while pause > MAX_WAIT_SECONDS and shown_at is not None:
+                    await asyncio.sleep(MAX_WAIT_SECONDS)
+                    pause -= MAX_WAIT_SECONDS
+                    shown_at += timedelta(seconds=MAX_WAIT_SECONDS)
+                    yield FeedUpdate(snapshot, frozenset(), shown_at, last.age, last.away, last.missing, recorded=True)
                 await asyncio.sleep(pause)
                 changed = apply(snapshot, moment)
-                shown = at
+                shown_at = at
                 age = None if moment.missing else 0.0
                 last = FeedUpdate(snapshot, changed, at, age, moment.away, frozenset(moment.missing), recorded=True)
                 yield last
         finally:
-            self._tape.close()
+            self._recording.close()
         while True:  # keep showing the final state
             yield FeedUpdate(snapshot, frozenset(), last.now, last.age, last.away, recorded=True, over=True)
-            await asyncio.sleep(AT_LEAST)
+            await asyncio.sleep(MAX_WAIT_SECONDS)
 
 
-def _time(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text).astimezone()
     except ValueError:

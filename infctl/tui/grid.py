@@ -29,9 +29,9 @@ from infctl.view.tones import Tone, tone_of
 
 GAP = 2
 GUTTER = 2
-MOST = 44  # maximum width of any column but the last
-STATES = frozenset({"STATUS", "STATE"})
-_CLASS = {Tone.GOOD: "grid--good", Tone.WARN: "grid--warn", Tone.BAD: "grid--bad"}
+MAX_COLUMN_WIDTH = 44  # maximum width of any column but the last
+STATE_COLUMNS = frozenset({"STATUS", "STATE"})
+_TONE_CLASSES = {Tone.GOOD: "grid--good", Tone.WARN: "grid--warn", Tone.BAD: "grid--bad"}
 
 
 @dataclass(slots=True)
@@ -41,7 +41,7 @@ class GridState:
     cursor: Key | None = None
     marks: set[Key] = field(default_factory=set)
     widths: dict[str, int] = field(default_factory=dict)
-    news: bool = False  # keep the cursor on the newest (first) row until the user moves it
+    follows_newest: bool = False  # keep the cursor on the newest (first) row until the user moves it
     shift: int = 0  # columns scrolled out after the first
 
 
@@ -80,8 +80,8 @@ class Grid(ScrollView, can_focus=True):
         self._rows: Sequence[Row] = ()
         self._order = SortOrder()
         self._now = datetime.now().astimezone()
-        self._at = 0  # the cursor's row
-        self._closer: Callable[[Doc], Doc] = lambda document: document
+        self._cursor_index = 0  # the cursor's row
+        self._add_live_values: Callable[[Doc], Doc] = lambda document: document
         self._cells: list[list[str]] = []  # of the visible rows
         self._painted: dict[int, tuple[int, object]] = {}  # line -> (width, content)
         self._styles: dict[str, Style] = {}
@@ -89,17 +89,17 @@ class Grid(ScrollView, can_focus=True):
     # content
     def show(
         self,
-        place: GridState,
+        state: GridState,
         columns: Sequence[Column],
         rows: Sequence[Row],
         order: SortOrder,
         now: datetime,
-        closer: Callable[[Doc], Doc] | None = None,
+        add_live_values: Callable[[Doc], Doc] | None = None,
     ) -> None:
-        """Display `rows`, restoring the table's saved `place`. `closer` adds live data to each visible document."""
-        self._closer = closer or (lambda document: document)
-        rebuild = place is not self.place or order != self._order or len(columns) != len(self._columns)
-        self.place = place
+        """Display `rows`, restoring the table's saved `state`. `add_live_values` gets each visible document."""
+        self._add_live_values = add_live_values or (lambda document: document)
+        rebuild = state is not self.place or order != self._order or len(columns) != len(self._columns)
+        self.place = state
         self._columns = columns
         self._rows = rows
         self._order = order
@@ -109,7 +109,7 @@ class Grid(ScrollView, can_focus=True):
         if size != self.virtual_size:
             self.virtual_size = size
         if rebuild:
-            self._see_cursor()
+            self._scroll_to_cursor()
         if self._format_visible() or rebuild:
             self._repaint()
         else:
@@ -118,14 +118,14 @@ class Grid(ScrollView, can_focus=True):
     @property
     def chosen(self) -> Row | None:
         """Return the row under the cursor."""
-        return self._rows[self._at] if self._at < len(self._rows) else None
+        return self._rows[self._cursor_index] if self._cursor_index < len(self._rows) else None
 
     @property
     def marked(self) -> list[Row]:
         """Return the marked rows that still exist, or else the row under the cursor."""
         marks = self.place.marks
-        if marks and (found := [row for row in self._rows if row.key in marks]):
-            return found
+        if marks and (rows := [row for row in self._rows if row.key in marks]):
+            return rows
         return [self.chosen] if self.chosen is not None else []
 
     @property
@@ -140,24 +140,24 @@ class Grid(ScrollView, can_focus=True):
 
     # keys
     def action_move(self, by: int) -> None:
-        self._go(self._at + by)
+        self._move_cursor(self._cursor_index + by)
 
     def action_page(self, by: int) -> None:
-        self._go(self._at + by * max(1, self.size.height - 2))
+        self._move_cursor(self._cursor_index + by * max(1, self.size.height - 2))
 
     def action_edge(self, end: int) -> None:
-        self._go(len(self._rows) - 1 if end else 0)
+        self._move_cursor(len(self._rows) - 1 if end else 0)
 
     def action_shift(self, by: int) -> None:
-        most = max(0, len(self._columns) - 2)
-        self.place.shift = min(most, max(0, self.place.shift + by))
+        max_shift = max(0, len(self._columns) - 2)
+        self.place.shift = min(max_shift, max(0, self.place.shift + by))
         self._repaint()
 
     def action_mark(self) -> None:
         if self.chosen is None:
             return
         self.place.marks ^= {self.chosen.key}
-        self._go(self._at + 1)
+        self._move_cursor(self._cursor_index + 1)
         self._repaint()
 
     def forget_marks(self) -> None:
@@ -171,40 +171,40 @@ class Grid(ScrollView, can_focus=True):
     def on_click(self, event: Click) -> None:
         row = self.scroll_offset.y + event.y - 1
         if event.y > 0 and row < len(self._rows):
-            if row == self._at and event.chain > 1:
+            if row == self._cursor_index and event.chain > 1:
                 self.action_open()
-            self._go(row)
+            self._move_cursor(row)
 
-    def _go(self, to: int) -> None:
-        before = self._at
-        self._at = min(max(0, to), max(0, len(self._rows) - 1))
-        at_top = self._at == 0 and self.place.news
+    def _move_cursor(self, index: int) -> None:
+        before = self._cursor_index
+        self._cursor_index = min(max(0, index), max(0, len(self._rows) - 1))
+        at_top = self._cursor_index == 0 and self.place.follows_newest
         self.place.cursor = self.chosen.key if self.chosen is not None and not at_top else None
-        self._see_cursor()
-        for row in {before, self._at}:
+        self._scroll_to_cursor()
+        for row in {before, self._cursor_index}:
             self.refresh(Region(0, row - self.scroll_offset.y + 1, self.size.width, 1))
 
     def _find_cursor(self) -> None:
         cursor = self.place.cursor
         if cursor is None:
-            self._at = 0
-            if not self.place.news and self._rows:
+            self._cursor_index = 0
+            if not self.place.follows_newest and self._rows:
                 self.place.cursor = self._rows[0].key
             return
-        if self._at < len(self._rows) and self._rows[self._at].key == cursor:
+        if self._cursor_index < len(self._rows) and self._rows[self._cursor_index].key == cursor:
             return
-        found = next((i for i, row in enumerate(self._rows) if row.key == cursor), None)
-        self._at = min(self._at, max(0, len(self._rows) - 1)) if found is None else found
-        if found is None:
+        index = next((i for i, row in enumerate(self._rows) if row.key == cursor), None)
+        self._cursor_index = min(self._cursor_index, max(0, len(self._rows) - 1)) if index is None else index
+        if index is None:
             self.place.cursor = self.chosen.key if self.chosen is not None else None
 
-    def _see_cursor(self) -> None:
-        room = max(1, self.size.height - 1)
+    def _scroll_to_cursor(self) -> None:
+        visible_rows = max(1, self.size.height - 1)
         top = self.scroll_offset.y
-        if self._at < top:
-            self.scroll_to(y=self._at, animate=False)
-        elif self._at >= top + room:
-            self.scroll_to(y=self._at - room + 1, animate=False)
+        if self._cursor_index < top:
+            self.scroll_to(y=self._cursor_index, animate=False)
+        elif self._cursor_index >= top + visible_rows:
+            self.scroll_to(y=self._cursor_index - visible_rows + 1, animate=False)
 
     def _repaint(self) -> None:
         self._painted.clear()
@@ -217,7 +217,7 @@ class Grid(ScrollView, can_focus=True):
 
     def on_resize(self) -> None:
         """Paint the rows that the resize revealed."""
-        self._see_cursor()
+        self._scroll_to_cursor()
         if self._format_visible():
             self._repaint()
         else:
@@ -238,72 +238,72 @@ class Grid(ScrollView, can_focus=True):
         now = self._now
         columns = self._columns
         widths = self.place.widths
-        wider = False
-        documents = [self._closer(row.document) for row in self.on_screen]
+        has_grown = False
+        documents = [self._add_live_values(row.document) for row in self.on_screen]
         self._cells = [[flat(column.cell(document, now)) for column in columns] for document in documents]
-        for n, column in enumerate(columns):
-            needed = max([len(column.title) + 1, *(len(cells[n]) for cells in self._cells)])
-            if not (column.flex and n == len(columns) - 1):
-                needed = min(needed, MOST)
+        for index, column in enumerate(columns):
+            needed = max([len(column.title) + 1, *(len(cells[index]) for cells in self._cells)])
+            if not (column.flex and index == len(columns) - 1):
+                needed = min(needed, MAX_COLUMN_WIDTH)
             if needed > widths.get(column.title, 0):
                 widths[column.title] = needed
-                wider = True
-        return wider
+                has_grown = True
+        return has_grown
 
     def _content(self, y: int) -> tuple[list[str], bool, bool] | None:
         """Return (cells, has cursor, is marked) for screen line `y`, or None if it has no row."""
-        at = self.scroll_offset.y + y - 1
-        if not 0 < y <= len(self._cells) or at >= len(self._rows):
+        index = self.scroll_offset.y + y - 1
+        if not 0 < y <= len(self._cells) or index >= len(self._rows):
             return None
-        return self._cells[y - 1], at == self._at, self._rows[at].key in self.place.marks
+        return self._cells[y - 1], index == self._cursor_index, self._rows[index].key in self.place.marks
 
     def render_line(self, y: int) -> Strip:
         width, content = self._painted[y] = self.size.width, self._content(y)
         if y == 0:
             titles = [self._title(column) for column in self._columns]
-            return self._line(titles, "  ", self._style("grid--title"), width, {})
+            return self._render_cells(titles, "  ", self._style("grid--title"), width, {})
         if content is None:
             return Strip.blank(width, self._style(""))
-        cells, here, marked = content
-        tones = {} if here else {
-            n: self._style(name)
-            for n, column in enumerate(self._columns)
-            if column.title in STATES and (name := _CLASS.get(tone_of(cells[n])))
+        cells, has_cursor, marked = content
+        tones = {} if has_cursor else {
+            index: self._style(name)
+            for index, column in enumerate(self._columns)
+            if column.title in STATE_COLUMNS and (name := _TONE_CLASSES.get(tone_of(cells[index])))
         }  # fmt: skip
-        gutter = f"{'>' if here else ' '}{'*' if marked else ' '}"
-        return self._line(cells, gutter, self._style("grid--cursor" if here else ""), width, tones)
+        gutter = f"{'>' if has_cursor else ' '}{'*' if marked else ' '}"
+        return self._render_cells(cells, gutter, self._style("grid--cursor" if has_cursor else ""), width, tones)
 
     def _style(self, name: str) -> Style:
         """Return a component's style on top of the table's."""
         if name not in self._styles:
-            over = self.get_component_rich_style(name, partial=True) if name else Style.null()
-            self._styles[name] = self.rich_style + over
+            component_style = self.get_component_rich_style(name, partial=True) if name else Style.null()
+            self._styles[name] = self.rich_style + component_style
         return self._styles[name]
 
     def _title(self, column: Column) -> str:
         if column.title != self._order.column:
             return column.title
-        return f"{column.title}{'v' if self._order.down else '^'}"
+        return f"{column.title}{'v' if self._order.descending else '^'}"
 
-    def _line(self, cells: list[str], gutter: str, style: Style, width: int, tones: dict[int, Style]) -> Strip:
+    def _render_cells(self, cells: list[str], gutter: str, style: Style, width: int, tones: dict[int, Style]) -> Strip:
         """Render one line. `tones` overrides the style of individual cells."""
         segments: list[Segment] = []
         text = gutter
-        left = width - GUTTER
+        free_width = width - GUTTER
         last = len(self._columns) - 1
-        for n, column in enumerate(self._columns):
-            if 0 < n <= self.place.shift:
+        for index, column in enumerate(self._columns):
+            if 0 < index <= self.place.shift:
                 continue
             size = self.place.widths.get(column.title, len(column.title))
-            if n == last and column.flex:
-                size = max(0, left)
-            if size > left and n > 1:
+            if index == last and column.flex:
+                size = max(0, free_width)
+            if size > free_width and index > 1:
                 break
-            shown = cell(cells[n], min(size, left), right=column.right)
-            if n in tones:
-                segments += [Segment(text, style), Segment(shown, tones[n])]
+            padded = cell(cells[index], min(size, free_width), right=column.right)
+            if index in tones:
+                segments += [Segment(text, style), Segment(padded, tones[index])]
                 text = " " * GAP
             else:
-                text += shown + " " * GAP
-            left -= size + GAP
+                text += padded + " " * GAP
+            free_width -= size + GAP
         return Strip([*segments, Segment(text, style)]).adjust_cell_length(width, style)

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-KEPT = 200  # output lines per job
-MOST = 16  # jobs remembered
-GRACE = 2.0
+MAX_OUTPUT_LINES = 200  # output lines per job
+MAX_JOBS = 16  # jobs remembered
+STOP_GRACE_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -22,28 +22,28 @@ class Job:
     """One command. `code` is None while it runs."""
 
     words: tuple[str, ...]
-    lines: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT))
+    lines: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_OUTPUT_LINES))
     code: int | None = None
 
 
 class Jobs:
-    """Starts jobs and calls `on_news` whenever one prints a line or exits."""
+    """Starts jobs and calls `on_output` whenever one prints a line or exits."""
 
-    def __init__(self, on_news: Callable[[Job], None]) -> None:
+    def __init__(self, on_output: Callable[[Job], None]) -> None:
         self.all: deque[Job] = deque()
-        self._on_news = on_news
+        self._on_output = on_output
         self._tasks: dict[asyncio.Task[None], Process | None] = {}
 
     @property
     def running(self) -> list[Job]:
         return [job for job in self.all if job.code is None]
 
-    def start(self, words: tuple[str, ...]) -> Job:
-        job = Job(words)
+    def start(self, arguments: tuple[str, ...]) -> Job:
+        job = Job(arguments)
         self.all.append(job)
-        while len(self.all) > MOST and self.all[0].code is not None:
+        while len(self.all) > MAX_JOBS and self.all[0].code is not None:
             self.all.popleft()
-        task = asyncio.create_task(self._run(job), name=f"infctl {words[0]}")
+        task = asyncio.create_task(self._run(job), name=f"infctl {arguments[0]}")
         self._tasks[task] = None
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
         return job
@@ -55,7 +55,7 @@ class Jobs:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
         if tasks:
-            _, slow = await asyncio.wait(tasks, timeout=GRACE)
+            _, slow = await asyncio.wait(tasks, timeout=STOP_GRACE_SECONDS)
             for task in slow:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -71,7 +71,7 @@ class Jobs:
         try:
             async for raw in process.stdout:
                 job.lines.append(raw.decode(errors="replace").rstrip("\n"))
-                self._on_news(job)
+                self._on_output(job)
             job.code = await process.wait()
         finally:
             if process.returncode is None:
@@ -79,4 +79,4 @@ class Jobs:
                 await process.wait()
             if job.code is None:
                 job.code = process.returncode
-        self._on_news(job)
+        self._on_output(job)

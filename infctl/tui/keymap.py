@@ -29,18 +29,18 @@ KEYS = (
 
 
 def help_lines(width: int) -> list[Line]:
-    longest = max(len(keys) for keys, _ in KEYS) + 4
+    key_width = max(len(keys) for keys, _ in KEYS) + 4
     lines: list[Line] = [(("Keys", "bold"),)]
     for keys, text in KEYS:
-        lines += _beside(keys, text, longest, width)
+        lines += _format_binding(keys, text, key_width, width)
     lines += [(), (("Actions (each asks for confirmation)", "bold"),)]
     for action in ACTIONS:
         kinds = ", ".join(sorted(kind.value for kind in action.kinds))
-        lines += _beside(action.key, f"{action.label} ({kinds}): {action.then}", longest, width)
+        lines += _format_binding(action.key, f"{action.label} ({kinds}): {action.effect}", key_width, width)
     return lines
 
 
-def _beside(keys: str, text: str, longest: int, width: int) -> Iterator[Line]:
-    head = f"  {keys}".ljust(longest)
-    for n, line in enumerate(hang(head, text, " " * longest, width)):
-        yield ((head, "cyan"), (line[longest:], "")) if n == 0 else ((line, ""),)
+def _format_binding(keys: str, text: str, key_width: int, width: int) -> Iterator[Line]:
+    head = f"  {keys}".ljust(key_width)
+    for index, line in enumerate(hang(head, text, " " * key_width, width)):
+        yield ((head, "cyan"), (line[key_width:], "")) if index == 0 else ((line, ""),)

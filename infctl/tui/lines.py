@@ -15,13 +15,13 @@ from textual.strip import Strip
 from infctl.view.describe.render import Line
 
 # Style names used by `infctl.view`; each has a component class below.
-STYLED = ("bold", "dim", "red", "green", "yellow", "cyan")
+STYLE_NAMES = ("bold", "dim", "red", "green", "yellow", "cyan")
 
 
 class Lines(ScrollView, can_focus=True):
     """Displays the lines passed to `show`. With `fit`, its height follows their number."""
 
-    COMPONENT_CLASSES: ClassVar[set[str]] = {f"lines--{name}" for name in STYLED}
+    COMPONENT_CLASSES: ClassVar[set[str]] = {f"lines--{name}" for name in STYLE_NAMES}
     DEFAULT_CSS = """
     Lines > .lines--bold { text-style: bold; }
     Lines > .lines--dim { text-style: dim; }
@@ -56,18 +56,18 @@ class Lines(ScrollView, can_focus=True):
                 return
         top = self.scroll_offset.y
         for y in range(self.size.height):
-            old, new = (found[top + y] if top + y < len(found) else None for found in (before, lines))
+            old, new = (version[top + y] if top + y < len(version) else None for version in (before, lines))
             if old != new:
                 self.refresh(Region(0, y, self.size.width, 1))
 
     def render_line(self, y: int) -> Strip:
         left, top = self.scroll_offset
         width = self.size.width
-        plain = self.rich_style
+        base_style = self.rich_style
         if top + y >= len(self._lines):
-            return Strip.blank(width, plain)
-        segments = [Segment(text, plain + self._style(name)) for text, name in self._lines[top + y] if text]
-        return Strip(segments).crop(left).adjust_cell_length(width, plain)
+            return Strip.blank(width, base_style)
+        segments = [Segment(text, base_style + self._style(name)) for text, name in self._lines[top + y] if text]
+        return Strip(segments).crop(left).adjust_cell_length(width, base_style)
 
     def _style(self, name: str) -> Style:
         return self.get_component_rich_style(f"lines--{name}", partial=True) if name else Style.null()

@@ -13,17 +13,19 @@ from infctl.view.dashboard.board import Board
 from infctl.view.dashboard.row import Row
 from infctl.view.kinds import Kind
 
-AGAIN = 1.0
+POLL_SECONDS = 1.0
 
 
-async def poll_visible_rows(board: Board, place: ClusterTarget, rows: Callable[[], tuple[Kind, Sequence[Row]]]) -> None:
+async def poll_visible_rows(
+    board: Board, target: ClusterTarget, rows: Callable[[], tuple[Kind, Sequence[Row]]]
+) -> None:
     """Poll for the visible `rows` until cancelled."""
     while True:
-        kind, shown = rows()
-        if shown and kind is Kind.STREAM:
-            names = [row.name for row in shown]
-            board.close.take_streams((await live_positions(board.snapshot, place, names))[0], time.monotonic())
-        elif shown and kind is Kind.GPU:
-            nodes = {node for node, _ in (row.key for row in shown)}
-            board.close.take_gpus((await fetch_gpu_samples(board.snapshot, place, nodes))[0], time.monotonic())
-        await asyncio.sleep(AGAIN)
+        kind, visible = rows()
+        if visible and kind is Kind.STREAM:
+            names = [row.name for row in visible]
+            board.live_values.take_streams((await live_positions(board.snapshot, target, names))[0], time.monotonic())
+        elif visible and kind is Kind.GPU:
+            nodes = {node for node, _ in (row.key for row in visible)}
+            board.live_values.take_gpus((await fetch_gpu_samples(board.snapshot, target, nodes))[0], time.monotonic())
+        await asyncio.sleep(POLL_SECONDS)

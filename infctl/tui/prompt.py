@@ -39,13 +39,13 @@ class Prompt(Input):
         self.screen.set_focus(self)  # immediately: the next key may already be queued
 
     @on(Input.Changed)
-    def _typed(self, event: Input.Changed) -> None:
+    def _post_filter(self, event: Input.Changed) -> None:
         event.stop()
         if self._sign == FILTER and self.display:
             self.post_message(self.FilterChanged(event.value))
 
     @on(Input.Submitted)
-    def _entered(self, event: Input.Submitted) -> None:
+    def _post_entry(self, event: Input.Submitted) -> None:
         event.stop()
         self.display = False
         self.post_message(self.Entered(event.value.strip() if self._sign == GO else ""))

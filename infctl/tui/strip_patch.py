@@ -14,8 +14,8 @@ _divide = Strip.divide
 
 def divide(strip: Strip, cuts: Iterable[int]) -> Sequence[Strip]:
     """Split a strip at the cell offsets `cuts`."""
-    wanted = list(cuts)
-    return [strip] if wanted == [strip.cell_length] else _divide(strip, wanted)
+    offsets = list(cuts)
+    return [strip] if offsets == [strip.cell_length] else _divide(strip, offsets)
 
 
 def install() -> None:

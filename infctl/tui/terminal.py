@@ -14,8 +14,8 @@ from textual import constants
 from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 
-REST = 0.1  # seconds between checks for shutdown
-AT_ONCE = 4096  # bytes
+IDLE_POLL_SECONDS = 0.1  # seconds between checks for shutdown
+READ_BYTES = 4096  # bytes
 
 
 class TerminalDriver(LinuxDriver):
@@ -26,9 +26,9 @@ class TerminalDriver(LinuxDriver):
         decode = getincrementaldecoder("utf-8")().decode
         with SelectSelector() as selector:
             selector.register(self.fileno, EVENT_READ)
-            wait = REST
+            wait = IDLE_POLL_SECONDS
             while not self.exit_event.is_set():
-                typed = decode(read(self.fileno, AT_ONCE)) if selector.select(wait) else ""
+                typed = decode(read(self.fileno, READ_BYTES)) if selector.select(wait) else ""
                 for event in (*(parser.feed(typed) if typed else ()), *parser.tick()):
                     self.process_message(event)
-                wait = constants.ESCAPE_DELAY + 0.001 if typed else REST
+                wait = constants.ESCAPE_DELAY + 0.001 if typed else IDLE_POLL_SECONDS

@@ -16,36 +16,36 @@ from infctl.view.top.loads import TopKind, loads
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One tab. `always` means that its rows also depend on objects of other kinds."""
+    """One tab. `depends_on_others` means that its rows also depend on objects of other kinds."""
 
     key: str
     name: str
     kind: Kind
     columns: Sequence[Column]
     rows: Callable[[Board], list[Row]]
-    always: bool = False
+    depends_on_others: bool = False
 
 
-def _of(key: str, name: str, kind: Kind, columns: Sequence[Column] = ()) -> View:
+def _view_of_kind(key: str, name: str, kind: Kind, columns: Sequence[Column] = ()) -> View:
     return View(key, name, kind, columns or COLUMNS[kind], lambda board: board.rows(kind))
 
 
-def _groups(board: Board) -> list[Row]:
+def _group_rows(board: Board) -> list[Row]:
     return [LoadRow(board.snapshot, name) for name in sorted(board.snapshot.groups)]
 
 
-def _gateways(board: Board) -> list[Row]:
+def _gateway_rows(board: Board) -> list[Row]:
     return [Row(("", str(load["metadata"]["name"])), load) for load in loads(board.snapshot, TopKind.GATEWAYS, {})]
 
 
 VIEWS = (
-    View("1", "Overview", Kind.GROUP, LOADS[TopKind.GROUPS], _groups, always=True),
-    _of("2", "Nodes", Kind.NODE),
-    _of("3", "Groups", Kind.GROUP, GROUPS),
-    _of("4", "GPUs", Kind.GPU, GPUS),
-    _of("5", "Streams", Kind.STREAM, STREAMS),
-    View("6", "Gateways", Kind.GATEWAY, LOADS[TopKind.GATEWAYS], _gateways, always=True),
-    _of("7", "Events", Kind.EVENT),
+    View("1", "Overview", Kind.GROUP, LOADS[TopKind.GROUPS], _group_rows, depends_on_others=True),
+    _view_of_kind("2", "Nodes", Kind.NODE),
+    _view_of_kind("3", "Groups", Kind.GROUP, GROUPS),
+    _view_of_kind("4", "GPUs", Kind.GPU, GPUS),
+    _view_of_kind("5", "Streams", Kind.STREAM, STREAMS),
+    View("6", "Gateways", Kind.GATEWAY, LOADS[TopKind.GATEWAYS], _gateway_rows, depends_on_others=True),
+    _view_of_kind("7", "Events", Kind.EVENT),
     View("8", "Logs", Kind.GROUP, COLUMNS[Kind.GROUP], lambda board: board.rows(Kind.GROUP)),
 )
 BY_NAME = {view.name.lower(): view for view in VIEWS}
@@ -53,5 +53,5 @@ BY_NAME = {view.name.lower(): view for view in VIEWS}
 
 def view_of(word: str, kind: Kind | None) -> View | None:
     """Return the view whose name starts with `word`, or else the one that shows `kind`."""
-    named = (view for view in VIEWS if view.name.lower().startswith(word))
-    return next(named, None) or next((view for view in VIEWS if kind is not None and view.kind is kind), None)
+    matches = (view for view in VIEWS if view.name.lower().startswith(word))
+    return next(matches, None) or next((view for view in VIEWS if kind is not None and view.kind is kind), None)

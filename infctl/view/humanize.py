@@ -12,12 +12,12 @@ _UNITS = (("B", 1), ("KiB", 2**10), ("MiB", 2**20), ("GiB", 2**30), ("TiB", 2**4
 def seconds_since(text: str, now: datetime) -> float | None:
     """Return the seconds from an RFC 3339 time to `now`, or None if it cannot be parsed."""
     try:
-        then = datetime.fromisoformat(text)
+        moment = datetime.fromisoformat(text)
     except ValueError:
         return None
-    if then.tzinfo is None:
-        then = then.replace(tzinfo=UTC)
-    return (now - then).total_seconds()
+    if moment.tzinfo is None:
+        moment = moment.replace(tzinfo=UTC)
+    return (now - moment).total_seconds()
 
 
 def duration(seconds: float) -> str:
@@ -34,8 +34,8 @@ def duration(seconds: float) -> str:
 
 def age(text: str | None, now: datetime) -> str:
     """Format the age of a timestamp, or `-` if it is unknown."""
-    found = seconds_since(text, now) if text else None
-    return "-" if found is None else duration(found)
+    seconds = seconds_since(text, now) if text else None
+    return "-" if seconds is None else duration(seconds)
 
 
 def size(count: int | None) -> str:
@@ -46,15 +46,15 @@ def size(count: int | None) -> str:
     return f"{value:.0f}{name}" if value >= 10 or factor == 1 else f"{value:.1f}{name}"
 
 
-def short(text: str | None, most: int) -> str:
+def short(text: str | None, max_length: int) -> str:
     """Shorten text by eliding its middle. Not for names."""
     if not text:
         return "-"
     clean = "".join(c if c.isprintable() else " " for c in text)
-    if len(clean) <= most:
+    if len(clean) <= max_length:
         return clean
-    head = (most - 1) // 2
-    return f"{clean[:head]}…{clean[-(most - 1 - head) :]}"
+    head = (max_length - 1) // 2
+    return f"{clean[:head]}…{clean[-(max_length - 1 - head) :]}"
 
 
 def some_of(names: Sequence[str], separator: str = ", ") -> str:
@@ -66,10 +66,10 @@ def some_of(names: Sequence[str], separator: str = ", ") -> str:
 def clock(text: str, now: datetime) -> str:
     """Format a time in the zone of `now`, with the date unless it is today. Invalid input is returned unchanged."""
     try:
-        then = datetime.fromisoformat(text)
+        moment = datetime.fromisoformat(text)
     except ValueError:
         return text
-    local = (then if then.tzinfo else then.replace(tzinfo=UTC)).astimezone(now.tzinfo)
+    local = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).astimezone(now.tzinfo)
     if local.date() == now.date():
         return f"{local:%H:%M:%S}.{local.microsecond // 1000:03d}"
     return f"{local:%Y-%m-%d %H:%M:%S}"

@@ -25,7 +25,7 @@ class Kind(StrEnum):
         return self.value.capitalize()
 
 
-_SHORT = {
+_ALIASES = {
     "no": Kind.NODE,
     "host": Kind.NODE,
     "hosts": Kind.NODE,
@@ -42,12 +42,12 @@ _SHORT = {
     "ev": Kind.EVENT,
 }
 
-WORDS: dict[str, Kind] = {**{k.value: k for k in Kind}, **{k.plural: k for k in Kind}, **_SHORT}
+WORDS: dict[str, Kind] = {**{k.value: k for k in Kind}, **{k.plural: k for k in Kind}, **_ALIASES}
 
 
 def nearest(word: str, known: list[str]) -> str:
     """Return the closest known word, or ""."""
     import difflib
 
-    found = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.6)
-    return found[0] if found else ""
+    matches = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.6)
+    return matches[0] if matches else ""

@@ -10,11 +10,24 @@ import re
 from typing import Any
 
 GONE = "(left out)"
-_SECRET = frozenset(("secret", "secrets", "password", "passwd", "passphrase", "credential", "credentials", "apikey",
-                     "authorization", "bearer", "token"))  # fmt: skip
-_KEY_OF = frozenset(("api", "private", "access", "encryption", "signing"))
+_SECRET_WORDS = frozenset(
+    (
+        "secret",
+        "secrets",
+        "password",
+        "passwd",
+        "passphrase",
+        "credential",
+        "credentials",
+        "apikey",
+        "authorization",
+        "bearer",
+        "token",
+    )
+)
+_SECRET_KEY_KINDS = frozenset(("api", "private", "access", "encryption", "signing"))
 _WORDS = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z0-9]+")
-_USER = re.compile(r"(?<=://)[^/@\s]+@")
+_URL_CREDENTIALS = re.compile(r"(?<=://)[^/@\s]+@")
 _FLAG = re.compile(r"(--?[\w-]+)(=(.*))?", re.DOTALL)
 
 
@@ -23,19 +36,21 @@ def is_secret(name: str) -> bool:
     words = [word.lower() for word in _WORDS.findall(name)]
     if not words or words[-1] in ("file", "path"):
         return False
-    return bool(_SECRET.intersection(words)) or (words[-1] == "key" and bool(_KEY_OF.intersection(words)))
+    return bool(_SECRET_WORDS.intersection(words)) or (
+        words[-1] == "key" and bool(_SECRET_KEY_KINDS.intersection(words))
+    )
 
 
 def redacted(value: Any) -> Any:
     """Return a copy of the document without secrets."""
     if isinstance(value, dict):
-        return {name: _field(name, inner) for name, inner in value.items()}
+        return {name: _redact_field(name, inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return _arguments(value)
-    return _USER.sub(f"{GONE}@", value) if isinstance(value, str) else value
+        return _redact_arguments(value)
+    return _URL_CREDENTIALS.sub(f"{GONE}@", value) if isinstance(value, str) else value
 
 
-def _field(name: str, value: Any) -> Any:
+def _redact_field(name: str, value: Any) -> Any:
     if name == "env" and isinstance(value, dict):
         return dict.fromkeys(value, GONE)
     if is_secret(name) and value and not isinstance(value, (bool, int, float)):
@@ -43,17 +58,17 @@ def _field(name: str, value: Any) -> Any:
     return redacted(value)
 
 
-def _arguments(values: list[Any]) -> list[Any]:
+def _redact_arguments(values: list[Any]) -> list[Any]:
     """Redact a list that may be a command line: `--api-key x` and `--api-key=x`."""
-    found: list[Any] = []
+    arguments: list[Any] = []
     next_is_secret = False
     for value in values:
         flag = _FLAG.fullmatch(value) if isinstance(value, str) else None
         if next_is_secret and flag is None:
-            found.append(GONE)
+            arguments.append(GONE)
         elif flag and flag[2] and is_secret(flag[1]):
-            found.append(f"{flag[1]}={GONE}")
+            arguments.append(f"{flag[1]}={GONE}")
         else:
-            found.append(redacted(value))
+            arguments.append(redacted(value))
         next_is_secret = flag is not None and not flag[2] and is_secret(flag[1])
-    return found
+    return arguments

@@ -43,59 +43,61 @@ _DRAFT = "https://json-schema.org/draft/2020-12/schema"
 def list_type(kind: Kind | None) -> type[msgspec.Struct]:
     """Return the type of `infctl get KIND -o json`; None means mixed kinds."""
     item: Any = models.OF_KIND[kind] if kind else reduce(or_, models.OF_KIND.values())
-    return _list(f"{kind.title if kind else ''}List", item)
+    return _define_list(f"{kind.title if kind else ''}List", item)
 
 
-def _list(title: str, item: Any) -> type[msgspec.Struct]:
+def _define_list(title: str, item: Any) -> type[msgspec.Struct]:
     fields: list[tuple[str, Any]] = [
         ("api_version", models.ApiVersion),
         ("metadata", models.ListMetadata),
         ("items", list[item]),
     ]
-    names = {"__doc__": "A list of objects. A single object is also returned as a list."}
-    made: type[msgspec.Struct] = msgspec.defstruct(
-        title, fields, bases=(View,), namespace=names, tag_field="kind", tag=title
+    namespace = {"__doc__": "A list of objects. A single object is also returned as a list."}
+    view_type: type[msgspec.Struct] = msgspec.defstruct(
+        title, fields, bases=(View,), namespace=namespace, tag_field="kind", tag=title
     )
-    return made
+    return view_type
 
 
 def schemas() -> dict[str, dict[str, Any]]:
     """Return all schemas by file name."""
     kinds: list[Kind | None] = [*Kind, None]
     lists = {(f"{kind.plural}.json" if kind else "list.json"): list_type(kind) for kind in kinds}
-    contexts = _list("ContextList", models.ContextView)
+    contexts = _define_list("ContextList", models.ContextView)
     others: dict[str, Any] = {
         "version.json": models.VersionView,
         "contexts.json": contexts,
         "config.json": models.ConfigView,
-        "diff.json": _list("DiffList", models.DiffView),
-        "audit.json": _list("AuditList", AuditView),
-        "explanations.json": _list("ExplanationList", ExplanationView),
+        "diff.json": _define_list("DiffList", models.DiffView),
+        "audit.json": _define_list("AuditList", AuditView),
+        "explanations.json": _define_list("ExplanationList", ExplanationView),
         "watch-line.json": WatchLine,
-        "node-loads.json": _list("NodeLoadList", NodeLoad),
-        "group-loads.json": _list("GroupLoadList", GroupLoad),
-        "gpu-loads.json": _list("GpuLoadList", GpuLoad),
-        "gateway-loads.json": _list("GatewayLoadList", GatewayLoad),
-        "key-loads.json": _list("KeyLoadList", KeyLoad),
+        "node-loads.json": _define_list("NodeLoadList", NodeLoad),
+        "group-loads.json": _define_list("GroupLoadList", GroupLoad),
+        "gpu-loads.json": _define_list("GpuLoadList", GpuLoad),
+        "gateway-loads.json": _define_list("GatewayLoadList", GatewayLoad),
+        "key-loads.json": _define_list("KeyLoadList", KeyLoad),
         "xid.json": XidView,
         "kernel-line.json": KernelLineView,
         "host-report.json": HostReportView,
         "cluster-report.json": ClusterReportView,
         "controller.json": ControllerView,
-        "revisions.json": _list("RevisionList", RevisionView),
-        "losses.json": _list("LossList", LossView),
-        "objectives.json": _list("ObjectiveList", ObjectiveView),
-        "drills.json": _list("DrillList", DrillKindView),
-        "drill-reports.json": _list("DrillReportList", DrillReportView),
-        "stream-outcomes.json": _list("StreamOutcomeList", StreamOutcomeView),
-        "stream-reports.json": _list("StreamReportList", StreamReportView),
-        "kv-stores.json": _list("KvStoreList", KvStoreReportView),
-        "tool-executions.json": _list("ToolExecutionList", ToolExecutionView),
+        "revisions.json": _define_list("RevisionList", RevisionView),
+        "losses.json": _define_list("LossList", LossView),
+        "objectives.json": _define_list("ObjectiveList", ObjectiveView),
+        "drills.json": _define_list("DrillList", DrillKindView),
+        "drill-reports.json": _define_list("DrillReportList", DrillReportView),
+        "stream-outcomes.json": _define_list("StreamOutcomeList", StreamOutcomeView),
+        "stream-reports.json": _define_list("StreamReportList", StreamReportView),
+        "kv-stores.json": _define_list("KvStoreList", KvStoreReportView),
+        "tool-executions.json": _define_list("ToolExecutionList", ToolExecutionView),
     }
-    return {name: _schema(made) for name, made in (lists | others).items()} | {"drill.json": _written(DrillDocument)}
+    return {name: _output_schema(view_type) for name, view_type in (lists | others).items()} | {
+        "drill.json": _input_schema(DrillDocument)
+    }
 
 
-def _written(document: type[DrillDocument]) -> dict[str, Any]:
+def _input_schema(document: type[DrillDocument]) -> dict[str, Any]:
     """Return the schema of a user-written document; its validation is stricter than a schema can express."""
     return {"$schema": _DRAFT, **document.model_json_schema()}
 
@@ -104,19 +106,19 @@ def text_of(schema: dict[str, Any]) -> str:
     return json.dumps(schema, indent=2, ensure_ascii=False) + "\n"
 
 
-def _schema(made: Any) -> dict[str, Any]:
-    body = msgspec.json.schema(made, ref_template=_REF + "{name}")
+def _output_schema(view_type: Any) -> dict[str, Any]:
+    body = msgspec.json.schema(view_type, ref_template=_REF + "{name}")
     names = {name: name.removesuffix("View") for name in body["$defs"]}
-    renamed: dict[str, Any] = _renamed(body, names)
+    renamed: dict[str, Any] = _rename_classes(body, names)
     return {"$schema": _DRAFT, **renamed}
 
 
-def _renamed(value: Any, names: dict[str, str]) -> Any:
+def _rename_classes(value: Any, names: dict[str, str]) -> Any:
     """Replace class names with the names that documents use."""
     if isinstance(value, list):
-        return [_renamed(v, names) for v in value]
+        return [_rename_classes(v, names) for v in value]
     if isinstance(value, dict):
-        return {names.get(k, k): _renamed(v, names) for k, v in value.items()}
+        return {names.get(k, k): _rename_classes(v, names) for k, v in value.items()}
     if isinstance(value, str):
         head = _REF if value.startswith(_REF) else ""
         return head + names.get(value[len(head) :], value[len(head) :])

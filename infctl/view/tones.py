@@ -19,15 +19,15 @@ _WARN = frozenset(
     {"Cordoned", "Draining", "Drained", "Suspect", "Backoff", "MIGRATING", "CANCELLING", "CANCELLED", "Degraded"}
 )
 _BAD = frozenset({"NotReady", "NotResponding", "FAILED", "Failed", "Unfit", "Unpublished", "lost", "held", "bad"})
-_ALL = {
+_TONES = {
     **dict.fromkeys(_GOOD, Tone.GOOD),
     **dict.fromkeys(_WARN, Tone.WARN),
     **dict.fromkeys(_BAD, Tone.BAD),
 }
 
 
-def tone_of(word: str) -> Tone:
+def tone_of(state: str) -> Tone:
     """Return the tone of a phase or state. A trailing `?` marks a stale value and is a warning."""
-    if word.endswith("?"):
+    if state.endswith("?"):
         return Tone.WARN
-    return _ALL.get(word, Tone.PLAIN)
+    return _TONES.get(state, Tone.PLAIN)

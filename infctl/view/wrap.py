@@ -6,8 +6,8 @@ import textwrap
 from collections.abc import Iterable
 
 # with fewer columns than this left, text moves to the next line
-ROOM = 32
-BELOW = "      "
+MIN_TEXT_WIDTH = 32
+BELOW_INDENT = "      "
 
 
 def hang(head: str, text: str, indent: str, width: int) -> list[str]:
@@ -28,11 +28,11 @@ def hang(head: str, text: str, indent: str, width: int) -> list[str]:
 
 def goes_below(head: int, texts: Iterable[str], width: int) -> bool:
     """Return whether a column that starts at offset `head` must move to its own line, in all rows alike."""
-    return bool(width) and width - head < ROOM and head + max(map(len, texts), default=0) > width
+    return bool(width) and width - head < MIN_TEXT_WIDTH and head + max(map(len, texts), default=0) > width
 
 
 def wrap_beside(head: str, text: str, width: int, *, below: bool) -> list[str]:
     """Wrap `text` in a column beside `head`, or below it."""
     if below and text:
-        return [head.rstrip(), *hang(BELOW, text, BELOW, width)]
+        return [head.rstrip(), *hang(BELOW_INDENT, text, BELOW_INDENT, width)]
     return hang(head, text, " " * len(head), width)

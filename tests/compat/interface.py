@@ -25,18 +25,24 @@ BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "minLeng
 
 def breaks(released, current):
     """List what a program written against `released` can no longer rely on."""
-    found = []
+    breaking_changes = []
     for subject, facts in released.items():
         if subject not in current:
-            found.append(f"{subject}: removed")
+            breaking_changes.append(f"{subject}: removed")
             continue
-        now = current[subject]
-        found += [f"{subject}: lost '{f}'; has {now}" for f in facts if f not in now and not f.startswith(REQUIRES)]
-        found += [f"{subject}: now {f}" for f in now if f not in facts and f.startswith(REQUIRES)]
-    return found
+        current_facts = current[subject]
+        breaking_changes += [
+            f"{subject}: lost '{fact}'; has {current_facts}"
+            for fact in facts
+            if fact not in current_facts and not fact.startswith(REQUIRES)
+        ]
+        breaking_changes += [
+            f"{subject}: now {fact}" for fact in current_facts if fact not in facts and fact.startswith(REQUIRES)
+        ]
+    return breaking_changes
 
 
-def captured(target, call):
+def capture_self(target, call):
     """Run `call` until it reaches the method `target`, and return that method's `self`."""
 
     class Reached(BaseException):
@@ -47,14 +53,14 @@ def captured(target, call):
     return method.call_args.args[0]
 
 
-def values_in(*packages, named=".*"):
+def values_in(*packages, pattern=".*"):
     """Return the top-level values of every module in these packages."""
-    found = {}
+    values_by_id = {}
     for package in map(importlib.import_module, packages):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             values = vars(importlib.import_module(module.name))
-            found |= {id(value): value for name, value in values.items() if re.fullmatch(named, name)}
-    return found.values()
+            values_by_id |= {id(value): value for name, value in values.items() if re.fullmatch(pattern, name)}
+    return values_by_id.values()
 
 
 def commands(facts):
@@ -71,17 +77,17 @@ def commands(facts):
             visit(f"{path} {name}", command.get_command(None, name))
 
     def parameter(path, name, param):
-        own = facts[f"{path} {name}"]
+        own_facts = facts[f"{path} {name}"]
         choices = getattr(param.type, "choices", ())
-        own |= {f"choice {getattr(c, 'value', c)}" for c in choices} or {param.type.name}
+        own_facts |= {f"choice {getattr(c, 'value', c)}" for c in choices} or {param.type.name}
         if param.nargs != 1 or param.multiple:
-            own.add("repeatable")
+            own_facts.add("repeatable")
         if param.required:
             facts[path].add(REQUIRES + name)
         elif param.default:
-            own.add(f"default {getattr(param.default, 'value', param.default)}")
+            own_facts.add(f"default {getattr(param.default, 'value', param.default)}")
 
-    visit("infctl", captured("typer.core.TyperGroup.main", lambda: run(["get"])))
+    visit("infctl", capture_self("typer.core.TyperGroup.main", lambda: run(["get"])))
 
 
 def exit_codes(facts):
@@ -109,39 +115,39 @@ def daemon_flags(facts):
     verbs = [f"{name} {verb}" for name in mains for verb in ("run", "check-config")]
     for line in (*mains, *verbs, "infctl-noded install"):
         program, *argv = line.split()
-        parser = captured("argparse.ArgumentParser.parse_args", lambda: mains[program](argv))  # noqa: B023
+        parser = capture_self("argparse.ArgumentParser.parse_args", lambda: mains[program](argv))  # noqa: B023
         facts[line] = set()
         for action in parser._actions:
             for name in action.option_strings or ["argument"]:
-                own = facts[f"{line} {name}"]
-                own |= {f"choice {c}" for c in action.choices or ()} or {"flag" if action.nargs == 0 else "value"}
+                own_facts = facts[f"{line} {name}"]
+                own_facts |= {f"choice {c}" for c in action.choices or ()} or {"flag" if action.nargs == 0 else "value"}
                 if action.required:
                     facts[line].add(REQUIRES + name)
                 elif action.default and action.default is not argparse.SUPPRESS:
-                    own.add(f"default {action.default}")
+                    own_facts.add(f"default {action.default}")
 
 
-def accepted(facts, path, schema, root, seen=()):
+def describe_input(facts, path, schema, root, visited_refs=()):
     """Describe a schema for input: it may come to accept more, but never less."""
-    own = facts[path]
-    if "$ref" in schema and schema["$ref"] not in seen:
+    own_facts = facts[path]
+    if "$ref" in schema and schema["$ref"] not in visited_refs:
         target = root
         for step in schema["$ref"].split("/")[1:]:
             target = target[step]
-        accepted(facts, path, target, root, (*seen, schema["$ref"]))
+        describe_input(facts, path, target, root, (*visited_refs, schema["$ref"]))
     for option in (*schema.get("anyOf", ()), *schema.get("oneOf", ()), *schema.get("prefixItems", ())):
-        accepted(facts, path, option, root, seen)
+        describe_input(facts, path, option, root, visited_refs)
     types = schema.get("type", [])
-    own |= {types} if isinstance(types, str) else set(types)
-    own |= {f"value {v}" for v in schema.get("enum", [schema["const"]] if "const" in schema else [])}
-    own |= {f"{REQUIRES}{bound} {schema[bound]}" for bound in BOUNDS if bound in schema}
-    own |= {REQUIRES + name for name in schema.get("required", ())}
+    own_facts |= {types} if isinstance(types, str) else set(types)
+    own_facts |= {f"value {v}" for v in schema.get("enum", [schema["const"]] if "const" in schema else [])}
+    own_facts |= {f"{REQUIRES}{bound} {schema[bound]}" for bound in BOUNDS if bound in schema}
+    own_facts |= {REQUIRES + name for name in schema.get("required", ())}
     if isinstance(schema.get("default"), str | int | float):
-        own.add(f"default {json.dumps(schema['default'])}")
+        own_facts.add(f"default {json.dumps(schema['default'])}")
     children = {f".{name}": child for name, child in schema.get("properties", {}).items()}
     for suffix, child in (children | {"[]": schema.get("items"), ".*": schema.get("additionalProperties")}).items():
         if isinstance(child, dict):
-            accepted(facts, path + suffix, child, root, seen)
+            describe_input(facts, path + suffix, child, root, visited_refs)
 
 
 def configuration(facts):
@@ -150,7 +156,7 @@ def configuration(facts):
     for model in values_in("infctl.config"):
         if isinstance(model, type) and issubclass(model, BaseModel) and "api_version" in model.model_fields:
             schema = model.model_json_schema()
-            accepted(facts, schema["properties"]["kind"]["const"], schema, schema)
+            describe_input(facts, schema["properties"]["kind"]["const"], schema, schema)
 
 
 def stored_records(facts):
@@ -159,12 +165,12 @@ def stored_records(facts):
     for record in values_in("infctl.store"):
         if isinstance(record, type) and "v" in getattr(record, "__struct_fields__", ()):
             schema = msgspec.json.schema(record)
-            accepted(facts, record.__name__, schema, schema)
+            describe_input(facts, record.__name__, schema, schema)
 
 
 def recorded_types(facts):
     """Describe the events and effects of the state machines, which INFCTL_RECORD writes under their class names."""
-    for union in values_in("infctl.domain", named=r"(Group|Member|Health|Drain|Request)(Event|Effect)"):
+    for union in values_in("infctl.domain", pattern=r"(Group|Member|Health|Drain|Request)(Event|Effect)"):
         for kind in typing.get_args(union):
             facts[kind.__name__] |= {f"field {field.name}" for field in dataclasses.fields(kind)}
 
@@ -176,8 +182,10 @@ def request_bodies(facts):
     api = yaml.safe_load(file.read_text())
     for path, methods in api["paths"].items():
         if "requestBody" in methods.get("post", {}):
-            accepted(facts, path, methods["post"]["requestBody"]["content"]["application/json"]["schema"], api)
-    accepted(facts, "error", api["components"]["schemas"]["Error"]["properties"]["error"]["properties"]["type"], api)
+            describe_input(facts, path, methods["post"]["requestBody"]["content"]["application/json"]["schema"], api)
+    describe_input(
+        facts, "error", api["components"]["schemas"]["Error"]["properties"]["error"]["properties"]["type"], api
+    )
 
 
 def json_output(facts):
@@ -212,14 +220,16 @@ def sdk(facts):
     import infctl.sdk
 
     def signature(subject, function):
-        own = facts[subject]
-        own.add("async" if inspect.iscoroutinefunction(function) else "sync")
+        own_facts = facts[subject]
+        own_facts.add("async" if inspect.iscoroutinefunction(function) else "sync")
         for position, param in enumerate(inspect.signature(function).parameters.values()):
             if param.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD):
-                own.add(param.kind.description)
+                own_facts.add(param.kind.description)
             elif param.name != "self":
-                own.add(param.name if param.kind is param.KEYWORD_ONLY else f"{param.name} at {position}")
-                own.add(REQUIRES + param.name if param.default is param.empty else f"{param.name}={param.default!r}")
+                own_facts.add(param.name if param.kind is param.KEYWORD_ONLY else f"{param.name} at {position}")
+                own_facts.add(
+                    REQUIRES + param.name if param.default is param.empty else f"{param.name}={param.default!r}"
+                )
 
     for name in infctl.sdk.__all__:
         exported = getattr(infctl.sdk, name)
@@ -246,7 +256,9 @@ def metrics(facts):
             for metric in value:
                 name, kind, _help, labels, values, *_ = dataclasses.astuple(metric)
                 facts[name] = {str(kind), f"labels {','.join(sorted(labels))}"}
-                facts[name] |= {f"{label}={v}" for label, some in zip(labels, values, strict=True) for v in some}
+                facts[name] |= {
+                    f"{label}={v}" for label, label_values in zip(labels, values, strict=True) for v in label_values
+                }
 
 
 def names_in_source(facts):

@@ -52,7 +52,7 @@ async def run_cluster(release, folder, code):
         records = {kv.key.removeprefix(PREFIX): kv.value for kv in (await cluster.store.range(PREFIX)).kvs}
 
     interrupted = f"{seen.stream}|{transcript['id']}" if transcript else seen.stream
-    others = re.compile(f"peer-key|(streams|prompts|tokens)/(?!{interrupted})")
+    unrelated_keys = re.compile(f"peer-key|(streams|prompts|tokens)/(?!{interrupted})")
     stream = {"id": seen.stream, "last_event_id": seen.mark, "seen": seen.ids, "text": seen.text, "all": reference.ids}
     files = [
         *folder.glob("node/**/*.json"),
@@ -62,7 +62,7 @@ async def run_cluster(release, folder, code):
     ]
     return http, {
         "etcd.json": one_per_line(
-            {key: json.loads(value) for key, value in records.items() if not others.match(key)}, 1
+            {key: json.loads(value) for key, value in records.items() if not unrelated_keys.match(key)}, 1
         ),
         "stream.json": one_per_line(stream, 1),
         **({"chat.json": one_per_line(transcript, 1)} if transcript else {}),
@@ -82,7 +82,7 @@ def first_steps(folder):
         yield from steps[key][:STEPS]
 
 
-def anonymised(text, folder):
+def anonymise(text, folder):
     """Replace what names this machine or a process on it. No boot has this id, so no daemon believes the pids."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     text = text.replace(str(folder), ROOT).replace(boot, BOOT).replace(sys.executable, "python")
@@ -106,7 +106,7 @@ def main(version):
     shutil.rmtree(release.fixtures, ignore_errors=True)
     for name, text in files.items():
         (release.fixtures / name).parent.mkdir(parents=True, exist_ok=True)
-        (release.fixtures / name).write_text(anonymised(text, folder).rstrip("\n") + "\n")
+        (release.fixtures / name).write_text(anonymise(text, folder).rstrip("\n") + "\n")
 
 
 if __name__ == "__main__":

@@ -70,9 +70,11 @@ def environment(code, home):
 def python(code, home, *argv):
     """Run Python on `code`, and return its output."""
     env = environment(code, home)
-    done = subprocess.run([sys.executable, "-P", *map(str, argv)], env=env, capture_output=True, text=True, timeout=180)
-    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
-    return done.stdout
+    process = subprocess.run(
+        [sys.executable, "-P", *map(str, argv)], env=env, capture_output=True, text=True, timeout=180
+    )
+    assert process.returncode == 0, process.stdout[-2000:] + process.stderr[-2000:]
+    return process.stdout
 
 
 def describe(code, home):
@@ -131,15 +133,15 @@ class Cluster:
         self.urls |= {"gateway": listening["url"], "admin": listening["admin"]}
 
     async def record(self, key):
-        found = await self.store.get(PREFIX + key)
-        return json.loads(found.value) if found else None
+        kv = await self.store.get(PREFIX + key)
+        return json.loads(kv.value) if kv else None
 
     async def cli(self, *argv):
         """Run `infctl`, and return its exit code and output."""
         argv = [sys.executable, "-P", "-m", "infctl.cli.entry", *map(str, argv)]
         env = self.env | {"INFCTL_READ_TOKEN_FILE": str(self.folder / "token")}
-        done = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=180)
-        return done.returncode, done.stdout or done.stderr
+        process = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=180)
+        return process.returncode, process.stdout or process.stderr
 
     async def apply(self, *groups, engine_args=()):
         spec = {"pool": "tiny", "node": "n1", "engine": "sim", "modelPath": str(self.folder / "model")}
@@ -197,12 +199,12 @@ def client():
 
 def engines(folder):
     """Return the engine processes of the cluster in `folder`, whichever daemon started them."""
-    found = []
+    processes = []
     for process in psutil.process_iter(["cmdline"]):
         with contextlib.suppress(psutil.NoSuchProcess):
             if str(folder / "model") in (process.info["cmdline"] or ()):
-                found += [process, *process.children(recursive=True)]
-    return found
+                processes += [process, *process.children(recursive=True)]
+    return processes
 
 
 @contextlib.asynccontextmanager

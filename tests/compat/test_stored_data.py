@@ -75,7 +75,7 @@ SENTENCES = {"[].message", "[].evidence", "[].why"}  # of effects: text for peop
 RETIRED = {("0.1.0", "health"): {".answered", ".second", ".progress.busy", ".progress.longest", ".busy"}}
 
 
-def plain(value):
+def to_json(value):
     return json.loads(msgspec.json.encode(value))
 
 
@@ -86,19 +86,19 @@ def infctl(home, *argv):
 def test_etcd_records(release):
     for key, written in release.fixture("etcd.json").items():
         kind = next(kind for pattern, kind in RECORDS.items() if fnmatch(key, pattern))
-        assert lost(written, plain(decode(kind, json.dumps(written).encode()))) == [], key
+        assert lost(written, to_json(decode(kind, json.dumps(written).encode()))) == [], key
 
 
 def test_node_state_files(release):
     state = StateFile(release.fixtures / "node")
     assert state.groups() == ["a", "b"]
     for name in state.groups():
-        assert lost(release.fixture(f"node/groups/{name}.json"), plain(state.read(name))) == []
-    assert lost(release.fixture("node/node.json"), plain(state.node)) == []
+        assert lost(release.fixture(f"node/groups/{name}.json"), to_json(state.read(name))) == []
+    assert lost(release.fixture("node/node.json"), to_json(state.node)) == []
     exits = exit_records.read(release.fixtures / "node", "b")
     assert [record.reason for record in exits] == ["drained", "process-exited"]
     for record in exits:
-        assert lost(release.fixture(f"node/ended/b/{record.launch}.json"), plain(record)) == []
+        assert lost(release.fixture(f"node/ended/b/{record.launch}.json"), to_json(record)) == []
 
 
 def test_routing_snapshot(release, tmp_path):
@@ -106,14 +106,14 @@ def test_routing_snapshot(release, tmp_path):
     file = tmp_path / "snapshot.json"
     file.touch(0o600)
     file.write_text(json.dumps(written))
-    assert lost(written, plain(SnapshotFile(file, "default", 900).read())) == []
+    assert lost(written, to_json(SnapshotFile(file, "default", 900).read())) == []
 
 
 def test_drill_report(release, tmp_path):
     shutil.copytree(release.fixtures / "drills", tmp_path / ".local" / "state" / "infctl" / "drills")
     (written,) = (release.fixtures / "drills").iterdir()
-    (shown,) = json.loads(infctl(tmp_path, "drill", "report", "-o", "json"))["items"]
-    assert lost(release.fixture(written), shown) == []
+    (report,) = json.loads(infctl(tmp_path, "drill", "report", "-o", "json"))["items"]
+    assert lost(release.fixture(written), report) == []
 
 
 def test_dashboard_recording(release, tmp_path):
@@ -135,11 +135,11 @@ def test_decision_recording(release, machine):
     for line in (line for line in lines if line["machine"] == machine):
         if "initial" in line:
             state = from_wire((kind,), line["initial"])
-            assert set(lost(line["initial"], plain(to_wire(state)))) <= retired
+            assert set(lost(line["initial"], to_json(to_wire(state)))) <= retired
             continue
         event = from_wire(get_args(events), line["event"])
-        assert set(lost(line["event"], plain(to_wire(event)))) <= retired
+        assert set(lost(line["event"], to_json(to_wire(event)))) <= retired
         state, effects = step(state, event, line["now"])
-        assert set(lost(line["effects"], plain([to_wire(effect) for effect in effects]))) <= SENTENCES, line
+        assert set(lost(line["effects"], to_json([to_wire(effect) for effect in effects]))) <= SENTENCES, line
         steps += 1
     assert steps >= 3

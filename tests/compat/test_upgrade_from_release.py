@@ -47,7 +47,7 @@ def identity(state):
     return state["launch"], state["generation"], sorted((p["pid"], p["start"]) for p in state["processes"])
 
 
-async def test_upgrade_in_place_keeps_the_launch_and_a_journalled_stream(release, released_code, stream, tmp_path):
+async def test_upgrade_keeps_launch_and_stream(release, released_code, stream, tmp_path):
     async with running(tmp_path, released_code) as cluster:
         await asyncio.gather(cluster.start_node(), cluster.start_gateway(), cluster.apply("a"))
         launch = await cluster.launch("a")
@@ -62,9 +62,9 @@ async def test_upgrade_in_place_keeps_the_launch_and_a_journalled_stream(release
         _, report = await cluster.cli("doctor", "-o", "json")
         assert re.search(r'"0\.1\.0: node/n1; [^"]*gateway/gw1', report), report  # 0.2.0 reports itself as 0.1.0
         assert "gateways first, then node daemons" in report
-        had = len(seen.ids)
+        token_count = len(seen.ids)
         reading = asyncio.create_task(come_back(cluster.urls["gateway"], seen))
-        await until(lambda: len(seen.ids) > had or reading.done(), PATIENCE, "the stream continues")
+        await until(lambda: len(seen.ids) > token_count or reading.done(), PATIENCE, "the stream continues")
         await cluster.stop("node")
         await cluster.start_node()
         assert_complete(stream, await reading)
@@ -72,8 +72,8 @@ async def test_upgrade_in_place_keeps_the_launch_and_a_journalled_stream(release
         assert identity(cluster.state("a")) == identity(before)
         assert (await cluster.record("groups/a/status"))["restarts"] == 0
         assert (await cluster.record("groups/a/status"))["launch_hash"]
-        _, listed = await cluster.cli("get", "group/a", "-o", "json")
-        assert json.loads(listed)["items"][0]["status"]["outdated"] is False
+        _, output = await cluster.cli("get", "group/a", "-o", "json")
+        assert json.loads(output)["items"][0]["status"]["outdated"] is False
 
         # The adopted launch is supervised, and its streams continue on a launch of today's code.
         seen = Seen()
@@ -107,14 +107,14 @@ async def restored(release, tmp_path_factory):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
 
-        def localised(file):
+        def localise(file):
             text = re.sub(r"127\.0\.0\.1:\d+", f"127.0.0.1:{refusing.getsockname()[1]}", file.read_text())
             return text.replace(ROOT, str(folder))
 
         for file in (release.fixtures / "node").rglob("*.json"):
             (folder / file.relative_to(release.fixtures)).parent.mkdir(parents=True, exist_ok=True)
-            (folder / file.relative_to(release.fixtures)).write_text(localised(file))
-        records = json.loads(localised(release.fixtures / "etcd.json"))
+            (folder / file.relative_to(release.fixtures)).write_text(localise(file))
+        records = json.loads(localise(release.fixtures / "etcd.json"))
         now = datetime.now(UTC)
         for field, at in (("started_at", now), ("updated_at", now), ("deadline_at", now + timedelta(minutes=10))):
             for key in fnmatch.filter(records, "streams/*"):
@@ -132,7 +132,7 @@ async def restored(release, tmp_path_factory):
             yield cluster
 
 
-async def test_recorded_groups_keep_their_generation_known_answer_and_drain(release, restored):
+async def test_recorded_groups_keep_their_state(release, restored):
     assert restored.state("a")["generation"] == restored.recorded_state["generation"] + 1
     assert restored.state("a")["answer"] == restored.recorded_state["answer"]
     assert await restored.record("groups/b/hold") == release.fixture("etcd.json")["groups/b/hold"]
@@ -145,7 +145,7 @@ async def test_a_recorded_stream_continues(stream, restored):
     assert_complete(stream, await come_back(restored.urls["gateway"], seen))
 
 
-async def test_a_recorded_chat_continues_with_its_reasoning_and_calls(release, restored):
+async def test_recorded_chat_continues(release, restored):
     if not release.agent_apis:
         pytest.skip("chats are covered from 0.2.0 on")
     await chat.assert_continues(restored, release.fixture("chat.json"))
@@ -164,7 +164,7 @@ async def test_a_recorded_response_and_tool_result_are_served(release, restored)
     assert execution.json()["result"] == "paid"
 
 
-async def test_a_retry_with_a_recorded_idempotency_key_joins_its_stream(stream, restored):
+async def test_recorded_idempotency_key_joins_stream(stream, restored):
     seen = await watch(restored.urls["gateway"], REQUEST, headers=JOURNALLED)
     assert seen.stream == stream["id"]
     assert_complete(stream, seen)
@@ -189,7 +189,7 @@ async def test_routes_headers_and_exit_codes(release, restored):
     assert breaks(release.fixture("http.json"), await exchanges(restored, release)) == []
 
 
-async def test_a_running_launch_is_adopted_from_a_recorded_state_file(stream, restored):
+async def test_launch_is_adopted_from_recorded_state(stream, restored):
     """Point the release's state file at a running engine, since processes cannot be recorded."""
     await restored.stop("node")
     live = restored.state("a")

@@ -50,9 +50,9 @@ def test_paths_named_in_pages_exist():
     """Pages may omit a leading `daemon/infctl_daemon/` or `tests/`."""
     path = re.compile(r"`((?:infctl|daemon|configs|docs|tests|bench|\.ci)/[\w./-]*|[\w/]+/\w+\.py)`")
     bases = (ROOT, ROOT / "daemon" / "infctl_daemon", ROOT / "tests")
-    named = {name for page in PAGES for name in path.findall(prose(page))} - {"infctl/v1"}
-    assert named
-    assert sorted(name for name in named if not any((base / name).exists() for base in bases)) == []
+    paths = {name for page in PAGES for name in path.findall(prose(page))} - {"infctl/v1"}
+    assert paths
+    assert sorted(name for name in paths if not any((base / name).exists() for base in bases)) == []
 
 
 def test_pages_named_in_source_exist():
@@ -62,9 +62,9 @@ def test_pages_named_in_source_exist():
         for file in (ROOT / top).rglob("*")
         if file.suffix in (".py", ".yaml", ".service")
     ]
-    named = {name for file in files for name in re.findall(r"\bdocs/[\w/-]+\.md", file.read_text())}
-    assert named
-    assert sorted(name for name in named if not (ROOT / name).exists()) == []
+    paths = {name for file in files for name in re.findall(r"\bdocs/[\w/-]+\.md", file.read_text())}
+    assert paths
+    assert sorted(name for name in paths if not (ROOT / name).exists()) == []
 
 
 @pytest.mark.parametrize("config", [NodeConfig, GatewayConfig])

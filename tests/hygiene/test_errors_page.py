@@ -24,9 +24,9 @@ def rows(title: str) -> dict[str, list[str]]:
     """Return the table rows of a section, keyed by each name in their first cell."""
     (part,) = re.findall(rf"^## {title}\n(.*?)(?=^## |\Z)", PAGE, re.DOTALL | re.MULTILINE)
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in part.splitlines() if line.startswith("| `")]
-    found = [(word, row) for row in cells for word in re.findall(r"`(\w+)`", row[0])]
-    assert len(dict(found)) == len(found), "a name has two rows"
-    return dict(found)
+    named_rows = [(word, row) for row in cells for word in re.findall(r"`(\w+)`", row[0])]
+    assert len(dict(named_rows)) == len(named_rows), "a name has two rows"
+    return dict(named_rows)
 
 
 def keyword_strings(call: ast.Call, name: str) -> Iterator[str]:
@@ -43,27 +43,27 @@ def calls() -> list[tuple[Path, str, ast.Call]]:
     """Return the path, callee name and node of each call that may set an error code or reason."""
     texts = [(path, path.read_text()) for path in SOURCES]
     trees = [(path, ast.parse(text)) for path, text in texts if re.search(r'\b(code|reason)=.*"', text)]
-    found = [(path, n) for path, tree in trees for n in ast.walk(tree) if isinstance(n, ast.Call) and n.keywords]
-    return [(path, getattr(call.func, "attr", getattr(call.func, "id", "")), call) for path, call in found]
+    call_nodes = [(path, n) for path, tree in trees for n in ast.walk(tree) if isinstance(n, ast.Call) and n.keywords]
+    return [(path, getattr(call.func, "attr", getattr(call.func, "id", "")), call) for path, call in call_nodes]
 
 
 def reasons() -> dict[str, set[int]]:
     """Return each error reason in the source, with the exit codes that can be determined statically."""
-    known = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type)}
-    found: dict[str, set[int]] = defaultdict(set)
-    for kind in known.values():
-        found[kind.reason].add(kind.exit_code)
+    error_types = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type)}
+    exit_codes: dict[str, set[int]] = defaultdict(set)
+    for kind in error_types.values():
+        exit_codes[kind.reason].add(kind.exit_code)
     for _, name, call in calls():
-        if name in known or name == "kind":
+        if name in error_types or name == "kind":
             for word in keyword_strings(call, "reason"):
                 if REASON.fullmatch(word):
-                    found[word] |= {known[name].exit_code} if name in known else set()
+                    exit_codes[word] |= {error_types[name].exit_code} if name in error_types else set()
     for path in SOURCES:
         for word in re.findall(
             r'^(?:    reason|[A-Z_]+) = "((?:Store|Bad|Bundle|Certificate|NoTls)[A-Za-z]*)"', path.read_text(), re.M
         ):
-            found[word] |= set()
-    return found
+            exit_codes[word] |= set()
+    return exit_codes
 
 
 def test_client_error_codes_match_the_source() -> None:
@@ -82,8 +82,8 @@ def test_client_error_codes_match_the_source() -> None:
 def test_client_error_types_have_their_status_and_retryability() -> None:
     table = rows("Client errors")
     for kind in ErrorType:
-        _, of, status, retryable, *_ = table[kind]
-        assert (of, retryable) == (f"`{kind}`", "yes" if kind in RETRYABLE else "no"), kind
+        _, error_type, status, retryable, *_ = table[kind]
+        assert (error_type, retryable) == (f"`{kind}`", "yes" if kind in RETRYABLE else "no"), kind
         assert str(STATUS[kind]) in status.split(", "), kind
     assert {row[1].strip("`") for row in table.values()} == set(map(str, ErrorType))
 
@@ -93,7 +93,7 @@ def test_operator_reasons_and_exit_codes_match_the_source() -> None:
     raised = reasons()
     assert sorted(set(raised) - set(table)) == [], MISSING
     assert sorted(set(table) - set(raised)) == [], "documented but never raised"
-    wrong = {
+    mismatches = {
         reason: codes for reason, codes in raised.items() if not codes <= set(map(int, table[reason][1].split(", ")))
     }
-    assert wrong == {}, "exit codes differ from the page"
+    assert mismatches == {}, "exit codes differ from the page"

@@ -54,5 +54,5 @@ def test_settings_and_defaults_match_the_source() -> None:
     table = rows("Settings")
     assert set(table) == {to_camel(name) for name in GpuPart.model_fields}
     for name, field in GpuPart.model_fields.items():
-        shown = table[to_camel(name)][1].strip().strip("`")
-        assert shown == (f"{field.default:g}" if isinstance(field.default, float) else str(field.default).lower())
+        documented = table[to_camel(name)][1].strip().strip("`")
+        assert documented == (f"{field.default:g}" if isinstance(field.default, float) else str(field.default).lower())

@@ -17,10 +17,10 @@ ROWS = [line.split("|") for line in PAGE.split("## Causes")[1].split("## Restart
 @pytest.mark.parametrize("cause", Cause)
 def test_cause_row_matches_its_traits(cause: Cause) -> None:
     (row,) = [r for r in ROWS if f"`{cause}`" in r[1]]
-    what = traits(cause)
-    assert row[3].strip() == str(what.kind if what.kind is not Kind.DATA_PATH else "data path")
-    assert row[4].strip() == {Recovery.RESTART: "yes", Recovery.CHANGE: "few tries"}.get(what.recovery, "no")
-    assert row[5].strip() == ("yes" if what.unexplained else "no")
+    cause_traits = traits(cause)
+    assert row[3].strip() == str(cause_traits.kind if cause_traits.kind is not Kind.DATA_PATH else "data path")
+    assert row[4].strip() == {Recovery.RESTART: "yes", Recovery.CHANGE: "few tries"}.get(cause_traits.recovery, "no")
+    assert row[5].strip() == ("yes" if cause_traits.unexplained else "no")
 
 
 def test_every_failure_reason_is_named() -> None:

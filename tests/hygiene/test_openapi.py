@@ -58,25 +58,25 @@ def schema_of(body: type[msgspec.Struct]) -> str:
 def shape_of(kind: Any) -> dict[str, Any]:
     """Return a type's schema, merging `anyOf` alternatives of distinct types to keep it on one line."""
     shape = msgspec.json.schema(kind)
-    inner = {f"#/$defs/{name}": known for name, known in shape.pop("$defs", {}).items()}
-    shape = inlined(shape, inner)
-    some = shape.get("anyOf", [shape])
-    types = [one["type"] for one in some if "type" in one]
-    if len(some) == 1 or len(set(types)) < len(some):
-        return some[0] if len(some) == 1 else {"anyOf": some}
-    merged = {name: value for one in some for name, value in one.items() if name != "title"}
+    inner = {f"#/$defs/{name}": definition for name, definition in shape.pop("$defs", {}).items()}
+    shape = inline_references(shape, inner)
+    options = shape.get("anyOf", [shape])
+    types = [option["type"] for option in options if "type" in option]
+    if len(options) == 1 or len(set(types)) < len(options):
+        return options[0] if len(options) == 1 else {"anyOf": options}
+    merged = {name: value for option in options for name, value in option.items() if name != "title"}
     return {**merged, "type": types}
 
 
-def inlined(shape: Any, known: dict[str, Any]) -> Any:
+def inline_references(shape: Any, definitions: dict[str, Any]) -> Any:
     """Replace references by their schemas. Those inside these become plain objects, which keeps the lines short."""
     if isinstance(shape, list):
-        return [inlined(one, known) for one in shape]
+        return [inline_references(element, definitions) for element in shape]
     if not isinstance(shape, dict):
         return shape
     if "$ref" in shape or "discriminator" in shape:
-        return inlined(known.get(shape.get("$ref"), {"type": "object"}), {})
-    return {name: inlined(value, known) for name, value in shape.items()}
+        return inline_references(definitions.get(shape.get("$ref"), {"type": "object"}), {})
+    return {name: inline_references(value, definitions) for name, value in shape.items()}
 
 
 def test_body_schemas_are_current() -> None:
@@ -112,9 +112,9 @@ def test_headers_match_the_source() -> None:
     gateway = ROOT / "daemon" / "infctl_daemon" / "gateway"
     internal = {gateway / "resume" / "peers.py", *(gateway / "admin").glob("*.py")}
     source = "".join(path.read_text() for path in set(gateway.rglob("*.py")) - internal)
-    known = r"(x-infctl-[a-z-]+|idempotency-key|last-event-id|retry-after)"
-    documented = set(re.findall(rf"(?:name: |^ +){known}", FILE.read_text(), re.MULTILINE))
-    assert documented == set(re.findall(rf'"{known}"', source))
+    header_pattern = r"(x-infctl-[a-z-]+|idempotency-key|last-event-id|retry-after)"
+    documented = set(re.findall(rf"(?:name: |^ +){header_pattern}", FILE.read_text(), re.MULTILINE))
+    assert documented == set(re.findall(rf'"{header_pattern}"', source))
 
 
 def test_error_types_match_the_source() -> None:

@@ -20,7 +20,7 @@ from tests.support.monitoring.promtool import promtool
 CONFIGS = Path(__file__).parents[2] / "configs"
 RULES = sorted((CONFIGS / "prometheus").glob("*.yaml"))
 DASHBOARD: dict[str, Any] = json.loads((CONFIGS / "grafana" / "infctl.json").read_text())
-SHOWN = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
+PANEL_QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 NAME = re.compile(r"\binfctl[_:][a-z0-9_:]+")
 
 
@@ -38,39 +38,48 @@ def test_queries_use_only_exported_or_recorded_series() -> None:
     catalogues = (GATEWAY, NODE, CONTROLLER_METRICS, PROCESS, OURS)
     exported = {name for catalogue in catalogues for metric in catalogue for name in samples(metric)}
     exported |= {rule["record"] for rule in rules() if "record" in rule}
-    queried = {name for text in (*SHOWN, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}
+    queried = {name for text in (*PANEL_QUERIES, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}
     assert len(queried) > 30
     assert sorted(queried - exported) == []
 
 
 def test_promtool_accepts_the_rules_and_dashboard_queries(tmp_path: Path) -> None:
-    filled = [expr.replace("$__rate_interval", "5m").replace("$cluster", ".*") for expr in SHOWN]
+    filled = [expr.replace("$__rate_interval", "5m").replace("$cluster", ".*") for expr in PANEL_QUERIES]
     assert not any("$" in expr for expr in filled)
     panels = tmp_path / "panels.yaml"
-    named = [{"record": f"panel:{n}", "expr": expr} for n, expr in enumerate(filled)]
-    panels.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": named}]}))
+    panel_rules = [{"record": f"panel:{n}", "expr": expr} for n, expr in enumerate(filled)]
+    panels.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": panel_rules}]}))
     code, output = promtool("check", "rules", "--lint-fatal", *RULES, panels)
     assert code == 0, output
 
 
 def test_alerts_fire_only_after_the_fault(tmp_path: Path) -> None:
     """The series have one sample per minute and are healthy for the first five minutes."""
-    here = '{instance="gw1"}'
-    bad = {
-        "infctl_gateway_sequence_gaps_total" + here: "0x5 1x9",
+    instance = '{instance="gw1"}'
+    faulty_series = {
+        "infctl_gateway_sequence_gaps_total" + instance: "0x5 1x9",
         'infctl_gateway_migrations_total{instance="gw1",kind="process",outcome="resumed"}': "0x5 4x9",
         'infctl_gateway_migrations_total{instance="gw1",kind="process",outcome="failed"}': "0x5 4x9",
         'infctl_gateway_endpoints{instance="gw1",state="ready"}': "2x5 0x9",
-        "infctl_gateway_store_away" + here: "0x5 1x9",
+        "infctl_gateway_store_away" + instance: "0x5 1x9",
     }
     alerts = ("InfctlSequenceGap", "InfctlStreamsNotResumed", "InfctlNoWorkers", "InfctlStoreAway", "InfctlPoison")
-    given = {"InfctlSequenceGap": here, "InfctlNoWorkers": here, "InfctlStoreAway": here, "InfctlStreamsNotResumed": ""}
-    series = [{"series": name, "values": values} for name, values in bad.items()]
-    texts = {rule["alert"]: rule for rule in rules() if "alert" in rule}
+    firing_labels = {
+        "InfctlSequenceGap": instance,
+        "InfctlNoWorkers": instance,
+        "InfctlStoreAway": instance,
+        "InfctlStreamsNotResumed": "",
+    }
+    series = [{"series": name, "values": values} for name, values in faulty_series.items()]
+    alert_rules = {rule["alert"]: rule for rule in rules() if "alert" in rule}
     expected = [
-        {"eval_time": at, "alertname": alert, "exp_alerts": [_fired(texts[alert], given[alert])] if fires else []}
+        {
+            "eval_time": at,
+            "alertname": alert,
+            "exp_alerts": [_expected_alert(alert_rules[alert], firing_labels[alert])] if fires else [],
+        }
         for alert in alerts
-        for at, fires in (("4m", False), ("12m", alert in given))
+        for at, fires in (("4m", False), ("12m", alert in firing_labels))
     ]
     for model, groups, survives in (("alone", "1x30", "0x30"), ("pair", "2x5 1x25", "1x5 0x25")):
         series += [
@@ -113,7 +122,7 @@ def test_only_pools_in_trouble_raise_alerts(tmp_path: Path) -> None:
     assert code == 0, output
 
 
-def _fired(rule: dict[str, Any], labels: str) -> dict[str, Any]:
+def _expected_alert(rule: dict[str, Any], labels: str) -> dict[str, Any]:
     """Return the expected alert, with its templates expanded."""
     filled = {word: text.replace("{{ $labels.instance }}", "gw1") for word, text in rule["annotations"].items()}
     filled["description"] = filled["description"].replace("{{ $value | humanizePercentage }}", "50%")

@@ -42,14 +42,14 @@ def test_nothing_installs_infctl_by_name():
 def test_no_message_names_a_make_target():
     """Users of a wheel have no Makefile. Docstrings and comments may name one."""
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    named = re.compile(rf"\bmake ({'|'.join(targets)})\b")
-    found = []
+    pattern = re.compile(rf"\bmake ({'|'.join(targets)})\b")
+    locations = []
     for path, text in SOURCES.items():
-        nodes = list(ast.walk(ast.parse(text))) if named.search(text) else []
+        nodes = list(ast.walk(ast.parse(text))) if pattern.search(text) else []
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         strings = [node for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-        found += [f"{path}:{node.lineno}" for node in strings if named.search(str(node.value))]
-    assert found == []
+        locations += [f"{path}:{node.lineno}" for node in strings if pattern.search(str(node.value))]
+    assert locations == []
 
 
 @pytest.mark.cold_start
@@ -63,7 +63,7 @@ def test_quick_commands_import_nothing_heavy(argv, allowed):
         f"run({argv!r})\n"
         "print(' '.join(sorted({m.partition('.')[0] for m in sys.modules})), file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
-    loaded = set(done.stderr.splitlines()[-1].split())
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
+    loaded = set(process.stderr.splitlines()[-1].split())
     assert "infctl" in loaded
     assert loaded & HEAVY <= allowed

@@ -25,5 +25,5 @@ def freezer() -> Iterator[Freezer]:
     top = freezers()
     need("" if top else "no freezer of cgroup version 1 is mounted")
     assert top is not None
-    with a_freezer(top) as made:
-        yield made
+    with a_freezer(top) as cgroup:
+        yield cgroup

@@ -37,7 +37,7 @@ async def test_a_cgroup(case: cases.Case, cgroups: Path, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_systemd_unit(name: str, systemd: RealSystemd) -> None:
-    done = systemd.run(
+    process = systemd.run(
         sys.executable,
         "-m",
         "tests.support.processes.container_cases",
@@ -47,12 +47,12 @@ def test_a_systemd_unit(name: str, systemd: RealSystemd) -> None:
         check=False,
         timeout=90,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    left = systemd.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "infctl-*").stdout
-    assert left == ""
+    assert process.returncode == 0, process.stdout + process.stderr
+    leftover_units = systemd.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "infctl-*").stdout
+    assert leftover_units == ""
 
 
-def test_systemd_is_chosen_where_it_is(systemd: RealSystemd) -> None:
+def test_systemd_is_preferred(systemd: RealSystemd) -> None:
     script = (
         "import asyncio, pathlib; from infctl_daemon.proc import drivers;"
         "at = pathlib.Path('/run/choice'); print(asyncio.run(drivers.choose(at / 'state', at / 'run')).text)"
@@ -60,24 +60,24 @@ def test_systemd_is_chosen_where_it_is(systemd: RealSystemd) -> None:
     assert systemd.run(sys.executable, "-c", script).stdout == "systemd\n"
 
 
-async def test_without_systemd_a_cgroup_is_chosen_and_the_reason_is_told(cgroups: Path, tmp_path: Path) -> None:
+async def test_cgroup_is_chosen_without_systemd(cgroups: Path, tmp_path: Path) -> None:
     need("PID 1 is systemd here" if not drivers.systemd_here() else "")
-    chosen = await drivers.choose(tmp_path / "state", tmp_path / "run")
-    assert chosen.text == "cgroup (no systemd: PID 1 is not systemd)"
+    choice = await drivers.choose(tmp_path / "state", tmp_path / "run")
+    assert choice.text == "cgroup (no systemd: PID 1 is not systemd)"
     assert list(tmp_path.rglob("*.log")) == list(tmp_path.rglob("*.order")) == []
 
 
-async def test_what_does_not_work_when_tried_is_not_taken(
+async def test_driver_that_fails_self_test_is_skipped(
     cgroups: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cgroupfs, "pids", lambda group: frozenset())
-    chosen = await drivers.choose(tmp_path / "state", tmp_path / "run", ["cgroup", "session"])
-    assert chosen.text == "session (no cgroup: self-test failed: a started process is not listed)"
+    choice = await drivers.choose(tmp_path / "state", tmp_path / "run", ["cgroup", "session"])
+    assert choice.text == "session (no cgroup: self-test failed: a started process is not listed)"
     with pytest.raises(ConfigError, match="a started process is not listed"):
         await drivers.choose(tmp_path / "state", tmp_path / "run", ["cgroup"])
 
 
-async def test_a_limit_holds_or_the_launch_is_refused(cgroups: Path, tmp_path: Path) -> None:
+async def test_memory_limit_is_enforced_or_refused(cgroups: Path, tmp_path: Path) -> None:
     driver = await cases.driver("cgroup", tmp_path)
     order = cases.order(tmp_path, [sys.executable, "-S", "-c", "x = b'x' * 500_000_000; import time; time.sleep(60)"])
     limited = replace(order, limits=ResourceLimits(memory_bytes=64 << 20))
@@ -92,7 +92,7 @@ async def test_a_limit_holds_or_the_launch_is_refused(cgroups: Path, tmp_path: P
     await cases.nothing_left(driver, container)
 
 
-async def test_only_empty_containers_that_are_not_on_record_are_swept(cgroups: Path, tmp_path: Path) -> None:
+async def test_sweep_removes_only_empty_unrecorded_containers(cgroups: Path, tmp_path: Path) -> None:
     driver = await cases.driver("cgroup", tmp_path)
     ended, recorded, running = [await driver.start(cases.order(tmp_path, ["/bin/sleep", "600"])) for _ in range(3)]
     for container in (ended, recorded):

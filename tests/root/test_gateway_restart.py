@@ -27,8 +27,8 @@ def install(systemd: RealSystemd, config: str) -> Path:
     shutil.copytree(PROJECT / "infctl", systemd.shared / "infctl", dirs_exist_ok=True)
     systemd.write(CONFIG, config)
     systemd.run("infctl-noded", "install", "--gateway", "--force")
-    own = f"[Service]\nEnvironment=PYTHONPATH=/srv/shared:{PROJECT}/daemon\n"
-    systemd.write(f"/etc/systemd/system/{UNIT}.d/zz-own.conf", own)
+    drop_in = f"[Service]\nEnvironment=PYTHONPATH=/srv/shared:{PROJECT}/daemon\n"
+    systemd.write(f"/etc/systemd/system/{UNIT}.d/zz-own.conf", drop_in)
     systemd.run("systemctl", "daemon-reload")
     return systemd.shared / "infctl" / "__init__.py"
 
@@ -37,7 +37,7 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
     async def systemctl(verb: str) -> int:
         return (await asyncio.to_thread(systemd.run, "systemctl", verb, UNIT, check=False, timeout=120)).returncode
 
-    async def registered(version: str) -> bool:
+    async def is_registered(version: str) -> bool:
         record = await cluster.one(cluster.keys.gateway("edge"), GatewayRecord)
         if not isinstance(record, GatewayRecord) or record.version != version:
             return False
@@ -51,7 +51,7 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
         config += f"listen: 127.0.0.1:{port}\nadmin: 127.0.0.1:{admin}\n{LIMITS}"
         version = await asyncio.to_thread(install, systemd, config)
         assert await systemctl("start") == 0
-        await until(lambda: registered(__version__), 60, "the gateway serves", every=0.1)
+        await until(lambda: is_registered(__version__), 60, "the gateway serves", every=0.1)
         await workers.hold()
 
         async with steady_load(url) as load:
@@ -67,12 +67,12 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
             systemd.write(CONFIG, config)
             version.write_text(version.read_text().replace(__version__, "99.0.0"))
             assert await systemctl("restart") == 0
-            await until(lambda: registered("99.0.0"), 60, "the new code serves", every=0.1)
+            await until(lambda: is_registered("99.0.0"), 60, "the new code serves", every=0.1)
             await load.serves_more()
 
             assert len(systemd.pids(UNIT)) == 4, "the main process, the gateway and two old ones"
             await workers.hold(0)
-            assert [await one.task for one in streams] == [expected] * 2
+            assert [await stream.task for stream in streams] == [expected] * 2
             await until(lambda: len(systemd.pids(UNIT)) == 2, 60, "the old processes exit", every=0.2)
             await load.serves_more()
         assert systemd.show(UNIT)["ActiveState"] == "active"
@@ -83,13 +83,13 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
         assert await systemctl("stop") == 0
         with pytest.raises(openai.APIError, match="shutting down"):
             await stream.task
-        left = ("pgrep", "--uid", "infctl-gateway")
-        await until(lambda: not systemd.run(*left, check=False).stdout, 60, "no process is left", every=0.2)
+        find_processes = ("pgrep", "--uid", "infctl-gateway")
+        await until(lambda: not systemd.run(*find_processes, check=False).stdout, 60, "no process is left", every=0.2)
         assert systemd.show(UNIT)["Result"] == "success"
 
 
 @pytest.mark.long
-async def test_the_watchdog_reaches_the_child_of_the_main_process(systemd: RealSystemd) -> None:
+async def test_watchdog_restarts_stopped_child(systemd: RealSystemd) -> None:
     port = free_ports(1)[0]
     systemd.write(CONFIG, f'endpoints: ["127.0.0.1:1"]\nlisten: 127.0.0.1:{port}\nadmin: 127.0.0.1:0\n')
     systemd.run("infctl-noded", "install", "--gateway", "--force")
@@ -105,17 +105,17 @@ async def test_the_watchdog_reaches_the_child_of_the_main_process(systemd: RealS
 
 
 @pytest.mark.long
-async def test_after_a_failed_restart_systemctl_kill_ends_the_old_process(systemd: RealSystemd) -> None:
+async def test_systemctl_kill_after_failed_restart(systemd: RealSystemd) -> None:
     systemd.write(CONFIG, 'endpoints: ["127.0.0.1:1"]\nlisten: 127.0.0.1:0\nadmin: 127.0.0.1:0\n')
     systemd.run("infctl-noded", "install", "--gateway", "--force")
     systemd.run("systemctl", "daemon-reload")
     systemd.run("systemctl", "start", UNIT)
     systemd.write(CONFIG, "misspelt: 1\n")
     assert systemd.run("systemctl", "restart", UNIT, check=False).returncode != 0
-    left = ("pgrep", "--uid", "infctl-gateway")
-    assert len(systemd.run(*left).stdout.split()) == 1
+    find_processes = ("pgrep", "--uid", "infctl-gateway")
+    assert len(systemd.run(*find_processes).stdout.split()) == 1
     systemd.run("systemctl", "kill", UNIT)
-    await until(lambda: not systemd.run(*left, check=False).stdout, 60, "no process is left", every=0.2)
+    await until(lambda: not systemd.run(*find_processes, check=False).stdout, 60, "no process is left", every=0.2)
 
 
 @pytest.mark.long
@@ -141,6 +141,6 @@ async def test_workers_restart_and_stop_under_systemd(systemd: RealSystemd, tmp_
             await sims.hold(0)
             await stream.task
         await asyncio.to_thread(systemd.run, "systemctl", "stop", UNIT, timeout=120)
-        left = ("pgrep", "--uid", "infctl-gateway")
-        await until(lambda: not systemd.run(*left, check=False).stdout, 60, "no process is left", every=0.2)
+        find_processes = ("pgrep", "--uid", "infctl-gateway")
+        await until(lambda: not systemd.run(*find_processes, check=False).stdout, 60, "no process is left", every=0.2)
         assert systemd.show(UNIT)["Result"] == "success"

@@ -57,31 +57,33 @@ def on_both(cluster: HostedCluster, **more: object) -> GroupSpec:
     return cluster.spread(over=("a", "b"), engine_args=SLOW, **more)
 
 
-async def endpoint_is(cluster: HostedCluster, state: str | None) -> None:
+async def wait_for_endpoint_state(cluster: HostedCluster, state: str | None) -> None:
     """Wait until the group's endpoint has this state, or is gone if `state` is None."""
 
-    async def reached() -> bool:
+    async def has_state() -> bool:
         endpoint = await cluster.endpoint("g")
         return (endpoint and endpoint.state) == state
 
-    await until(reached, why=f"the endpoint is {state}")
+    await until(has_state, why=f"the endpoint is {state}")
 
 
 @pytest.mark.parametrize("over", [("a",), ("a", "b")], ids=["one-host", "two-hosts"])
-async def test_an_owner_cut_off_from_etcd_keeps_its_launch_and_its_streams(
-    cluster: HostedCluster, over: tuple[str, ...]
-) -> None:
+async def test_owner_cut_from_etcd_keeps_launch(cluster: HostedCluster, over: tuple[str, ...]) -> None:
     first = await serve(cluster, cluster.spread(over=over, engine_args=SLOW))
     assert cluster.hosts.a.address in first.url
     processes = cluster.now()
     async with streaming(cluster, "g") as seen:
         cluster.hosts.cut("a", STORE)
-        await endpoint_is(cluster, None)
+        await wait_for_endpoint_state(cluster, None)
         await more(seen, 150 if "b" in over else 30)  # longer than a member takes to give up on its owner
         cluster.hosts.heal("a", STORE)
-        await endpoint_is(cluster, "ready")
-        again = await cluster.ready("g")
-        assert (again.launch, again.generation, again.url) == (first.launch, first.generation + 1, first.url)
+        await wait_for_endpoint_state(cluster, "ready")
+        republished = await cluster.ready("g")
+        assert (republished.launch, republished.generation, republished.url) == (
+            first.launch,
+            first.generation + 1,
+            first.url,
+        )
         await routable(cluster, first.launch, (await cluster.ready("other")).launch)
         await more(seen, 10)
     assert not any("migrated" in comment for comment in seen.comments)
@@ -91,17 +93,17 @@ async def test_an_owner_cut_off_from_etcd_keeps_its_launch_and_its_streams(
     assert code == 0 and "Ready" in out, out + err
 
 
-async def test_a_member_cut_off_from_etcd_kills_nothing_and_the_owners_power_loss_ends_the_launch(
+async def test_member_cut_from_etcd_then_owner_power_loss(
     cluster: HostedCluster,
 ) -> None:
     first = await serve(cluster, on_both(cluster))
     processes = cluster.now()
     cluster.hosts.cut("b", STORE)
-    await endpoint_is(cluster, "unfit")
+    await wait_for_endpoint_state(cluster, "unfit")
     cluster.hosts.heal("b", STORE)
-    await endpoint_is(cluster, "ready")
-    again = await cluster.ready("g")
-    assert (again.launch, again.generation) == (first.launch, first.generation)
+    await wait_for_endpoint_state(cluster, "ready")
+    republished = await cluster.ready("g")
+    assert (republished.launch, republished.generation) == (first.launch, first.generation)
     assert cluster.now() == processes
     assert await cluster.store.get(cluster.keys.fault("g", first.launch)) is None
 
@@ -127,7 +129,7 @@ async def test_a_partition_within_a_group_migrates_its_stream(cluster: HostedClu
     await cluster.ready("g", not_launch=first.launch)
 
 
-async def test_a_members_power_loss_ends_the_launch_whether_it_is_busy_or_idle(cluster: HostedCluster) -> None:
+async def test_member_power_loss_ends_launch(cluster: HostedCluster) -> None:
     first = await serve(cluster, on_both(cluster))
     processes = cluster.now()
     async with streaming(cluster, "g") as seen:
@@ -137,11 +139,11 @@ async def test_a_members_power_loss_ends_the_launch_whether_it_is_busy_or_idle(c
         await more(seen, 30)
     await cluster.ended(processes)
 
-    async def waits() -> bool:
+    async def names_missing_host() -> bool:
         message = (await cluster.status("g")).message
         return "node/b" in message and "no daemon is registered" in message
 
-    await until(waits, why="the status names the missing host")
+    await until(names_missing_host, why="the status names the missing host")
     cluster.hosts.power_on("b")
     cluster.daemons["b"].start(stop_groups=False)
     second = await cluster.ready("g", not_launch=first.launch)

@@ -25,26 +25,26 @@ PROJECT = Path(__file__).parents[2]
 @pytest.fixture(scope="module")
 def network() -> Iterator[Hosts]:
     need(netns.why_not())
-    outside = _machine()
-    with hosts("a", "b", "c") as made:
-        yield made
+    outside = _read_host_network()
+    with hosts("a", "b", "c") as all_hosts:
+        yield all_hosts
     assert list(netns.NAMES.glob(f"infctl-t{os.getpid()}.*")) == []
-    assert _machine() == outside, "the machine's own network is as it was"
+    assert _read_host_network() == outside, "the machine's own network is as it was"
 
 
 @pytest.fixture
-def three(network: Hosts) -> Iterator[Hosts]:
+def three_hosts(network: Hosts) -> Iterator[Hosts]:
     yield network
     network.restore()
 
 
-def _machine() -> list[str]:
-    asked = (("link",), ("address",), ("route",), ("rule",))
-    return [subprocess.run(["ip", "-o", *words], capture_output=True, text=True).stdout for words in asked]
+def _read_host_network() -> list[str]:
+    queries = (("link",), ("address",), ("route",), ("rule",))
+    return [subprocess.run(["ip", "-o", *query], capture_output=True, text=True).stdout for query in queries]
 
 
 @contextlib.contextmanager
-def joined(client: Host, server: Host) -> Iterator[tuple[socket.socket, socket.socket]]:
+def connect_pair(client: Host, server: Host) -> Iterator[tuple[socket.socket, socket.socket]]:
     """Both ends of a connection that has carried something; they wait a second for what comes."""
     with server.listen() as listening, client.connect(listening.getsockname()[1], server) as near:
         far, _ = listening.accept()
@@ -56,31 +56,34 @@ def joined(client: Host, server: Host) -> Iterator[tuple[socket.socket, socket.s
             yield near, far
 
 
-def test_hosts_reach_one_another_and_the_test_reaches_them_only_through_the_observer(three: Hosts) -> None:
+def test_hosts_connect_directly_and_through_observer(three_hosts: Hosts) -> None:
     for client in "abc":
         for server in "abc":
-            with joined(three[client], three[server]) as (near, far):
-                assert far.getpeername()[0] == three[client].address
+            with connect_pair(three_hosts[client], three_hosts[server]) as (near, far):
+                assert far.getpeername()[0] == three_hosts[client].address
                 far.sendall(b"welcome")
                 assert near.recv(16) == b"welcome"
-    with three.a.listen() as listening:
+    with three_hosts.a.listen() as listening:
         port = listening.getsockname()[1]
         with pytest.raises(OSError):
-            socket.create_connection((three.a.address, port), 0.3)
-        with socket.create_connection(three.reach(three.a.address, port), 5) as outside:
+            socket.create_connection((three_hosts.a.address, port), 0.3)
+        with socket.create_connection(three_hosts.reach(three_hosts.a.address, port), 5) as outside:
             far, peer = listening.accept()
-            assert peer[0] == three.observer.address
+            assert peer[0] == three_hosts.observer.address
             far.sendall(b"and back")
             far.close()
             assert outside.recv(16) == b"and back"
             assert outside.recv(16) == b""
-    assert three.b.run(["cat", "/proc/net/dev"]).stdout.count("eth0:") == 1
+    assert three_hosts.b.run(["cat", "/proc/net/dev"]).stdout.count("eth0:") == 1
 
 
 @pytest.mark.parametrize("how", ["blackhole", "unreachable"])
-def test_a_cut_stops_an_established_connection_without_a_reset_and_heals(three: Hosts, how: str) -> None:
-    with joined(three.a, three.b) as (near, far), joined(three.a, three.c) as (aside, still):
-        three.cut("a", "b", how)  # type: ignore[arg-type]
+def test_partition_stalls_connection_until_healed(three_hosts: Hosts, how: str) -> None:
+    with (
+        connect_pair(three_hosts.a, three_hosts.b) as (near, far),
+        connect_pair(three_hosts.a, three_hosts.c) as (third_client, third_server),
+    ):
+        three_hosts.cut("a", "b", how)  # type: ignore[arg-type]
         near.sendall(b"1")
         far.sendall(b"2")
         for end in (near, far):
@@ -88,43 +91,46 @@ def test_a_cut_stops_an_established_connection_without_a_reset_and_heals(three: 
             with pytest.raises(TimeoutError):
                 end.recv(16)
         with pytest.raises(TimeoutError if how == "blackhole" else OSError) as refused:
-            three.a.connect(far.getsockname()[1], three.b, timeout=0.5)
+            three_hosts.a.connect(far.getsockname()[1], three_hosts.b, timeout=0.5)
         assert isinstance(refused.value, TimeoutError) == (how == "blackhole")
-        aside.sendall(b"3")
-        assert still.recv(16) == b"3", "the third host is not concerned"
-        three.heal("a", "b")
+        third_client.sendall(b"3")
+        assert third_server.recv(16) == b"3", "the third host is not concerned"
+        three_hosts.heal("a", "b")
         for end in (near, far):
             end.settimeout(15.0)
         assert (far.recv(16), near.recv(16)) == (b"1", b"2")
 
 
-def test_a_host_that_loses_power_says_nothing_and_nobody_is_left_in_it(three: Hosts) -> None:
+def test_power_loss_is_silent_and_kills_processes(three_hosts: Hosts) -> None:
     talker = (
         "import socket, sys, time; s = socket.create_server((sys.argv[1], 7000)); print(flush=True); c, _ = s.accept();"
         "exec('while True: c.send(b\".\"); time.sleep(0.001)')"
     )
-    process = three.b.popen([sys.executable, "-c", talker, three.b.address], stdout=subprocess.PIPE)
+    process = three_hosts.b.popen([sys.executable, "-c", talker, three_hosts.b.address], stdout=subprocess.PIPE)
     assert process.stdout is not None
     with process.stdout as out:
         out.readline()
-    with three.a.connect(7000, three.b, timeout=10.0) as heard, joined(three.a, three.c) as (near, far):
-        assert heard.recv(1) == b"."
-        assert three.b.pids() == [process.pid]
-        three.power_off("b")
-        assert three.b.pids() == []
+    with (
+        three_hosts.a.connect(7000, three_hosts.b, timeout=10.0) as connection,
+        connect_pair(three_hosts.a, three_hosts.c) as (near, far),
+    ):
+        assert connection.recv(1) == b"."
+        assert three_hosts.b.pids() == [process.pid]
+        three_hosts.power_off("b")
+        assert three_hosts.b.pids() == []
         assert process.wait(45) == -signal.SIGKILL
-        heard.settimeout(1.0)
+        connection.settimeout(1.0)
         with pytest.raises(TimeoutError):
-            while heard.recv(65536):
+            while connection.recv(65536):
                 pass
         near.sendall(b"1")
         assert far.recv(16) == b"1"
-    three.power_on("b")
-    with joined(three.a, three.b):
+    three_hosts.power_on("b")
+    with connect_pair(three_hosts.a, three_hosts.b):
         pass
 
 
-def test_what_a_killed_run_left_is_swept_and_nothing_of_a_run_that_lives(three: Hosts) -> None:
+def test_sweep_removes_only_namespaces_of_dead_runs(three_hosts: Hosts) -> None:
     script = (
         "import sys, time; from tests.support.network.hosts import Hosts; made = Hosts('a'); made.open();"
         "p = made.a.popen(['sleep', '600']); print(made.router, made.a.namespace, p.pid, flush=True); time.sleep(600)"
@@ -145,5 +151,5 @@ def test_what_a_killed_run_left_is_swept_and_nothing_of_a_run_that_lives(three: 
     while Path(f"/proc/{sleeper}").exists() and "\nState:\tZ" not in Path(f"/proc/{sleeper}/status").read_text():
         assert time.monotonic() < end
         time.sleep(0.01)
-    with joined(three.a, three.b):
+    with connect_pair(three_hosts.a, three_hosts.b):
         pass

@@ -18,7 +18,7 @@ from tests.support.processes.freezer import Freezer
 pytestmark = [pytest.mark.root]
 
 
-async def test_a_group_with_a_process_in_state_d_is_stuck_until_it_is_gone(tmp_path: Path, freezer: Freezer) -> None:
+async def test_unkillable_process_blocks_relaunch(tmp_path: Path, freezer: Freezer) -> None:
     async with node_cluster(tmp_path) as cluster:
         await cluster.apply(cluster.spec())
         first = await cluster.ready()

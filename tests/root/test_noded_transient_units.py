@@ -35,8 +35,8 @@ class InsideNoded(Noded):
         argv = [sys.executable, "-m", "infctl_daemon.node.main", "--config", f"{INSIDE}/node.yaml", "--node", self.node]
         argv += ["--endpoints", self.endpoint, "--state-dir", f"{INSIDE}/state", "--run-dir", "/run/infctl/node"]
         properties = ["Type=notify", "NotifyAccess=main", f"StandardError=append:{INSIDE}/noded.log"]
-        told = [f"--property={p}" for p in properties]
-        self.systemd.run("systemd-run", "--quiet", "--collect", f"--unit={DAEMON}", *told, "--", *argv)
+        flags = [f"--property={p}" for p in properties]
+        self.systemd.run("systemd-run", "--quiet", "--collect", f"--unit={DAEMON}", *flags, "--", *argv)
 
     async def close(self) -> None:
         self.systemd.run("systemctl", "kill", "--signal=KILL", DAEMON, check=False)
@@ -63,34 +63,32 @@ async def cluster(systemd: RealSystemd, tmp_path: Path) -> AsyncIterator[Cluster
             await noded.close()
 
 
-async def test_an_engine_is_a_unit_that_outlives_its_daemon_and_whose_end_is_known(
-    systemd: RealSystemd, cluster: Cluster
-) -> None:
+async def test_engine_unit_outlives_daemon(systemd: RealSystemd, cluster: Cluster) -> None:
     await cluster.apply(cluster.spec(env={"PYTHONPATH": f"{PROJECT}:{PROJECT / 'daemon'}"}))
     first = await cluster.ready()
     (unit,) = engines(systemd)
     assert re.fullmatch(rf"infctl-{first.launch}\.[0-9a-f]{{8}}\.service", unit)
     state = StateFile(systemd.shared / "noded" / "state").read("a")
     assert state.container == f"systemd:{unit}"
-    shown = systemd.show(unit)
-    assert (shown["Slice"], shown["MainPID"]) == ("infctl.slice", str(state.processes[0].pid))
+    properties = systemd.show(unit)
+    assert (properties["Slice"], properties["MainPID"]) == ("infctl.slice", str(state.processes[0].pid))
     members = systemd.pids(unit)
     assert len(members) >= 4
 
     # the daemon is stopped, then killed: its engine does not notice
-    for how in (("systemctl", "stop", DAEMON), ("systemctl", "kill", "--signal=KILL", DAEMON)):
-        systemd.run(*how)
+    for command in (("systemctl", "stop", DAEMON), ("systemctl", "kill", "--signal=KILL", DAEMON)):
+        systemd.run(*command)
         systemd.until(DAEMON, lambda s: s["ActiveState"] in ("inactive", "failed"), "the daemon is gone")
         assert systemd.pids(unit) == members
         systemd.run("systemctl", "reset-failed", DAEMON, check=False)
         cluster.noded.start()
-        await until(lambda: _launch_again(cluster, first.launch), 30.0, "the launch is taken over")
-        assert systemd.show(unit)["MainPID"] == shown["MainPID"]
+        await until(lambda: _is_adopted(cluster, first.launch), 30.0, "the launch is taken over")
+        assert systemd.show(unit)["MainPID"] == properties["MainPID"]
 
     # it ends while no daemon is there: what systemd keeps of it is removed by the next one
     systemd.run("systemctl", "kill", "--signal=KILL", DAEMON)
     systemd.until(DAEMON, lambda s: s["ActiveState"] in ("inactive", "failed"), "the daemon is gone")
-    systemd.run("sh", "-c", f"kill -SEGV {shown['MainPID']}")
+    systemd.run("sh", "-c", f"kill -SEGV {properties['MainPID']}")
     ended = systemd.until(unit, lambda s: s["ActiveState"] == "failed", "the engine has ended")
     assert (ended["Result"], ended["ExecMainStatus"]) == (
         "core-dump" if ended["ExecMainCode"] == "3" else "signal",
@@ -112,7 +110,7 @@ async def test_an_engine_is_a_unit_that_outlives_its_daemon_and_whose_end_is_kno
     assert engines(systemd) == [unit.replace(first.launch, third.launch)]
 
 
-async def _launch_again(cluster: Cluster, launch: str) -> bool | None:
+async def _is_adopted(cluster: Cluster, launch: str) -> bool | None:
     status = await cluster.status(phase="ready")
     endpoint = await cluster.endpoint()
     return (status.launch == launch and endpoint is not None and endpoint.launch == launch) or None

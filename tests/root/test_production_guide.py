@@ -95,11 +95,11 @@ class Site:
         else:
             argv = self.machines[where].command("HOME=/root", "env", "--chdir=/root", "bash", "-c", script)
         try:
-            done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180)
-        except subprocess.TimeoutExpired as late:
-            pytest.fail(f"no end on {where}:\n{block}\n{late.stdout}\n{late.stderr}\n{self.journals()}")
-        assert done.returncode == 0, f"on {where}:\n{block}\n{done.stdout}{done.stderr}\n{self.journals()}"
-        return done.stdout
+            process = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180)
+        except subprocess.TimeoutExpired as error:
+            pytest.fail(f"no end on {where}:\n{block}\n{error.stdout}\n{error.stderr}\n{self.journals()}")
+        assert process.returncode == 0, f"on {where}:\n{block}\n{process.stdout}{process.stderr}\n{self.journals()}"
+        return process.stdout
 
     def journals(self):
         argv = ("journalctl", "--no-pager", "--lines=12", "--unit=infctl-*", "--unit=etcd", "--unit=prometheus")
@@ -145,9 +145,9 @@ def site(tmp_path_factory):
             name: stack.enter_context(real_systemd(folder / name, netns.NAMES / network[name].namespace))
             for name in HOSTS
         }
-        made = Site(network, machines, folder)
-        made.follow_page()
-        yield made
+        deployment = Site(network, machines, folder)
+        deployment.follow_page()
+        yield deployment
 
 
 def until(condition, what):
@@ -158,7 +158,7 @@ def until(condition, what):
     return result
 
 
-def test_callers_without_credentials_or_the_role_are_refused(site):
+def test_unauthorised_callers_are_refused(site):
     for host, port, path in (("gpu-1", 8443, "/v1/models"), ("gpu-2", 8081, "/metrics"), ("gpu-3", 8070, "/metrics")):
         with site.client(host, port) as client:
             assert client.get(path).status_code == 401
@@ -170,7 +170,7 @@ def test_operators_read_engine_logs(site):
     assert site.run("workstation", "infctl logs group/llama-2").strip()
 
 
-def test_engines_do_not_run_as_root_and_cannot_read_the_daemons_key(site):
+def test_engines_run_unprivileged(site):
     units = "systemctl list-units --plain --no-legend 'infctl-llama-*' | cut -d ' ' -f 1"
     assert (
         site.run("gpu-3", f"stat -c %U /proc/$(systemctl show --value -p MainPID $({units}))").strip()
@@ -199,10 +199,10 @@ def test_a_stream_is_unbroken_when_its_rank_is_killed(site):
     body = {"model": "llama-3.1-8b", "prompt": "Once", "max_tokens": 160, "temperature": 0, "ignore_eos": True}
     ranks = [pid for pid in site.network["gpu-3"].pids() if "scheduler_TP1" in procfs.title(pid)]
     assert len(ranks) == 1
-    with site.client("gpu-1", 8443) as one, site.client("gpu-2", 8443) as other, ThreadPoolExecutor() as pool:
+    with site.client("gpu-1", 8443) as client, site.client("gpu-2", 8443) as other, ThreadPoolExecutor() as pool:
         expected = pool.submit(other.post, "/v1/completions", json=body, headers=key | {"x-infctl-group": "llama-0"})
         pinned = key | {"x-infctl-group": "llama-2"}
-        with one.stream("POST", "/v1/completions", json=body | {"stream": True}, headers=pinned) as response:
+        with client.stream("POST", "/v1/completions", json=body | {"stream": True}, headers=pinned) as response:
             assert response.status_code == 200, response.read()
             events = (line.removeprefix("data: ") for line in response.iter_lines() if line.startswith("data: "))
             first = next(events)

@@ -14,20 +14,20 @@ pytestmark = [pytest.mark.root]
 
 
 def test_a_transient_unit_keeps_its_exit_code(systemd: RealSystemd) -> None:
-    done = systemd.run("systemd-run", "--unit=t1", "--wait", "--quiet", "/bin/sh", "-c", "exit 3", check=False)
-    assert done.returncode == 3
-    shown = systemd.show("t1.service")
-    assert (shown["Result"], shown["ExecMainStatus"]) == ("exit-code", "3")
+    process = systemd.run("systemd-run", "--unit=t1", "--wait", "--quiet", "/bin/sh", "-c", "exit 3", check=False)
+    assert process.returncode == 3
+    properties = systemd.show("t1.service")
+    assert (properties["Result"], properties["ExecMainStatus"]) == ("exit-code", "3")
 
 
-def test_a_unit_has_a_cgroup_that_kills_all_of_it(systemd: RealSystemd) -> None:
+def test_cgroup_kill_ends_whole_unit(systemd: RealSystemd) -> None:
     script = "sleep 600 & sleep 600 & wait"
     systemd.run("systemd-run", "--unit=t2", "--property=KillMode=none", "/bin/sh", "-c", script)
     systemd.until("t2.service", lambda _: len(systemd.pids("t2.service")) == 3, "three processes run")
-    outside = systemd.pids("t2.service")
+    pids = systemd.pids("t2.service")
     systemd.run("sh", "-c", f"echo 1 >/sys/fs/cgroup{systemd.show('t2.service')['ControlGroup']}/cgroup.kill")
-    systemd.until("t2.service", lambda shown: shown["ActiveState"] == "failed", "the unit ends")
-    assert [p for p in outside if os.path.exists(f"/proc/{p}/exe")] == []
+    systemd.until("t2.service", lambda properties: properties["ActiveState"] == "failed", "the unit ends")
+    assert [p for p in pids if os.path.exists(f"/proc/{p}/exe")] == []
 
 
 def test_the_code_under_test_runs_inside(systemd: RealSystemd) -> None:
@@ -36,7 +36,7 @@ def test_the_code_under_test_runs_inside(systemd: RealSystemd) -> None:
     assert systemd.read("/srv/shared/note") == "from outside"
 
 
-def test_nothing_is_left_of_it(tmp_path: Path) -> None:
+def test_booted_systemd_leaves_nothing(tmp_path: Path) -> None:
     need(why_not())
     with real_systemd(tmp_path / "own") as booted:
         booted.run("systemd-run", "--unit=t3", "--property=KillMode=none", "/bin/sleep", "600")

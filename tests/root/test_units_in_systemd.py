@@ -26,10 +26,10 @@ NODE_YAML = "/etc/infctl/node.yaml"
 GATEWAY_YAML = "/etc/infctl/gateway.yaml"
 
 
-def configured(systemd: RealSystemd, path: str, endpoint: str, **more: str) -> None:
+def write_config(systemd: RealSystemd, path: str, endpoint: str, **more: str) -> None:
     kind = "NodeConfig" if path == NODE_YAML else "GatewayConfig"
-    words = {"apiVersion": "infctl/v1", "kind": kind, "endpoints": f'["{endpoint}"]', **more}
-    systemd.write(path, "".join(f"{key}: {value}\n" for key, value in words.items()))
+    settings = {"apiVersion": "infctl/v1", "kind": kind, "endpoints": f'["{endpoint}"]', **more}
+    systemd.write(path, "".join(f"{key}: {value}\n" for key, value in settings.items()))
 
 
 def drop_in(systemd: RealSystemd, unit: str, *lines: str) -> None:
@@ -59,18 +59,22 @@ def stopped(systemd: RealSystemd, installed: None) -> Iterator[None]:
 
 async def test_the_daemon_starts_notifies_reloads_and_stops(systemd: RealSystemd, tmp_path: Path) -> None:
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
-        configured(systemd, NODE_YAML, etcd.endpoint)
-        systemd.run("systemctl", "start", NODED)  # returns when it has said READY=1
-        shown = systemd.show(NODED)
-        assert (shown["ActiveState"], shown["SubState"], shown["StatusText"]) == ("active", "running", "supervising")
+        write_config(systemd, NODE_YAML, etcd.endpoint)
+        systemd.run("systemctl", "start", NODED)  # returns when it has sent READY=1
+        properties = systemd.show(NODED)
+        assert (properties["ActiveState"], properties["SubState"], properties["StatusText"]) == (
+            "active",
+            "running",
+            "supervising",
+        )
         systemd.until(NODED, lambda _: '"lease held"' in systemd.journal(NODED), "it has its lease")
         assert '"level": "debug"' not in systemd.journal(NODED)
 
-        configured(systemd, NODE_YAML, etcd.endpoint, logLevel="debug", node="other")
+        write_config(systemd, NODE_YAML, etcd.endpoint, logLevel="debug", node="other")
         systemd.run("systemctl", "reload", NODED)
         after = systemd.until(NODED, lambda s: s["StatusText"] != "supervising", "it says what needs a restart")
         assert after["StatusText"] == "supervising; needs a restart: node"
-        assert (after["ActiveState"], after["MainPID"]) == ("active", shown["MainPID"])
+        assert (after["ActiveState"], after["MainPID"]) == ("active", properties["MainPID"])
 
         systemd.run("systemctl", "stop", NODED)
         stopped = systemd.show(NODED)
@@ -79,31 +83,31 @@ async def test_the_daemon_starts_notifies_reloads_and_stops(systemd: RealSystemd
 
 async def test_the_daemon_sees_processes_kernel_log_and_cgroups(systemd: RealSystemd, tmp_path: Path) -> None:
     """The hardening is what it is for: what NVML, Xids and supervision need is there, the rest is not."""
-    look = "; ".join(
+    probe = "; ".join(
         [
             "import os, json",
-            "said = {}",
-            "said['kmsg'] = os.close(os.open('/dev/kmsg', os.O_RDONLY | os.O_NONBLOCK)) is None",
-            "said['init'] = os.path.exists('/proc/1/maps') and bool(open('/proc/1/maps').read(10))",
-            "said['pidfd'] = os.close(os.pidfd_open(1)) is None",
-            "said['shm'] = os.close(os.open('/dev/shm/x', os.O_CREAT | os.O_WRONLY)) is None",
-            "said['cgroup'] = os.access('/sys/fs/cgroup/cgroup.procs', os.W_OK)",
-            "said['etc'] = os.access('/etc', os.W_OK)",
-            "said['home'] = os.access('/root', os.W_OK)",
-            "said['devices'] = len(os.listdir('/dev')) > 10",
-            "open('/var/lib/infctl/node/said', 'w').write(json.dumps(said, sort_keys=True))",
+            "access = {}",
+            "access['kmsg'] = os.close(os.open('/dev/kmsg', os.O_RDONLY | os.O_NONBLOCK)) is None",
+            "access['init'] = os.path.exists('/proc/1/maps') and bool(open('/proc/1/maps').read(10))",
+            "access['pidfd'] = os.close(os.pidfd_open(1)) is None",
+            "access['shm'] = os.close(os.open('/dev/shm/x', os.O_CREAT | os.O_WRONLY)) is None",
+            "access['cgroup'] = os.access('/sys/fs/cgroup/cgroup.procs', os.W_OK)",
+            "access['etc'] = os.access('/etc', os.W_OK)",
+            "access['home'] = os.access('/root', os.W_OK)",
+            "access['devices'] = len(os.listdir('/dev')) > 10",
+            "open('/var/lib/infctl/node/access', 'w').write(json.dumps(access, sort_keys=True))",
         ]
     )
-    drop_in(systemd, NODED, "Type=oneshot", "ExecStart=", f'ExecStart={sys.executable} -c "{look}"', "Restart=no")
+    drop_in(systemd, NODED, "Type=oneshot", "ExecStart=", f'ExecStart={sys.executable} -c "{probe}"', "Restart=no")
     systemd.run("systemctl", "start", NODED)
     expected = {"cgroup": True, "devices": True, "etc": False, "home": False, "init": True, "kmsg": True}
     expected |= {"pidfd": True, "shm": True}
-    assert json.loads(systemd.read("/var/lib/infctl/node/said")) == expected
+    assert json.loads(systemd.read("/var/lib/infctl/node/access")) == expected
 
 
-async def test_the_watchdog_restarts_a_daemon_whose_loop_stands_still(systemd: RealSystemd, tmp_path: Path) -> None:
+async def test_watchdog_restarts_blocked_daemon(systemd: RealSystemd, tmp_path: Path) -> None:
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
-        configured(systemd, NODE_YAML, etcd.endpoint)
+        write_config(systemd, NODE_YAML, etcd.endpoint)
         launcher = f"{sys.executable} {PROJECT}/tests/support/fakes/stuck_noded.py --config {NODE_YAML}"
         drop_in(systemd, NODED, "WatchdogSec=4", "RestartSec=100ms", "ExecStart=", f"ExecStart={launcher}")
         systemd.run("systemctl", "start", NODED)
@@ -112,12 +116,12 @@ async def test_the_watchdog_restarts_a_daemon_whose_loop_stands_still(systemd: R
         assert systemd.show(NODED)["MainPID"] == first["MainPID"]
 
         systemd.run("kill", "-USR2", first["MainPID"])
-        again = systemd.until(
+        restarted = systemd.until(
             NODED,
             lambda s: s["NRestarts"] == "1" and s["ActiveState"] == "active" and s["MainPID"] != first["MainPID"],
             "it runs again",
         )
-        assert again["StatusText"] == "supervising"
+        assert restarted["StatusText"] == "supervising"
         journal = systemd.journal(NODED)
         assert "Watchdog timeout (limit 4s)!" in journal
         assert "in block_the_loop" in journal  # where it stood
@@ -128,15 +132,19 @@ async def test_a_wrong_configuration_does_not_loop(systemd: RealSystemd) -> None
         systemd.write(path, 'endpoints: ["127.0.0.1:1"]\nstatedir: /x\n')
         assert systemd.run("systemctl", "start", unit, check=False).returncode != 0
         systemd.run("sleep", "3")  # longer than RestartSec
-        shown = systemd.show(unit)
-        assert (shown["ActiveState"], shown["ExecMainStatus"], shown["NRestarts"]) == ("failed", "2", "0")
+        properties = systemd.show(unit)
+        assert (properties["ActiveState"], properties["ExecMainStatus"], properties["NRestarts"]) == (
+            "failed",
+            "2",
+            "0",
+        )
         assert f"{path}:2: statedir: unknown key (did you mean stateDir?)" in systemd.journal(unit)
 
 
-async def test_stopping_the_daemon_leaves_what_it_started_running(systemd: RealSystemd, tmp_path: Path) -> None:
+async def test_daemon_stop_leaves_engines_running(systemd: RealSystemd, tmp_path: Path) -> None:
     """An engine that has no unit of its own is a process of the daemon's cgroup."""
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
-        configured(systemd, NODE_YAML, etcd.endpoint)
+        write_config(systemd, NODE_YAML, etcd.endpoint)
         systemd.run("systemctl", "start", NODED)
         main = systemd.show(NODED)["MainPID"]
         group = systemd.show(NODED)["ControlGroup"]
@@ -161,7 +169,7 @@ async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, 
     async with live_etcd(BINARIES[0], tmp_path) as etcd, store_on(etcd.endpoint) as store, hub_serving("a/b") as hub:
         hub.push(model(tmp_path / "model"), {})
         drop_in(systemd, NODED, f"Environment=HF_ENDPOINT={hub.url}")
-        configured(systemd, NODE_YAML, etcd.endpoint, node="n1")
+        write_config(systemd, NODE_YAML, etcd.endpoint, node="n1")
         systemd.run("systemctl", "start", NODED)
         keys = Keys("default")
         spec = GroupSpec(
@@ -181,8 +189,8 @@ async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, 
         await store.put(keys.group_spec("a"), encode(spec))
 
         async def endpoint() -> EndpointRecord | None:
-            found = await store.get(keys.endpoint("a"))
-            return decode(EndpointRecord, found.value) if found else None
+            kv = await store.get(keys.endpoint("a"))
+            return decode(EndpointRecord, kv.value) if kv else None
 
         launch = (await until(endpoint, 40, f"an endpoint\n{systemd.journal(NODED)[-3000:]}")).launch
         ranks = systemd.run("pgrep", "-f", "sim::scheduler_TP").stdout.split()
@@ -198,21 +206,21 @@ async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, 
         systemd.run("kill", "-KILL", ranks[1])
 
         async def notice() -> FaultNotice | None:
-            found = await store.get(keys.fault("a", launch))
-            return decode(FaultNotice, found.value) if found else None
+            kv = await store.get(keys.fault("a", launch))
+            return decode(FaultNotice, kv.value) if kv else None
 
         assert (await until(notice, 20, "a fault notice")).reason == "process-exited"
         await store.txn([], [Delete(keys.group_spec("a"))])
 
-        async def gone() -> bool:
+        async def is_gone() -> bool:
             return systemd.run("pgrep", "-f", "engine.sim|sim::", check=False).returncode == 1
 
-        await until(gone, 20, "no process of the group is left")
+        await until(is_gone, 20, "no process of the group is left")
 
 
-async def test_a_killed_daemon_is_back_at_once_and_its_folders_are_kept(systemd: RealSystemd, tmp_path: Path) -> None:
+async def test_killed_daemon_restarts_and_keeps_folders(systemd: RealSystemd, tmp_path: Path) -> None:
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
-        configured(systemd, NODE_YAML, etcd.endpoint)
+        write_config(systemd, NODE_YAML, etcd.endpoint)
         systemd.run("systemctl", "start", NODED)
         main = systemd.show(NODED)["MainPID"]
         systemd.write("/run/infctl/node/keys/a.yaml", "kept\n")
@@ -222,16 +230,16 @@ async def test_a_killed_daemon_is_back_at_once_and_its_folders_are_kept(systemd:
         assert systemd.read("/run/infctl/node/keys/a.yaml") == "kept\n"
 
 
-async def test_the_gateway_starts_without_etcd_and_says_when_it_serves(systemd: RealSystemd, tmp_path: Path) -> None:
+async def test_gateway_starts_without_etcd(systemd: RealSystemd, tmp_path: Path) -> None:
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
         etcd.freeze()
-        configured(systemd, GATEWAY_YAML, etcd.endpoint, listen='"127.0.0.1:0"', admin='"127.0.0.1:0"')
+        write_config(systemd, GATEWAY_YAML, etcd.endpoint, listen='"127.0.0.1:0"', admin='"127.0.0.1:0"')
         systemd.run("systemctl", "start", GATEWAY)
-        shown = systemd.show(GATEWAY)
-        assert (shown["ActiveState"], shown["StatusText"]) == ("active", "waiting for etcd")
+        properties = systemd.show(GATEWAY)
+        assert (properties["ActiveState"], properties["StatusText"]) == ("active", "waiting for etcd")
         etcd.thaw()
         systemd.until(GATEWAY, lambda s: s["StatusText"] == "routing table loaded", "it reads its table")
-        user = systemd.run("stat", "-c", "%U", f"/proc/{shown['MainPID']}").stdout.strip()
+        user = systemd.run("stat", "-c", "%U", f"/proc/{properties['MainPID']}").stdout.strip()
         assert user == "infctl-gateway"
         systemd.run("systemctl", "stop", GATEWAY)
         assert systemd.show(GATEWAY)["Result"] == "success"

@@ -39,7 +39,7 @@ class Driver:
         """
         loop = asyncio.get_running_loop()
 
-        async def settled() -> bool:
+        async def is_settled() -> bool:
             while loop._ready:  # noqa: ASYNC110
                 await asyncio.sleep(0)
             if self.app._exit:
@@ -47,18 +47,18 @@ class Driver:
             screen = self.app.screen
             return not (screen._callbacks or screen._layout_required or screen._scroll_required)
 
-        await until(settled, 60, "the dashboard is idle", every=0.005)
+        await until(is_settled, 60, "the dashboard is idle", every=0.005)
 
     async def type(self, text: str) -> str:
         return await self.press(*("space" if c == " " else "slash" if c == "/" else c for c in text))
 
-    async def until(self, shown: str | Callable[[], Any], timeout: float = 60.0, what: str = "") -> Any:
+    async def until(self, expected: str | Callable[[], Any], timeout: float = 60.0, what: str = "") -> Any:
         """Wait until the screen says so; fails with the screen."""
-        holds = (lambda: shown in self.app.text) if isinstance(shown, str) else shown
+        condition = (lambda: expected in self.app.text) if isinstance(expected, str) else expected
         try:
-            return await until(holds, timeout, what or str(shown))
-        except AssertionError as late:
-            raise AssertionError(f"{late}; the screen says:\n{self.app.text}") from None
+            return await until(condition, timeout, what or str(expected))
+        except AssertionError as error:
+            raise AssertionError(f"{error}; the screen says:\n{self.app.text}") from None
 
     @property
     def rows(self) -> list[str]:

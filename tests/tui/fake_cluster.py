@@ -44,24 +44,24 @@ def ago(seconds: float) -> str:
 
 
 def _gpus(node: int, groups: Iterable[str]) -> list[GpuRecord]:
-    found = []
+    gpus = []
     for index, group in enumerate(groups):
         uuid = f"GPU-{node:02x}{index:02x}41c0-0000-0000-0000-000000000000"
-        found.append(GpuRecord(name=uuid.lower(), uuid=uuid, pci=f"00000000:{index + 1}8:00", index=index, state="ok",
+        gpus.append(GpuRecord(name=uuid.lower(), uuid=uuid, pci=f"00000000:{index + 1}8:00", index=index, state="ok",
                                model="NVIDIA H200", memory_total=141 * 2**30, since=ago(12 * DAY), recovery_action=0,
                                groups=[group] if group else []))  # fmt: skip
-    return found
+    return gpus
 
 
-def _lost(gpu: GpuRecord) -> GpuRecord:
+def _lost_gpu(gpu: GpuRecord) -> GpuRecord:
     """Return a GPU that has fallen off the bus, with its findings."""
     import msgspec
 
     first = FindingRecord(id="f7", key="xid-79", fault_class="reboot", source="kernel-log", count=3, first_at=ago(400),
                           last_at=ago(390), evidence="Xid 79: GPU has fallen off the bus.")  # fmt: skip
-    then = FindingRecord(id="f8", key="xid-45", fault_class="app", cause="f7", settled=False, first_at=ago(399))
+    follow_up = FindingRecord(id="f8", key="xid-45", fault_class="app", cause="f7", settled=False, first_at=ago(399))
     return msgspec.structs.replace(gpu, state="lost", reason="xid-79", message="GPU has fallen off the bus", held=True,
-                                   action="Reboot the node.", recovery_action=2, findings=[then, first],
+                                   action="Reboot the node.", recovery_action=2, findings=[follow_up, first],
                                    since=ago(400))  # fmt: skip
 
 
@@ -80,7 +80,7 @@ class _Group:
 
     def records(self) -> dict[str, Record]:
         hosts = [Host(node=self.node, gpus=[str(n) for n in self.gpus])]
-        found: dict[str, Record] = {
+        by_key: dict[str, Record] = {
             K.group_spec(self.name): GroupSpec(name=self.name, pool=self.pool, node=self.node, hosts=hosts,
                                                model_path=f"/models/{self.pool}", tp=len(self.gpus), max_running=64,
                                                max_queued=32, template_hash=TEMPLATES.get(self.name, "")),
@@ -92,13 +92,13 @@ class _Group:
                                                       at=ago(5 * HOUR)),
         }  # fmt: skip
         if self.phase == "ready":
-            found[K.endpoint(self.name)] = EndpointRecord(
+            by_key[K.endpoint(self.name)] = EndpointRecord(
                 group=self.name, pool=self.pool, node=self.node, generation=self.generation, launch=self.launch,
                 url="http://gpu-01:12000", model=self.pool, revision="r1", tokenizer="/m/tokenizer.json",
                 tokenizer_digest="d", context_length=131072, vocab_size=128256, max_running=64, max_queued=32,
                 published_at=ago(5 * HOUR), state="draining" if self.name == "llama-b" else "ready",
             )  # fmt: skip
-        return found
+        return by_key
 
 
 GROUPS = (
@@ -112,32 +112,39 @@ GROUPS = (
 
 
 def _nodes() -> dict[str, Record]:
-    found: dict[str, Record] = {}
+    by_key: dict[str, Record] = {}
     used = {1: ["llama-a"] * 8, 2: ["llama-b"] * 4 + ["qwen-a"] * 4, 3: ["llama-c"] * 8, 4: ["qwen-b"] * 4 + [""] * 4}
     for n, groups in used.items():
         name = f"gpu-{n:02}"
         gpus = _gpus(n, groups)
         if n == 3:
-            gpus[2] = _lost(gpus[2])
-        found[K.node_status(name)] = NodeStatus(node=name, cpus=192, memory_bytes=2 * 2**40, gpus=gpus,
-                                                gpu_driver="570.86.15", updated_at=ago(60))  # fmt: skip
+            gpus[2] = _lost_gpu(gpus[2])
+        by_key[K.node_status(name)] = NodeStatus(
+            node=name, cpus=192, memory_bytes=2 * 2**40, gpus=gpus, gpu_driver="570.86.15", updated_at=ago(60)
+        )
         if n != 4:
-            found[K.node_lease(name)] = NodeLease(node=name, boot_id="b", incarnation="i", version="0.1.0",
-                                                  address="127.0.0.1:9", started_at=ago(12 * DAY))  # fmt: skip
-    found[K.node_spec("gpu-02")] = NodeSpec(cordoned=True, reason="new firmware", actor="amy")
-    return found
+            by_key[K.node_lease(name)] = NodeLease(
+                node=name,
+                boot_id="b",
+                incarnation="i",
+                version="0.1.0",
+                address="127.0.0.1:9",
+                started_at=ago(12 * DAY),
+            )
+    by_key[K.node_spec("gpu-02")] = NodeSpec(cordoned=True, reason="new firmware", actor="amy")
+    return by_key
 
 
 def _gateways() -> dict[str, Record]:
-    found: dict[str, Record] = {}
+    by_key: dict[str, Record] = {}
     busy = {"llama-a": (31, 1403.0, 182.0, 21.0), "llama-b": (6, 262.0, 240.0, 23.0), "qwen-a": (18, 2204.0, 64.0, 8.0)}
     for n, name in enumerate(("gw-1", "gw-2")):
         loads = {
             group.launch: LaunchLoad(streams=streams - n, tokens=streams * 700, tokens_per_s=rate,
                                      oldest_at_ms=(NOW.timestamp() - 74) * 1e3, ttft_ms=first,
-                                     ttft_p95_ms=first * 3, itl_ms=between)
+                                     ttft_p95_ms=first * 3, itl_ms=itl_ms)
             for group in GROUPS if group.name in busy
-            for streams, rate, first, between in [busy[group.name]]
+            for streams, rate, first, itl_ms in [busy[group.name]]
         }  # fmt: skip
         stats = {
             "journal_lag": 3 * n,
@@ -145,21 +152,21 @@ def _gateways() -> dict[str, Record]:
             "quarantined": {} if n else {"llama-c-x": "reset"},
             "counters": {"dropped_epoch": 4, "dropped_launch": n},
         }
-        found[K.gateway(name)] = GatewayRecord(
+        by_key[K.gateway(name)] = GatewayRecord(
             gateway=name, incarnation="x", url="http://127.0.0.1:9", version="0.1.0", launches=loads,
             streams=sum(load.streams for load in loads.values()), queued=2 * n, snapshot_revision=88123,
             snapshot_age_ms=250.0 + n * 14_000.0, started_at=ago(3 * DAY), updated_at=ago(1), stats=stats,
         )  # fmt: skip
-    return found
+    return by_key
 
 
 def _streams() -> dict[str, Record]:
-    found: dict[str, Record] = {}
+    by_key: dict[str, Record] = {}
     running = [group for group in GROUPS if group.name in ("llama-a", "llama-b", "qwen-a")]
     for n in range(24):
         name = f"r{'0123456789abcdefghijklmn'[n]}7k2m5q8t1w4z6b9d3f0g2h5j8"
         group = running[n % 3]
-        found[K.stream(name)] = StreamRecord(
+        by_key[K.stream(name)] = StreamRecord(
             stream=name, owner="gw-1" if n % 2 else "gw-2", term=1, attempt=2 if n % 7 == 3 else 1, model=group.pool,
             state="PREFILLING" if n % 11 == 5 else "DECODING", contract="none" if n % 8 == 6 else "continuable",
             contract_reason="endpoint-not-deterministic", group=group.name, launch=group.launch,
@@ -167,23 +174,23 @@ def _streams() -> dict[str, Record]:
             replayed_tokens=134 if n % 7 == 3 else 0, detached=n == 9,
             started_at=ago(3.0 * n + 2), updated_at=ago(1), deadline_at=ago(-500),
         )  # fmt: skip
-    return found
+    return by_key
 
 
 def _events() -> dict[str, Record]:
     """Return the events of a rank failure and of the three streams that migrated."""
-    told = [("launch.failed", "group/llama-c", "node/gpu-03", "gpu-lost", "GPU 2 has fallen off the bus", {})]
+    events = [("launch.failed", "group/llama-c", "node/gpu-03", "gpu-lost", "GPU 2 has fallen off the bus", {})]
     for n, stream in enumerate(("r37k2m", "ra7k2m", "rh7k2m")):
-        told += [
+        events += [
             ("stream.migrating", f"stream/{stream}", "gateway/gw-1", "", f"fault at token {291 + n}: gpu-lost", {}),
             ("stream.resumed", f"stream/{stream}", "gateway/gw-1", "", f"attempt 2 resumed at token {291 + n}",
              {"frozen_ms": 118.0 + 40 * n, "replayed_tokens": 420 + n, "prefill_ms": 61.0}),
         ]  # fmt: skip
-    told.append(("node.cordoned", "node/gpu-02", "amy", "", "new firmware", {}))
+    events.append(("node.cordoned", "node/gpu-02", "amy", "", "new firmware", {}))
     return {
         K.event(f"e{n:03}"): EventRecord(at=ago(390 - 20 * n), kind=kind, subject=subject, actor=actor, reason=reason,
                                          message=message, fields=fields)
-        for n, (kind, subject, actor, reason, message, fields) in enumerate(told)
+        for n, (kind, subject, actor, reason, message, fields) in enumerate(events)
     }  # fmt: skip
 
 
@@ -191,7 +198,7 @@ def records() -> dict[str, Record]:
     """Return all records by key."""
     drain = DrainProgress(group="llama-b", stage="finishing", streams=11, waits_for="streams of gw-1, gw-2",
                           next="SIGTERM", next_at=ago(-75))  # fmt: skip
-    found: dict[str, Record] = {
+    by_key: dict[str, Record] = {
         K.pool_spec("llama"): PoolSpec(name="llama", model="llama", min_ready=2),
         K.pool_spec("qwen"): PoolSpec(name="qwen", model="qwen"),
         K.pool_status("qwen"): PoolStatus(pool="qwen", state="progressing", message="waiting for qwen-b",
@@ -204,11 +211,11 @@ def records() -> dict[str, Record]:
                                                           began_at=ago(45), groups=[drain]),
     }  # fmt: skip
     for group in GROUPS:
-        found |= group.records()
-    return found | _nodes() | _gateways() | _streams() | _events()
+        by_key |= group.records()
+    return by_key | _nodes() | _gateways() | _streams() | _events()
 
 
-def beat() -> FeedUpdate:
+def full_update() -> FeedUpdate:
     """Return a fresh update that holds the whole cluster."""
     snapshot = Snapshot(revision=88123)
     for key, record in records().items():
@@ -218,19 +225,19 @@ def beat() -> FeedUpdate:
 
 
 class FakeFeed:
-    """A feed that yields only the updates that a test queues with `say`."""
+    """A feed that yields only the updates that a test queues with `queue_update`."""
 
     title = "prod (context prod)"
 
     def __init__(self, *updates: FeedUpdate) -> None:
         self._next: asyncio.Queue[FeedUpdate] = asyncio.Queue()
-        self.last = beat()
-        for one in updates or (self.last,):
-            self._next.put_nowait(one)
+        self.last = full_update()
+        for update in updates or (self.last,):
+            self._next.put_nowait(update)
 
-    def say(self, **otherwise: object) -> None:
+    def queue_update(self, **changes: object) -> None:
         """Queue the last update again with these fields changed."""
-        self.last = replace(self.last, **{"changed": frozenset(), **otherwise})  # type: ignore[arg-type]
+        self.last = replace(self.last, **{"changed": frozenset(), **changes})  # type: ignore[arg-type]
         self._next.put_nowait(self.last)
 
     async def updates(self) -> AsyncGenerator[FeedUpdate, None]:

@@ -25,25 +25,25 @@ def picture(app: App[str], name: str, *, light: bool = False) -> str:
     try:
         if light:
             rich.console.SVG_EXPORT_THEME = DEFAULT_TERMINAL_THEME
-        made = app.export_screenshot(title="infctl dashboard", simplify=True)
+        svg = app.export_screenshot(title="infctl dashboard", simplify=True)
     finally:
         rich.console.SVG_EXPORT_THEME = before
-    made = _ID.sub(name, _FONTS.sub("", made)).replace("Generated with Rich", f"Textual {textual.__version__}, Rich")
-    return "\n".join(line.rstrip() for line in made.splitlines() if line.strip()) + "\n"
+    svg = _ID.sub(name, _FONTS.sub("", svg)).replace("Generated with Rich", f"Textual {textual.__version__}, Rich")
+    return "\n".join(line.rstrip() for line in svg.splitlines() if line.strip()) + "\n"
 
 
-def _words(svg: str) -> str:
+def _extract_text(svg: str) -> str:
     return html.unescape("".join(_TEXT.findall(svg)))
 
 
-def compare(made: str, path: Path) -> None:
+def compare(actual: str, path: Path) -> None:
     """With INFCTL_UPDATE_GOLDEN the file is written instead. Another Textual has other shades: then words count."""
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(made)
+        path.write_text(actual)
         return
-    wanted = path.read_text()
-    if path.suffix == ".svg" and f"Textual {textual.__version__}," not in wanted:
-        made = _words(made)
-        wanted = _words(wanted)
-    assert made == wanted, f"{path.name} is another picture now; INFCTL_UPDATE_GOLDEN=1 writes it anew"
+    expected = path.read_text()
+    if path.suffix == ".svg" and f"Textual {textual.__version__}," not in expected:
+        actual = _extract_text(actual)
+        expected = _extract_text(expected)
+    assert actual == expected, f"{path.name} is another picture now; INFCTL_UPDATE_GOLDEN=1 writes it anew"

@@ -28,11 +28,11 @@ QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder), **QUICK) as made:
-        yield made
+    async with running(folder, tp=1, sim=SIM, **lenient_timers(folder), **QUICK) as live_cluster:
+        yield live_cluster
 
 
-def seen_from(cluster: Cluster, record: Path | None = None, **settings: object):  # type: ignore[no-untyped-def]
+def open_dashboard(cluster: Cluster, record: Path | None = None, **settings: object):  # type: ignore[no-untyped-def]
     place = ClusterTarget(endpoints=tuple(cluster.etcd.endpoints), cluster="default", origin="--endpoints")
     flags = ("--endpoints", ",".join(cluster.etcd.endpoints))
     return dashboard(ClusterFeed(place, record), place=place, cluster=flags, size=(150, 45), **settings)
@@ -51,20 +51,20 @@ async def act(driver: Driver, key: str) -> str:
     dialog = driver.app.screen
     assert isinstance(dialog, Dialog)
     assert dialog.focused is dialog.query_one("#cancel")
-    shown = " ".join(dialog.query_one("#command", Lines).text.split())
+    command = " ".join(dialog.query_one("#command", Lines).text.split())
     dialog.query_one("#go", Button).focus()
     await driver.press("enter")
     await driver.until(lambda: not driver.app.jobs.running, COMMAND_S, "the command's end")
     job = driver.app.jobs.all[-1]
     assert job.code == 0, "\n".join(job.lines)
-    assert shown == f"$ infctl {' '.join(job.words)}"
+    assert command == f"$ infctl {' '.join(job.words)}"
     await driver.press("escape")
     return " ".join(job.words[:2])
 
 
 async def test_a_killed_rank_and_its_moved_stream_are_shown(cluster: Cluster) -> None:
     seen, task = await start(cluster, "a")
-    async with seen_from(cluster, view="events") as driver:
+    async with open_dashboard(cluster, view="events") as driver:
         await driver.until(lambda: driver.app.beat.age is not None, what="the first complete snapshot")
         (await cluster.rank("a", 0)).kill()
         await until(lambda: cluster.events("stream.resumed"), 60, "the stream goes on elsewhere")
@@ -73,8 +73,8 @@ async def test_a_killed_rank_and_its_moved_stream_are_shown(cluster: Cluster) ->
         await driver.type(f":stream/{seen.stream}")
         await driver.press("enter")
         # in the timeline that its gateway tells: its daemon's word, or the closed connection where that came first
-        whys = ("fault: process-exited", "eof: connection closed")
-        await driver.until(lambda: any(why in driver.app.text for why in whys), what="why it left")
+        reasons = ("fault: process-exited", "eof: connection closed")
+        await driver.until(lambda: any(reason in driver.app.text for reason in reasons), what="why it left")
         task.cancel()
 
 
@@ -82,7 +82,7 @@ async def test_nodes_are_cordoned_streams_moved_and_cancelled(cluster: Cluster) 
     await cluster.healthy("a", "b")
     first, running = await start(cluster, "a")
     other, ending = await start(cluster, "b")
-    async with seen_from(cluster, view="nodes") as driver:
+    async with open_dashboard(cluster, view="nodes") as driver:
         await driver.until(lambda: "^d drain" in driver.app.text and driver.rows, what="rows to act on")
         assert await act(driver, "ctrl+o") == "cordon node/n1"
         await driver.until("Cordoned")
@@ -106,15 +106,15 @@ async def test_nodes_are_cordoned_streams_moved_and_cancelled(cluster: Cluster) 
 
 async def test_groups_are_bumped_restarted_drained_and_brought_back(cluster: Cluster) -> None:
     before = (await cluster.ready("a", "b"))[0].launch
-    async with seen_from(cluster, view="groups") as driver:
+    async with open_dashboard(cluster, view="groups") as driver:
         await driver.until(lambda: "^d drain" in driver.app.text and driver.rows, what="rows to act on")
         assert await act(driver, "ctrl+g") == "bump group/a"
 
-        def other() -> bool:
-            found = driver.app.board.snapshot.endpoints.get("a")
-            return found is not None and found.launch != before
+        def has_new_launch() -> bool:
+            endpoint = driver.app.board.snapshot.endpoints.get("a")
+            return endpoint is not None and endpoint.launch != before
 
-        await driver.until(other, 60, "a new launch")
+        await driver.until(has_new_launch, 60, "a new launch")
         assert await act(driver, "ctrl+r") == "restart group/a"
         assert await act(driver, "ctrl+d") == "drain group/a"
         await driver.until("Drained")
@@ -123,30 +123,30 @@ async def test_groups_are_bumped_restarted_drained_and_brought_back(cluster: Clu
 
 
 async def test_etcd_outage_keeps_the_last_snapshot(cluster: Cluster, tmp_path: Path) -> None:
-    tape = tmp_path / "night.jsonl"
-    async with seen_from(cluster, tape, view="groups") as driver:
+    recording = tmp_path / "night.jsonl"
+    async with open_dashboard(cluster, recording, view="groups") as driver:
         await driver.until(lambda: "^d drain" in driver.app.text and driver.rows, what="rows to act on")
-        for hurt in ("frozen", "killed"):
-            await asyncio.to_thread(cluster.etcd.freeze if hurt == "frozen" else cluster.etcd.kill)
+        for outage in ("frozen", "killed"):
+            await asyncio.to_thread(cluster.etcd.freeze if outage == "frozen" else cluster.etcd.kill)
             try:
                 await driver.until("etcd is unreachable", 60)
                 assert driver.rows == ["a", "b"] and "^d drain" not in driver.app.text
                 await driver.press("ctrl+d")
                 assert not isinstance(driver.app.screen, Dialog)
             finally:
-                if hurt == "frozen":
+                if outage == "frozen":
                     cluster.etcd.thaw()
                 else:
                     await cluster.etcd.start()
             await driver.until("^d drain", 60)
             assert "etcd is unreachable" not in driver.app.text
-    code, out, err = await cluster.cli("dashboard", "--replay", str(tape), "--once", "--view", "groups")
+    code, out, err = await cluster.cli("dashboard", "--replay", str(recording), "--once", "--view", "groups")
     assert code == 0, err
     assert "(recording night.jsonl)" in out and "\n> a " in out
 
-    whole = tape.read_bytes()
-    tape.write_bytes(whole[:-20])  # its writer was killed in the middle of a line
-    assert (await cluster.cli("dashboard", "--replay", str(tape), "--once"))[0] == 0
-    tape.write_text("no recording\n")
-    code, _, err = await cluster.cli("dashboard", "--replay", str(tape), "--once")
+    content = recording.read_bytes()
+    recording.write_bytes(content[:-20])  # its writer was killed in the middle of a line
+    assert (await cluster.cli("dashboard", "--replay", str(recording), "--once"))[0] == 0
+    recording.write_text("no recording\n")
+    code, _, err = await cluster.cli("dashboard", "--replay", str(recording), "--once")
     assert code == 2 and "not a recording" in err

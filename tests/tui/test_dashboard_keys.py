@@ -30,19 +30,19 @@ async def test_views_by_number_and_by_name() -> None:
         assert "[5 Streams]" in await driver.press("escape")  # back where one came from
         await driver.type(":group/none")
         await driver.press("enter")
-        assert [one.message for one in driver.app._notifications] == ["group/none not found"]
+        assert [notification.message for notification in driver.app._notifications] == ["group/none not found"]
         await driver.type(":group/")
         driver.app.query_one(Input).value += "[/x]"
         await driver.press("enter")
-        assert "group/[/x] not found" in [one.message for one in driver.app._notifications]
+        assert "group/[/x] not found" in [notification.message for notification in driver.app._notifications]
 
 
 class _Broken(FakeFeed):
     """A feed with a bug in it: after the first picture."""
 
     async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
-        async for beat in super().updates():
-            yield beat
+        async for update in super().updates():
+            yield update
             raise ZeroDivisionError("a bug")
 
 
@@ -92,10 +92,10 @@ async def test_dialog_buttons_are_visible_on_a_short_terminal() -> None:
     async with dashboard(size=(80, 24)) as driver:
         await driver.press("5", *["space"] * 9, "ctrl+x")
         dialog = driver.app.screen
-        said = dialog.query_one("#said", Lines)
-        await driver.until(lambda: said.virtual_size.height > 2, what="the plan that is asked for")  # here: an error
+        output = dialog.query_one("#output", Lines)
+        await driver.until(lambda: output.virtual_size.height > 2, what="the plan that is asked for")  # here: an error
         await driver.press("shift+tab", *"stuck")
-        assert dialog.query_one("#go").region.bottom <= 23 and said.size.height >= 2
+        assert dialog.query_one("#go").region.bottom <= 23 and output.size.height >= 2
         assert "and 6 more" in dialog.query_one("#what", Lines).text
 
 
@@ -103,18 +103,18 @@ async def test_events_follow_the_newest_until_the_cursor_moves() -> None:
     feed = FakeFeed()
     events = feed.last.snapshot.events
 
-    def happens(name: str) -> None:
+    def add_event(name: str) -> None:
         events[name] = EventRecord(at=ago(0), kind="happened", subject=f"group/{name}", actor="amy")
-        feed.say(changed=frozenset({("events", name)}))
+        feed.queue_update(changed=frozenset({("events", name)}))
 
     async with dashboard(feed) as driver:
         assert "node.cordoned" in (await driver.press("7")).splitlines()[3]
         for n in range(30):
-            happens(f"x{n:02}")
+            add_event(f"x{n:02}")
         await driver.until("group/x29")
         assert driver.app.query_one(Grid).text.splitlines()[1].startswith("> 09:30:00.000  happened          group/x29")
         await driver.press("down")
-        happens("x30")
+        add_event("x30")
         await driver.until("group/x30")
         chosen = driver.app.query_one(Grid).chosen
         assert chosen is not None and chosen.name == "x28"
@@ -124,7 +124,7 @@ async def test_typing_in_the_prompt_triggers_no_bindings() -> None:
     async with dashboard() as driver:
         await driver.press("3", "slash", "q", "p", "5", "ctrl+d", "ctrl+x")
         assert driver.app.query_one("#ask", Input).value == "qp5"
-        assert driver.app.is_running and not driver.app.held and not isinstance(driver.app.screen, Dialog)
+        assert driver.app.is_running and not driver.app.paused and not isinstance(driver.app.screen, Dialog)
 
 
 async def test_dialog_names_its_targets_and_needs_confirmation() -> None:
@@ -132,9 +132,9 @@ async def test_dialog_names_its_targets_and_needs_confirmation() -> None:
         await driver.press("3", "space", "space", "ctrl+x")
         dialog = driver.app.screen
         assert isinstance(dialog, Dialog)
-        said = "\n".join(widget.text for widget in dialog.query(Lines))
-        assert "Cancel 2 groups\n  group/llama-a\n  group/llama-b" in said
-        assert "$ infctl cancel group/llama-a --confirm group/llama-a" in said
+        text = "\n".join(widget.text for widget in dialog.query(Lines))
+        assert "Cancel 2 groups\n  group/llama-a\n  group/llama-b" in text
+        assert "$ infctl cancel group/llama-a --confirm group/llama-a" in text
         assert dialog.focused is dialog.query_one("#cancel") and dialog.query_one("#go", Button).disabled
         await driver.press("tab", *"because", "tab", "2")
         assert not dialog.query_one("#go", Button).disabled
@@ -175,13 +175,13 @@ async def test_stale_data_stays_visible_and_disables_actions() -> None:
     async with dashboard(feed) as driver:
         await driver.press("3")
         rows = driver.rows
-        feed.say(age=8.0, away="connection refused")
+        feed.queue_update(age=8.0, away="connection refused")
         text = await driver.until("etcd is unreachable") and driver.app.text
         assert "data 8.0s old" in text and "connection refused" in text and "^d drain" not in text
         assert driver.rows == rows and driver.app.screen.has_class("old")
         await driver.press("ctrl+d")
         assert not isinstance(driver.app.screen, Dialog)
-        feed.say(age=0.2, away="")
+        feed.queue_update(age=0.2, away="")
         await driver.until("^d drain")
         assert "unreachable" not in driver.app.text and not driver.app.screen.has_class("old")
 
@@ -190,9 +190,9 @@ async def test_pause_freezes_the_data_but_not_its_age() -> None:
     feed = FakeFeed()
     async with dashboard(feed) as driver:
         assert "paused" in await driver.press("p")
-        feed.say(snapshot=type(feed.last.snapshot)(), age=3.0)
+        feed.queue_update(snapshot=type(feed.last.snapshot)(), age=3.0)
         await driver.until("data 3.0s old")
         assert "4 nodes" in driver.app.text
         await driver.press("p")
-        feed.say(age=0.1)
+        feed.queue_update(age=0.1)
         await driver.until("data 0.1s old")

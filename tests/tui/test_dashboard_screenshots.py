@@ -41,7 +41,7 @@ async def test_with_colours(name: str, keys: tuple[str, ...], settings: dict[str
 async def test_etcd_outage_with_colours() -> None:
     feed = FakeFeed()
     async with dashboard(feed) as driver:
-        feed.say(age=64.0, away="connection refused")
+        feed.queue_update(age=64.0, away="connection refused")
         await driver.until("etcd is unreachable")
         await driver.press("3")
         compare(picture(driver.app, "lost-store"), DOCS / "lost-store.svg")
@@ -51,8 +51,8 @@ async def test_without_colours(monkeypatch: pytest.MonkeyPatch) -> None:
     """States are words, and the chosen row is marked."""
     monkeypatch.setenv("NO_COLOR", "1")
     async with dashboard() as driver:
-        made = picture(driver.app, "no-color")
-        compare(made, GOLDEN / "no-color.svg")
+        svg = picture(driver.app, "no-color")
+        compare(svg, GOLDEN / "no-color.svg")
         assert "> llama-a" in driver.app.text and "Draining" in driver.app.text
 
 

@@ -28,9 +28,9 @@ class Tmux:
         self._base = [program, "-S", str(folder / "tmux"), "-f", "/dev/null"]
         self("new-session", "-d", "-x", "100", "-y", "30", "env PS1='ready> ' bash --norc --noprofile")
 
-    def __call__(self, *words: str) -> str:
-        done = subprocess.run([*self._base, *words], capture_output=True, text=True, timeout=30, check=True)
-        return done.stdout
+    def __call__(self, *arguments: str) -> str:
+        process = subprocess.run([*self._base, *arguments], capture_output=True, text=True, timeout=30, check=True)
+        return process.stdout
 
     def until(self, text: str, seconds: float = 90.0) -> str:
         """Wait until it is there; returns the screen."""
@@ -66,7 +66,9 @@ def test_keys_work_and_the_terminal_is_restored(tmux: Tmux, tmp_path: Path) -> N
     tmux("send-keys", f"clear; {command}; echo left with $?", "Enter")
     assert "gpu/gpu-03/2" in tmux.until("qwen-b")
     colours = re.findall(r"\x1b\[([\d;]+)m", tmux("capture-pane", "-p", "-e"))
-    assert colours and not [one for one in colours if re.search(r"[34]8;[25]", one)]  # the terminal's own sixteen
+    assert colours and not [
+        colour for colour in colours if re.search(r"[34]8;[25]", colour)
+    ]  # the terminal's own sixteen
     tmux("send-keys", "5")
     tmux.until("[5 Streams]")
     tmux("send-keys", "3")

@@ -92,8 +92,8 @@ class Snapshot:
     def has_processes(self, group: str) -> bool:
         """Check whether a live daemon reports a launch of the group that is not over."""
         status = self.group_status.get(group)
-        busy = status is not None and (status.processes > 0 or status.phase not in (Phase.IDLE, Phase.FAILED))
-        return status is not None and busy and self.is_alive(status.node)
+        is_busy = status is not None and (status.processes > 0 or status.phase not in (Phase.IDLE, Phase.FAILED))
+        return status is not None and is_busy and self.is_alive(status.node)
 
     def fence_target(self, group: str) -> FenceTarget | None:
         """Return the group's registered launch, unless that has ended."""
@@ -101,12 +101,16 @@ class Snapshot:
         launch = self.launches.get(generation.launch) if generation else None
         if generation is None or launch is None or launch.ended_at:
             return None
-        at = map(self.revision_of, (self.keys.group_generation(group), self.keys.group_launch(group, launch.launch)))
-        return FenceTarget(group, self.groups[group], generation, launch, *at)
+        revisions = map(
+            self.revision_of, (self.keys.group_generation(group), self.keys.group_launch(group, launch.launch))
+        )
+        return FenceTarget(group, self.groups[group], generation, launch, *revisions)
 
     def open_intents(self) -> Iterator[Intent]:
         for name, intent in self.intents.items():
-            closed = {executor for executor, one in self.intent_status.get(name, {}).items() if one.state in CLOSED}
+            closed = {
+                executor for executor, status in self.intent_status.get(name, {}).items() if status.state in CLOSED
+            }
             if not (closed and closed.issuperset(intent.executors)):
                 yield intent
 
@@ -133,18 +137,18 @@ class ClusterReader:
         """List all keys, and the gateways' only on request. Raises StoreError."""
         self.changed.clear()
         revision = 0
-        found = list[KeyValue]()
+        all_kvs = list[KeyValue]()
         for prefix, known in self._known.items():
-            listed = await self._store.range(prefix, revision=revision, keys_only=True)
-            revision = revision or listed.revision
-            kvs = [known.get(kv.key, kv) for kv in listed.kvs]
-            if any(kv.key not in known or known[kv.key].mod_revision != kv.mod_revision for kv in listed.kvs):
+            listing = await self._store.range(prefix, revision=revision, keys_only=True)
+            revision = revision or listing.revision
+            kvs = [known.get(kv.key, kv) for kv in listing.kvs]
+            if any(kv.key not in known or known[kv.key].mod_revision != kv.mod_revision for kv in listing.kvs):
                 kvs = list((await self._store.range(prefix, revision=revision)).kvs)
             self._known[prefix] = {kv.key: kv for kv in kvs}
-            found += kvs
+            all_kvs += kvs
         if gateways:
-            found += (await self._store.range(self._keys.gateways, revision=revision)).kvs
-        return found
+            all_kvs += (await self._store.range(self._keys.gateways, revision=revision)).kvs
+        return all_kvs
 
     async def follow(self, revision: int) -> None:
         """Watch for changes after `revision`. Raises Gap."""
@@ -156,8 +160,10 @@ class ClusterReader:
                 if isinstance(item, Interrupted | Relist):
                     break
                 if isinstance(item, Events):
-                    for e in item.events:
-                        if e.value is not None:
-                            self._known[prefix][e.key] = KeyValue(e.key, e.value, e.create_revision, e.mod_revision, 0)
+                    for event in item.events:
+                        if event.value is not None:
+                            self._known[prefix][event.key] = KeyValue(
+                                event.key, event.value, event.create_revision, event.mod_revision, 0
+                            )
                     self.changed.set()
         raise Gap

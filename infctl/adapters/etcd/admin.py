@@ -41,7 +41,8 @@ class EtcdAdmin:
     async def members(self, *, timeout: float = 5.0) -> tuple[EtcdMember, ...]:
         response = await self._store.call("MemberList", message("MemberListRequest")(), timeout, read=True)
         return tuple(
-            EtcdMember(m.id, m.name, tuple(m.client_urls), tuple(m.peer_urls), m.is_learner) for m in response.members
+            EtcdMember(member.id, member.name, tuple(member.client_urls), tuple(member.peer_urls), member.is_learner)
+            for member in response.members
         )
 
     async def alarms(self, *, timeout: float = 5.0) -> tuple[EtcdAlarm, ...]:

@@ -37,15 +37,19 @@ class EtcdAuth:
 
     async def permissions(self, role: str) -> frozenset[Permission]:
         response = await self._store.call("RoleGet", message("AuthRoleGetRequest")(role=role), 5.0, read=True)
-        return frozenset(Permission(p.perm_type, p.key, p.range_end) for p in response.perm)
+        return frozenset(
+            Permission(permission.perm_type, permission.key, permission.range_end) for permission in response.perm
+        )
 
     async def add_role(self, role: str) -> None:
         await self._store.call("RoleAdd", message("AuthRoleAddRequest")(name=role), 5.0)
 
     async def grant(self, role: str, permission: Permission) -> None:
         """Grant a permission, replacing the role's existing one for this exact range."""
-        wire = message("Permission")(perm_type=permission.kind, key=permission.key, range_end=permission.end)
-        request = message("AuthRoleGrantPermissionRequest")(name=role, perm=wire)
+        permission_message = message("Permission")(
+            perm_type=permission.kind, key=permission.key, range_end=permission.end
+        )
+        request = message("AuthRoleGrantPermissionRequest")(name=role, perm=permission_message)
         await self._store.call("RoleGrantPermission", request, 5.0)
 
     async def revoke(self, role: str, permission: Permission) -> None:

@@ -38,28 +38,28 @@ _OPTIONS = [
     ("grpc.keepalive_timeout_ms", 5_000),
 ]
 
-_RETIRE_S = 10.0
+_CLOSE_GRACE_S = 10.0
 
 
 class Member:
     """One endpoint and its channel, opened on first use in the caller's event loop."""
 
     def __init__(self, endpoint: str, tls: TlsFiles | None, session: Session | None = None) -> None:
-        scheme, separator, rest = endpoint.partition("://")
+        scheme, separator, address = endpoint.partition("://")
         if not separator:
             scheme = "http" if tls is None or endpoint.startswith("unix:") else "https"
-            rest = endpoint
-        self.target = rest if rest.startswith("unix:") else rest.rstrip("/")
+            address = endpoint
+        self.target = address if address.startswith("unix:") else address.rstrip("/")
         if scheme not in ("http", "https") or ":" not in self.target:
             raise ConfigError(f"not an etcd endpoint: {endpoint!r}", hint="host:port, http(s)://host:port, unix:/path")
         self.tls = (tls or TlsFiles()) if scheme == "https" else None
         self._session = session
         self.foreign = False  # it serves another cluster and is never used again
-        self.on_doubt: set[Callable[[], None]] = set()
-        self.heard_at = 0.0  # when any watch last got a response, on the loop's clock
+        self.probe_callbacks: set[Callable[[], None]] = set()
+        self.last_response_at = 0.0  # when any watch last got a response, on the loop's clock
         self._channel: Any = None
         self._stubs: dict[str, Any] = {}
-        self._opened_with: object = None
+        self._tls_stamp: object = None
         self._closing: set[asyncio.Task[None]] = set()
 
     def _stub(self, rpc: str) -> Any:
@@ -67,8 +67,8 @@ class Member:
             if self._channel is None:
                 self._channel = self._open()
             path, request, response = RPCS[rpc]
-            kind = self._channel.stream_stream if rpc in ("Watch", "LeaseKeepAlive") else self._channel.unary_unary
-            self._stubs[rpc] = kind(
+            make_stub = self._channel.stream_stream if rpc in ("Watch", "LeaseKeepAlive") else self._channel.unary_unary
+            self._stubs[rpc] = make_stub(
                 path,
                 request_serializer=message(request).SerializeToString,
                 response_deserializer=message(response).FromString,
@@ -81,10 +81,10 @@ class Member:
         options = list(_OPTIONS)
         if self.tls.server_name:
             options.append(("grpc.ssl_target_name_override", self.tls.server_name))  # type: ignore[arg-type]
-        self._opened_with = certificates.stamp(self.tls)
-        return grpc.aio.secure_channel(self.target, self._credentials(self.tls), options=options)
+        self._tls_stamp = certificates.stamp(self.tls)
+        return grpc.aio.secure_channel(self.target, self._load_credentials(self.tls), options=options)
 
-    def _credentials(self, files: TlsFiles) -> Any:
+    def _load_credentials(self, files: TlsFiles) -> Any:
         """Load the credentials. An unreadable file may be mid-rotation, so treat it as an outage, not as fatal."""
         try:
             return certificates.credentials(files)
@@ -97,54 +97,56 @@ class Member:
         metadata = REQUIRE_LEADER if require_leader else ()
         if self._session is None:
             return await self._stub(rpc)(request, timeout=timeout, metadata=metadata)
-        return await self._as_user(self._session, rpc, request, timeout, metadata)
+        return await self._call_as_user(self._session, rpc, request, timeout, metadata)
 
-    async def _plain(self, rpc: str, request: Any, timeout: float, metadata: Any) -> Any:
+    async def _call(self, rpc: str, request: Any, timeout: float, metadata: Any) -> Any:
         return await self._stub(rpc)(request, timeout=timeout, metadata=metadata)
 
-    async def _as_user(self, session: Session, rpc: str, request: Any, timeout: float, metadata: Any) -> Any:
+    async def _call_as_user(self, session: Session, rpc: str, request: Any, timeout: float, metadata: Any) -> Any:
         """Call with a token; if etcd no longer knows it, log in again and retry once."""
-        fresh = not session.token
-        if fresh:
-            await session.renew(self._plain, timeout)
+        is_new_login = not session.token
+        if is_new_login:
+            await session.renew(self._call, timeout)
         try:
-            return await self._plain(rpc, request, timeout, (*metadata, *session.metadata))
+            return await self._call(rpc, request, timeout, (*metadata, *session.metadata))
         except grpc.aio.AioRpcError as error:
-            if fresh or error.code() is not grpc.StatusCode.UNAUTHENTICATED:
+            if is_new_login or error.code() is not grpc.StatusCode.UNAUTHENTICATED:
                 raise
-        await session.renew(self._plain, timeout)
-        return await self._plain(rpc, request, timeout, (*metadata, *session.metadata))
+        await session.renew(self._call, timeout)
+        return await self._call(rpc, request, timeout, (*metadata, *session.metadata))
 
     async def prepare(self, timeout: float) -> None:
         """Log in before a stream, where a stale token would look like a missing permission. Raises StoreError."""
         if self._session is not None:
             try:
-                await self._session.renew(self._plain, timeout)
+                await self._session.renew(self._call, timeout)
             except grpc.aio.AioRpcError as error:
                 raise self.failure(error.code().name, error.details() or "") from None
 
     def stream(self, rpc: str, requests: AsyncIterator[Any], timeout: float | None = None) -> Any:
         """Open a bidirectional stream. gRPC does the writing, so failures show only on reads."""
-        known = self._session.metadata if self._session else ()
-        return self._stub(rpc)(requests, timeout=timeout, metadata=(*REQUIRE_LEADER, *known))
+        login_metadata = self._session.metadata if self._session else ()
+        return self._stub(rpc)(requests, timeout=timeout, metadata=(*REQUIRE_LEADER, *login_metadata))
 
     def failure(self, code: str, text: str) -> StoreError:
         """Classify a failed call, adding what is known about our own certificate."""
         failure = classify(code, text)
         if self.tls is None or failure.reason not in TLS_REASONS:
             return failure
-        self._renew(self.tls)
+        self._reload_certificates(self.tls)
         if failure.reason != CLIENT_REFUSED:
             return failure
-        why = certificates.own_fault(self.tls, datetime.now(UTC))
-        reason = EXPIRED if self.tls.cert and why else CLIENT_REFUSED
-        return StoreUnavailable(f"{why}; {failure.message}", reason=reason, hint=failure.hint) if why else failure
+        problem = certificates.own_fault(self.tls, datetime.now(UTC))
+        reason = EXPIRED if self.tls.cert and problem else CLIENT_REFUSED
+        return (
+            StoreUnavailable(f"{problem}; {failure.message}", reason=reason, hint=failure.hint) if problem else failure
+        )
 
-    def _renew(self, files: TlsFiles) -> None:
+    def _reload_certificates(self, files: TlsFiles) -> None:
         """Reopen the channel on the next call if the TLS files have changed."""
-        if self._channel is not None and self._opened_with != certificates.stamp(files):
+        if self._channel is not None and self._tls_stamp != certificates.stamp(files):
             # with a grace period: gRPC cancels running calls, which looks like task cancellation to their callers
-            task = asyncio.get_running_loop().create_task(self.close(_RETIRE_S))
+            task = asyncio.get_running_loop().create_task(self.close(_CLOSE_GRACE_S))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
@@ -163,24 +165,26 @@ class Members:
         if not endpoints:
             raise ConfigError("no etcd endpoint given", hint="--endpoints, INFCTL_ENDPOINTS or a context")
         session = Session(login) if login else None
-        self._all = [Member(e, tls, session) for e in endpoints]
-        self._at = 0
+        self._members = [Member(endpoint, tls, session) for endpoint in endpoints]
+        self._current_index = 0
 
     def __len__(self) -> int:
-        return sum(not member.foreign for member in self._all)
+        return sum(not member.foreign for member in self._members)
 
     @property
     def current(self) -> Member:
-        return self._all[self._at]
+        return self._members[self._current_index]
 
     def rotate(self, failed: Member) -> None:
         """Move on from `failed`, only once for concurrent failures, and make its other users probe it now."""
         if self.current is failed:
-            order = [(self._at + step) % len(self._all) for step in range(1, len(self._all) + 1)]
-            self._at = next((at for at in order if not self._all[at].foreign), self._at)
-        for doubt in list(failed.on_doubt):
-            doubt()
+            order = [(self._current_index + step) % len(self._members) for step in range(1, len(self._members) + 1)]
+            self._current_index = next(
+                (index for index in order if not self._members[index].foreign), self._current_index
+            )
+        for probe in list(failed.probe_callbacks):
+            probe()
 
     async def close(self) -> None:
-        for member in self._all:
+        for member in self._members:
             await member.close()

@@ -55,12 +55,12 @@ from infctl.ports.store import (
 )
 from infctl.ports.tls import TlsFiles
 
-_PAUSE_S = 0.1  # between two rounds over the members
+_ROUND_PAUSE_S = 0.1  # between two rounds over the members
 _REFUSED_FOR_S = 1.0  # how long a call retries while every member refuses connections
 # responses to these are never older than the revision known when they were sent
 _LINEARIZABLE = frozenset(("Range", "Put", "DeleteRange", "Txn", "LeaseGrant"))
-_MIN_TRY_S = 1.0  # a member gets at least this long before a read turns to the next
-_VOUCH_S = 1.0
+_MIN_ATTEMPT_S = 1.0  # a member gets at least this long before a read turns to the next
+_VERIFY_TIMEOUT_S = 1.0
 _NO_OP = message("TxnRequest")()  # needs no permission, and is answered from the member's own state
 
 _log = logging.getLogger(__name__)
@@ -141,8 +141,8 @@ class EtcdStore:
                 return TxnResult(True, response.header.revision, deleted=response.deleted)
         if compares and not then and not orelse:
             # etcd answers a transaction without operations from the member's own, perhaps old, state
-            checked = await self.txn(compares, (Get(compares[0].key),), (Get(compares[0].key),), timeout=timeout)
-            return TxnResult(checked.succeeded, checked.revision)
+            result = await self.txn(compares, (Get(compares[0].key),), (Get(compares[0].key),), timeout=timeout)
+            return TxnResult(result.succeeded, result.revision)
         read = all(isinstance(op, Get) for op in (*then, *orelse))
         response = await self.call("Txn", txn_request(compares, then, orelse), timeout, read=read)
         if not orelse and set(map(type, then)) == {Put}:  # skip decoding the results of a batch of puts
@@ -159,13 +159,13 @@ class EtcdStore:
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
         """Renew once on a separate stream, so that a hung member costs at most `timeout`."""
-        member = self._member()
+        member = self._get_member()
 
-        async def one_request() -> AsyncIterator[Any]:
+        async def send_request() -> AsyncIterator[Any]:
             yield message("LeaseKeepAliveRequest")(id=lease_id)
 
-        call = member.stream("LeaseKeepAlive", one_request(), timeout)
-        floor = self._revision
+        call = member.stream("LeaseKeepAlive", send_request(), timeout)
+        known_revision = self._revision
         try:
             response = await call.read()
         except grpc.aio.AioRpcError as error:
@@ -181,7 +181,7 @@ class EtcdStore:
             raise StoreUnavailable("etcd ended the keep-alive without a response")
         self.check_header(member, response.header)
         if response.ttl <= 0:
-            if response.header.revision < floor:
+            if response.header.revision < known_revision:
                 # a lagging member or another database: neither can confirm a lost lease
                 self._members.rotate(member)
                 raise StoreUnavailable(
@@ -226,22 +226,24 @@ class EtcdStore:
         if self._status_denied:
             from infctl.adapters.etcd.metrics import version_and_sizes  # httpx is slow to import
 
-            h = (await self.call("Txn", _NO_OP, timeout, read=True)).header
+            header = (await self.call("Txn", _NO_OP, timeout, read=True)).header
             version, size = await version_and_sizes(self._members.current, timeout)
-            return StoreStatus(version, h.cluster_id, h.member_id, SOME_LEADER, h.revision, *size)
+            return StoreStatus(version, header.cluster_id, header.member_id, SOME_LEADER, header.revision, *size)
         try:
-            r = await self.call("Status", message("StatusRequest")(), timeout, read=True)
+            response = await self.call("Status", message("StatusRequest")(), timeout, read=True)
         except StoreDenied:
             self._status_denied = True
             return await self.status(timeout=timeout)
-        h = r.header
-        sizes = (r.db_size, r.db_size_in_use, r.db_size_quota)
-        return StoreStatus(r.version, h.cluster_id, h.member_id, r.leader, h.revision, *sizes)
+        header = response.header
+        sizes = (response.db_size, response.db_size_in_use, response.db_size_quota)
+        return StoreStatus(
+            response.version, header.cluster_id, header.member_id, response.leader, header.revision, *sizes
+        )
 
     async def holds_only(self, prefix: str, *, timeout: float = 5.0) -> bool:
         start, end = key_range(prefix, prefix=True)
-        for key, until in ((b"\0", start), (end, b"\0")):
-            request = message("RangeRequest")(key=key, range_end=until, count_only=True)
+        for key, range_end in ((b"\0", start), (end, b"\0")):
+            request = message("RangeRequest")(key=key, range_end=range_end, count_only=True)
             if (await self.call("Range", request, timeout, read=True)).count:
                 return False
         return True
@@ -259,19 +261,23 @@ class EtcdStore:
         started = loop.time()
         deadline = started + timeout
         failures = 0
-        still = False
-        old: Member | None = None
-        named: StoreUnavailable | None = None
+        is_server_busy = False
+        stale_member: Member | None = None
+        specific_failure: StoreUnavailable | None = None
         while True:
-            member = self._member()
-            left = deadline - loop.time()
-            share = max(_MIN_TRY_S, left / max(1, len(self._members) - failures)) if read else left
-            linear = rpc in _LINEARIZABLE and (rpc != "Txn" or bool(request.success or request.failure))
-            floor = self._revision if linear else 0
+            member = self._get_member()
+            remaining = deadline - loop.time()
+            member_timeout = (
+                max(_MIN_ATTEMPT_S, remaining / max(1, len(self._members) - failures)) if read else remaining
+            )
+            is_linearizable = rpc in _LINEARIZABLE and (rpc != "Txn" or bool(request.success or request.failure))
+            known_revision = self._revision if is_linearizable else 0
             code = ""
             text = ""
             try:
-                response = await member.unary(rpc, request, min(left, share), require_leader=rpc != "Status")
+                response = await member.unary(
+                    rpc, request, min(remaining, member_timeout), require_leader=rpc != "Status"
+                )
             except grpc.aio.AioRpcError as error:
                 code = error.code().name
                 text = error.details() or ""
@@ -281,51 +287,57 @@ class EtcdStore:
                 raise
             else:
                 revision = response.header.revision
-                fell = 0 < revision < floor
+                is_stale = 0 < revision < known_revision
                 # old servers can serve a stale read after a pause, so confirm a read; a write cannot be stale
-                if fell and (old is not None or not read):
-                    raise self.hold(replaced(floor, revision))
+                if is_stale and (stale_member is not None or not read):
+                    raise self.hold(replaced(known_revision, revision))
                 self.check_header(member, response.header)
-                if not fell:
+                if not is_stale:
                     return response
-                old = member
-                failure = replaced(floor, revision)
-                _log.warning("%s responded with revision %d after %d: retrying", member.target, revision, floor)
+                stale_member = member
+                failure = replaced(known_revision, revision)
+                _log.warning(
+                    "%s responded with revision %d after %d: retrying", member.target, revision, known_revision
+                )
             if isinstance(failure, LeaseLost):
-                await self._vouch(member, floor, deadline)
+                await self._verify_same_database(member, known_revision, deadline)
             if not isinstance(failure, StoreUnavailable) or isinstance(failure, StoreDenied):
                 raise failure
             self._members.rotate(member)
             failures += 1
-            still = still or stands_still(text)
-            named = failure if failure.reason != StoreUnavailable.reason else named
-            again = old is not None or certainly_not_sent(code, text) or (read and FUTURE_REVISION not in text)
-            everyone_asked = failures >= len(self._members) and failures % max(1, len(self._members)) == 0
+            is_server_busy = is_server_busy or stands_still(text)
+            specific_failure = failure if failure.reason != StoreUnavailable.reason else specific_failure
+            may_retry = (
+                stale_member is not None or certainly_not_sent(code, text) or (read and FUTURE_REVISION not in text)
+            )
+            is_round_over = failures >= len(self._members) and failures % max(1, len(self._members)) == 0
             now = loop.time()
-            refused = everyone_asked and not still and now - started > _REFUSED_FOR_S
-            if not again or now + _PAUSE_S >= deadline or refused:
-                raise named or failure
-            if everyone_asked:
-                await asyncio.sleep(_PAUSE_S)
+            have_all_refused = is_round_over and not is_server_busy and now - started > _REFUSED_FOR_S
+            if not may_retry or now + _ROUND_PAUSE_S >= deadline or have_all_refused:
+                raise specific_failure or failure
+            if is_round_over:
+                await asyncio.sleep(_ROUND_PAUSE_S)
 
-    async def _vouch(self, member: Member, floor: int, deadline: float) -> None:
+    async def _verify_same_database(self, member: Member, known_revision: int, deadline: float) -> None:
         """Verify that the member which reported a lost lease still serves our database; raise if not.
 
         It has applied the failed request, so it cannot be behind any revision known when that was sent.
         """
-        left = deadline - asyncio.get_running_loop().time()
+        remaining = deadline - asyncio.get_running_loop().time()
         try:
-            response = await member.unary("Txn", _NO_OP, max(0.1, min(_VOUCH_S, left)), require_leader=False)
+            response = await member.unary(
+                "Txn", _NO_OP, max(0.1, min(_VERIFY_TIMEOUT_S, remaining)), require_leader=False
+            )
         except grpc.aio.AioRpcError as error:
             raise classify("UNAVAILABLE", error.details() or "") from None
         except asyncio.CancelledError:
             self._raise_if_closed()
             raise
         self.check_header(member, response.header)
-        if response.header.revision < floor:
-            raise self.hold(replaced(floor, response.header.revision))
+        if response.header.revision < known_revision:
+            raise self.hold(replaced(known_revision, response.header.revision))
 
-    def _member(self) -> Member:
+    def _get_member(self) -> Member:
         if self._closed:
             raise StoreUnavailable("the store is closed")
         if self._replaced is not None:
@@ -338,21 +350,21 @@ class EtcdStore:
         if self._closed and task is not None and not task.cancelling():
             raise StoreUnavailable("the store was closed during the call") from None
 
-    def hold(self, why: StoreUnavailable) -> StoreUnavailable:
+    def hold(self, error: StoreUnavailable) -> StoreUnavailable:
         """Refuse all further calls; return the error to raise."""
         if self._replaced is None:
-            self._replaced = why
-            _log.error("%s: this store is no longer used (%s)", why.message, why.hint)
-        return why
+            self._replaced = error
+            _log.error("%s: this store is no longer used (%s)", error.message, error.hint)
+        return error
 
     def check_header(self, member: Member, header: Any) -> None:
         """Reject responses from another cluster, and track the highest revision."""
         if self._cluster_id and header.cluster_id and header.cluster_id != self._cluster_id:
-            why = another_cluster(self._cluster_id, header.cluster_id, member.target)
+            error = another_cluster(self._cluster_id, header.cluster_id, member.target)
             if not member.foreign:
-                _log.error("%s: this member is no longer used (%s)", why.message, why.hint)
+                _log.error("%s: this member is no longer used (%s)", error.message, error.hint)
             member.foreign = True
             self._members.rotate(member)
-            raise self.hold(why) if not len(self._members) else why
+            raise self.hold(error) if not len(self._members) else error
         self._cluster_id = self._cluster_id or header.cluster_id
         self._revision = max(self._revision, header.revision)

@@ -63,16 +63,16 @@ def delete_request(delete: Delete) -> Any:
     return message("DeleteRangeRequest")(key=start, range_end=end)
 
 
-def _compare(compare: Compare) -> Any:
+def _build_compare(compare: Compare) -> Any:
     start, end = key_range(compare.key, compare.prefix)
-    pb = message("Compare")(
+    compare_message = message("Compare")(
         result=_RELATION[compare.relation], target=_TARGET[compare.target], key=start, range_end=end
     )
-    setattr(pb, compare.target.value, compare.operand)
-    return pb
+    setattr(compare_message, compare.target.value, compare.operand)
+    return compare_message
 
 
-def _op(op: Op) -> Any:
+def _build_op(op: Op) -> Any:
     request_op = message("RequestOp")
     match op:
         case Put():
@@ -84,7 +84,9 @@ def _op(op: Op) -> Any:
 
 
 def txn_request(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op]) -> Any:
-    request = message("TxnRequest")(compare=[_compare(c) for c in compares], failure=[_op(o) for o in orelse])
+    request = message("TxnRequest")(
+        compare=[_build_compare(compare) for compare in compares], failure=[_build_op(op) for op in orelse]
+    )
     add = request.success.add
     for op in then:
         if type(op) is Put and not op.keep_lease:
@@ -94,16 +96,16 @@ def txn_request(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequenc
             put.value = op.value
             put.lease = op.lease
         else:
-            add().CopyFrom(_op(op))
+            add().CopyFrom(_build_op(op))
     return request
 
 
 def txn_result(response: Any) -> TxnResult:
     gets = []
     deleted = 0
-    for item in response.responses:
-        if item.HasField("range"):
-            gets.append(tuple(key_value(kv) for kv in item.range.kvs))
-        elif item.HasField("delete"):
-            deleted += item.delete.deleted
+    for op_response in response.responses:
+        if op_response.HasField("range"):
+            gets.append(tuple(key_value(kv) for kv in op_response.range.kvs))
+        elif op_response.HasField("delete"):
+            deleted += op_response.delete.deleted
     return TxnResult(response.succeeded, response.header.revision, tuple(gets), deleted)

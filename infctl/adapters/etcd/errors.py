@@ -42,11 +42,11 @@ def invalid_request(text: str) -> StoreError:
     return StoreError(f"the store refused the request: {text}", reason="InvalidRequest", hint="this is a bug")
 
 
-def replaced(known: int, now: int | None = None) -> StoreUnavailable:
+def replaced(known_revision: int, revision: int | None = None) -> StoreUnavailable:
     """Build the error for a store whose revision went backwards."""
-    to = "" if now is None else f" to {now}"
+    to = "" if revision is None else f" to {revision}"
     return StoreUnavailable(
-        f"etcd's revision fell below {known}{to}",
+        f"etcd's revision fell below {known_revision}{to}",
         reason=REPLACED,
         hint="check whether the database was restored from a backup or wiped, then restart",
     )
@@ -61,16 +61,16 @@ def another_history(key: str, revision: int) -> StoreUnavailable:
     )
 
 
-def another_cluster(known: int, now: int, target: str) -> StoreUnavailable:
+def another_cluster(expected_id: int, actual_id: int, target: str) -> StoreUnavailable:
     return StoreUnavailable(
-        f"{target} serves cluster {now:x}, not {known:x}",
+        f"{target} serves cluster {actual_id:x}, not {expected_id:x}",
         reason=REPLACED,
         hint="another database is at this address; check it, then restart",
     )
 
 
 # (lower-case gRPC patterns, reason, message, hint); the first match wins
-_TLS = (
+_TLS_FAILURES = (
     (
         ("certificate has expired",),
         EXPIRED,
@@ -117,41 +117,41 @@ _TLS = (
 )
 
 
-def _tls_failure(text: str) -> StoreUnavailable | None:
-    low = text.lower()
-    for signs, reason, message, hint in _TLS:
-        if any(sign in low for sign in signs):
+def _classify_tls(text: str) -> StoreUnavailable | None:
+    lower_text = text.lower()
+    for patterns, reason, message, hint in _TLS_FAILURES:
+        if any(pattern in lower_text for pattern in patterns):
             return StoreUnavailable(f"{message} ({text})", reason=reason, hint=hint)
     return None
 
 
 def classify(code: str, text: str) -> StoreError:
     """Return the error for a failed call; `code` is the name of the gRPC status."""
-    low = text.lower()
-    if code == "NOT_FOUND" and "requested lease not found" in low:
+    lower_text = text.lower()
+    if code == "NOT_FOUND" and "requested lease not found" in lower_text:
         return LeaseLost("the lease no longer exists")
-    if code == "OUT_OF_RANGE" and "has been compacted" in low:
+    if code == "OUT_OF_RANGE" and "has been compacted" in lower_text:
         return Compacted("the revision was compacted away")
-    if code == "RESOURCE_EXHAUSTED" and "space exceeded" in low:
+    if code == "RESOURCE_EXHAUSTED" and "space exceeded" in lower_text:
         return StoreFull("etcd refuses writes: its database is full")
-    if any(code == known and part in low for known, part in _REFUSED):
+    if any(code == refusal_code and part in lower_text for refusal_code, part in _REFUSED):
         return invalid_request(text)
-    if code == "INVALID_ARGUMENT" and "authentication failed" in low:
+    if code == "INVALID_ARGUMENT" and "authentication failed" in lower_text:
         return StoreDenied("etcd rejected the user name or password", hint="check the context's user and password_file")
     if code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
         return StoreDenied(f"etcd denied access: {text}")
-    if code == "UNAVAILABLE" and (failure := _tls_failure(text)) is not None:
+    if code == "UNAVAILABLE" and (failure := _classify_tls(text)) is not None:
         return failure
     hint = None
-    if "failed to connect" in low and "socket closed" in low:
+    if "failed to connect" in lower_text and "socket closed" in lower_text:
         hint = "the server closes the connection immediately; does this etcd require TLS (https://)?"
     return StoreUnavailable(f"etcd gave no definite answer ({code}: {text})", hint=hint)
 
 
-def ended_watch(why: str) -> StoreError:
-    """Classify a watch cancelled by the server; `why` is a Go error that includes its code."""
-    denied = "permission denied" in why.lower()
-    return classify("PERMISSION_DENIED" if denied else "UNAVAILABLE", f"etcd ended the watch: {why}")
+def ended_watch(cancel_reason: str) -> StoreError:
+    """Classify a watch cancelled by the server; `cancel_reason` is a Go error that includes its code."""
+    denied = "permission denied" in cancel_reason.lower()
+    return classify("PERMISSION_DENIED" if denied else "UNAVAILABLE", f"etcd ended the watch: {cancel_reason}")
 
 
 def stands_still(text: str) -> bool:
@@ -161,5 +161,5 @@ def stands_still(text: str) -> bool:
 
 def certainly_not_sent(code: str, text: str) -> bool:
     """Check that no member can have received the request."""
-    low = text.lower()
-    return code == "UNAVAILABLE" and any(part in low for part in _NOT_SENT)
+    lower_text = text.lower()
+    return code == "UNAVAILABLE" and any(part in lower_text for part in _NOT_SENT)

@@ -95,7 +95,7 @@ _SCHEMA: dict[str, str] = {
 }
 
 
-def _build() -> dict[str, Any]:
+def _build_classes() -> dict[str, Any]:
     file = FileDescriptorProto(name="infctl/etcd.proto", package=_PACKAGE, syntax="proto3")
     for message_name, fields in _SCHEMA.items():
         message = file.message_type.add(name=message_name)
@@ -103,25 +103,25 @@ def _build() -> dict[str, Any]:
             name, rest = field.split("=")
             number, kind = rest.split(" ")
             repeated = kind.endswith("*")
-            present = kind.endswith("?")
+            has_presence = kind.endswith("?")
             kind = kind.rstrip("*?")
             label = FieldDescriptorProto.LABEL_REPEATED if repeated else FieldDescriptorProto.LABEL_OPTIONAL
-            added = message.field.add(name=name, number=int(number), label=label)
-            if present:
-                added.proto3_optional = True
-                added.oneof_index = len(message.oneof_decl)
+            descriptor = message.field.add(name=name, number=int(number), label=label)
+            if has_presence:
+                descriptor.proto3_optional = True
+                descriptor.oneof_index = len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{name}")
             if kind in _SCALARS:
-                added.type = _SCALARS[kind]
+                descriptor.type = _SCALARS[kind]
             else:
-                added.type = FieldDescriptorProto.TYPE_MESSAGE
-                added.type_name = f".{_PACKAGE}.{kind}"
+                descriptor.type = FieldDescriptorProto.TYPE_MESSAGE
+                descriptor.type_name = f".{_PACKAGE}.{kind}"
     pool = DescriptorPool()
     pool.Add(file)
     return {name: GetMessageClass(pool.FindMessageTypeByName(f"{_PACKAGE}.{name}")) for name in _SCHEMA}
 
 
-_CLASSES = _build()
+_CLASSES = _build_classes()
 
 
 def message(name: str) -> Any:

@@ -9,7 +9,7 @@ import httpx
 
 from infctl.adapters.etcd.channel import Member
 
-_SIZES = (
+_SIZE_METRICS = (
     "etcd_mvcc_db_total_size_in_bytes",
     "etcd_mvcc_db_total_size_in_use_in_bytes",
     "etcd_server_quota_backend_bytes",
@@ -19,15 +19,15 @@ _SIZES = (
 async def version_and_sizes(member: Member, timeout: float) -> tuple[str, list[int]]:
     """Return the version, and the bytes of the file, in use and of the quota. What is not served is "" or 0."""
     try:
-        page = await _page(member, timeout)
+        page = await _fetch_page(member, timeout)
     except (httpx.HTTPError, httpx.InvalidURL, OSError):
         page = ""
     version = re.search(r'^etcd_server_version\{server_version="([^"]+)"', page, re.MULTILINE)
-    sizes = [re.search(rf"^{name} (\d[\d.]*(?:e\+\d+)?)$", page, re.MULTILINE) for name in _SIZES]
+    sizes = [re.search(rf"^{name} (\d[\d.]*(?:e\+\d+)?)$", page, re.MULTILINE) for name in _SIZE_METRICS]
     return version[1] if version else "", [int(float(size[1])) if size else 0 for size in sizes]
 
 
-async def _page(member: Member, timeout: float) -> str:
+async def _fetch_page(member: Member, timeout: float) -> str:
     tls = member.tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if tls is not None:

@@ -95,21 +95,21 @@ class ValkeyStore:
         return partition, f"infctl:{{{partition:08x}}}{self._root}{kind}/", member
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
-        (found,) = (await self.txn([], [Get(key)], timeout=timeout)).gets
-        return found[0] if found else None
+        (kvs,) = (await self.txn([], [Get(key)], timeout=timeout)).gets
+        return kvs[0] if kvs else None
 
     async def range(self, prefix: str, *, timeout: float = 10.0) -> RangeResult:
         _, _, member = self._locate(prefix)
         if member:
             return RangeResult((await self.txn([], [Get(prefix, prefix=True)], timeout=timeout)).gets[0], 0)
-        found: list[KeyValue] = []
+        kvs: list[KeyValue] = []
         async with self._connection.deadline(timeout):
             scan = self._connection.client.scan_iter(match=f"infctl:{{????????}}{prefix}?*", count=SCAN_PAGE)
             names = iter({name async for name in scan})
             while page := list(itertools.islice(names, SCAN_PAGE)):
                 replies = await self._connection.execute([("HMGET", name, *FIELDS) for name in page])
-                found += [_decode(name, fields) for name, fields in zip(page, replies, strict=True) if fields[1]]
-        return RangeResult(tuple(sorted(found, key=lambda kv: kv.key)), 0)
+                kvs += [_decode(name, fields) for name, fields in zip(page, replies, strict=True) if fields[1]]
+        return RangeResult(tuple(sorted(kvs, key=lambda kv: kv.key)), 0)
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op] = (), *, timeout: float = 5.0
@@ -128,7 +128,7 @@ class ValkeyStore:
         commands += [("EVAL", scripts.ATTACH, 1, _lease_name(lease), *keys) for lease, keys in leased_keys.items()]
         async with self._connection.deadline(timeout):
             replies = dict(zip(calls, await self._connection.execute(commands), strict=False))
-        outcomes = {bool(held) for held, _ in replies.values()}
+        outcomes = {bool(has_succeeded) for has_succeeded, _ in replies.values()}
         if len(outcomes) > 1:  # applied in part, so some partitions have yet to run the other branch
             return msgspec.structs.replace(await self.txn([], orelse, timeout=timeout), succeeded=False)
         succeeded = all(outcomes)
@@ -197,7 +197,7 @@ def _build_result(succeeded: bool, results: Sequence[tuple[Op, Any]]) -> TxnResu
     return TxnResult(
         succeeded=succeeded,
         revision=max(revisions.values(), default=0),
-        gets=tuple(tuple(itertools.starmap(_decode, found)) for op, found in results if isinstance(op, Get)),
+        gets=tuple(tuple(itertools.starmap(_decode, rows)) for op, rows in results if isinstance(op, Get)),
         deleted=sum(count for op, count in results if isinstance(op, Delete)),
         revisions=revisions,
     )

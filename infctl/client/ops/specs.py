@@ -98,22 +98,24 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
         spec,
         name=document.metadata.name,
         kv_store=_to_record(KvStore, spec.kv_store) if spec.kv_store else None,
-        canary_tokens=spec.canary.asked,
-        roles={name: _role(name, role) for name, role in spec.roles.items()},
+        canary_tokens=spec.canary.token_count,
+        roles={name: _role_spec(name, role) for name, role in spec.roles.items()},
     )
 
 
-def _role(name: str, role: RolePart) -> RoleSpec:
+def _role_spec(name: str, role: RolePart) -> RoleSpec:
     assert role.template is not None
     autoscale = _to_record(Autoscale, role.autoscale) if role.autoscale else None
-    return _to_record(RoleSpec, role, replicas=role.count, template=_template(role.template, name), autoscale=autoscale)
+    return _to_record(
+        RoleSpec, role, replicas=role.count, template=_template_spec(role.template, name), autoscale=autoscale
+    )
 
 
 def group_spec(document: GroupDocument) -> GroupSpec:
     spec = document.spec
     hosts = [_to_record(Host, host) for host in spec.hosts] or [Host(node=spec.node or "")]
     return replace(
-        _template(spec, spec.role),
+        _template_spec(spec, spec.role),
         name=document.metadata.name,
         pool=spec.pool,
         node=hosts[0].node,
@@ -122,7 +124,7 @@ def group_spec(document: GroupDocument) -> GroupSpec:
     )
 
 
-def _template(spec: WorkerPart, role: str) -> GroupSpec:
+def _template_spec(spec: WorkerPart, role: str) -> GroupSpec:
     image = ImageSpec(name=spec.image, python=spec.python, mounts=spec.mounts) if spec.image else None
     python = None if image else spec.python
     return _to_record(GroupSpec, spec, name="", pool="", node="", hosts=[], role=role, python=python, image=image)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from infctl.config.validation.check import Part
 from infctl.config.validation.yaml_source import Document, Path_, dotted
 
-_HEAD = ("apiVersion", "kind")
+_HEADER_KEYS = ("apiVersion", "kind")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,19 +36,19 @@ class Value:
 def of_part(part: Part, document: Document | None, path: Path_ = ()) -> Iterator[Value]:
     """Yield the values from the file and the defaults, in model order."""
     for name, info in type(part).model_fields.items():
-        here = (*path, info.alias or name)
+        key_path = (*path, info.alias or name)
         value = getattr(part, name)
-        if here in [(head,) for head in _HEAD]:
+        if key_path in [(head,) for head in _HEADER_KEYS]:
             continue
         if isinstance(value, Part):
-            yield from of_part(value, document, here)
-        elif document is not None and here in document.lines:
-            yield Value(dotted(here), value, f"{document.file}:{document.lines[here]}")
+            yield from of_part(value, document, key_path)
+        elif document is not None and key_path in document.lines:
+            yield Value(dotted(key_path), value, f"{document.file}:{document.lines[key_path]}")
         else:
-            yield Value(dotted(here), value, "default")
+            yield Value(dotted(key_path), value, "default")
 
 
-def overlaid(values: Iterable[Value], stronger: Iterable[Value]) -> list[Value]:
-    """Override `values` with those in `stronger` that have the same key."""
-    over = {value.key: value for value in stronger}
-    return [over.get(value.key, value) for value in values]
+def overlaid(values: Iterable[Value], overrides: Iterable[Value]) -> list[Value]:
+    """Override `values` with those in `overrides` that have the same key."""
+    by_key = {value.key: value for value in overrides}
+    return [by_key.get(value.key, value) for value in values]

@@ -20,14 +20,14 @@ from infctl.config.validation.values import LogLevel
 from infctl.domain.model import Limits
 
 
-def _listen(text: str) -> str:
+def _check_listen(text: str) -> str:
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isdigit() or int(port) > 65535:
         raise ValueError(f"expected host:port, not {text!r}")
     return text
 
 
-Listen = Annotated[str, AfterValidator(_listen)]
+Listen = Annotated[str, AfterValidator(_check_listen)]
 
 
 class JournalPart(Part):
@@ -155,16 +155,16 @@ class GatewayConfig(Part):
     @property
     def access(self) -> Access:
         return Access(
-            keys_file=_file(self.keys_file),
+            keys_file=_resolve_path(self.keys_file),
             tls=self.tls.files(),
             anonymous=self.anonymous,
-            admin_token_file=_file(self.admin_token_file),
+            admin_token_file=_resolve_path(self.admin_token_file),
             admin_tls=self.admin_tls.files(),
             peer_tls=self.peer_tls.files(),
-            engine_ca=_file(self.engine_ca),
+            engine_ca=_resolve_path(self.engine_ca),
             bounds=self.connections.bounds(),
         )
 
 
-def _file(text: str) -> Path | None:
+def _resolve_path(text: str) -> Path | None:
     return Path(text).expanduser().absolute() if text else None

@@ -14,10 +14,10 @@ C = TypeVar("C", bound=Part)
 
 def load_config(kind: type[C], path: str | Path) -> C:
     """`kind` is NodeConfig or GatewayConfig. Raises ConfigError."""
-    made, _, problems = examine(kind, Path(path))
+    config, _, problems = examine(kind, Path(path))
     fail(problems)
-    assert made is not None
-    return made
+    assert config is not None
+    return config
 
 
 def examine(kind: type[C], path: Path) -> tuple[C | None, Document | None, list[Problem]]:
@@ -31,17 +31,19 @@ def examine(kind: type[C], path: Path) -> tuple[C | None, Document | None, list[
     document = documents[0]
     if len(documents) > 1:
         return None, document, [documents[1].problem((), "a second document; this file must contain only one")]
-    made, problems = check(kind, document)
-    problems += _timers(document)
-    return (None if problems else made), document, problems
+    config, problems = check(kind, document)
+    problems += _check_timers(document)
+    return (None if problems else config), document, problems
 
 
-def _timers(document: Document) -> list[Problem]:
+def _check_timers(document: Document) -> list[Problem]:
     """Check the constraints between timers, even if other keys are invalid."""
     data = document.data.get("limits", {}) if isinstance(document.data, dict) else {}
     if not isinstance(data, dict):
         return []
-    known = {info.alias for info in LimitsPart.model_fields.values()}
-    numbers = {k: v for k, v in data.items() if k in known and isinstance(v, (int, float)) and not isinstance(v, bool)}
+    known_keys = {info.alias for info in LimitsPart.model_fields.values()}
+    numbers = {
+        k: v for k, v in data.items() if k in known_keys and isinstance(v, (int, float)) and not isinstance(v, bool)
+    }
     part, problems = check(LimitsPart, Document(document.file, numbers, document.line))
     return timer_problems(document, part) if part is not None and not problems else []

@@ -21,7 +21,7 @@ from infctl.domain.errors import NotFound
 
 _FOLDER = files("infctl.config").joinpath("data", "drills")
 
-FITS: dict[Act, frozenset[Target]] = {
+TARGETS_BY_ACT: dict[Act, frozenset[Target]] = {
     Act.KILL: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST, Target.KV_STORE}
         | {Target.PREFILL, Target.DECODE, Target.REQUEST_STORE}
@@ -37,23 +37,24 @@ FITS: dict[Act, frozenset[Target]] = {
     Act.XID_79: frozenset({Target.GPU}),
     Act.MIGRATE: frozenset({Target.OWN_STREAM}),
 }
-_LASTING = (Act.FREEZE, Act.CUT, Act.FULL_DISK, Act.XID_79)
+_LASTING_ACTS = (Act.FREEZE, Act.CUT, Act.FULL_DISK, Act.XID_79)
 Errors = Literal["overloaded", "unavailable", "deadline", "cancelled", "not_recoverable"]
 
 
-def _act(text: str) -> str:
-    return _one_of(text, [str(act) for act in Act])
+def _check_act(text: str) -> str:
+    return _check_choice(text, [str(act) for act in Act])
 
 
-def _part(text: str) -> str:
-    return _one_of(text, [str(part) for part in Target])
+def _check_target(text: str) -> str:
+    return _check_choice(text, [str(part) for part in Target])
 
 
-def _one_of(text: str, known: list[str]) -> str:
-    if text not in known:
-        near = nearest(text, known)
+def _check_choice(text: str, choices: list[str]) -> str:
+    if text not in choices:
+        suggestion = nearest(text, choices)
         raise ValueError(
-            f"unknown value {text!r}, " + (f"did you mean {near}?" if near else f"one of {', '.join(known)}")
+            f"unknown value {text!r}, "
+            + (f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(choices)}")
         )
     return text
 
@@ -61,8 +62,8 @@ def _one_of(text: str, known: list[str]) -> str:
 class FaultPart(Part):
     """The fault, its target, its start (seconds after traffic starts) and its duration."""
 
-    act: Annotated[str, AfterValidator(_act)]
-    part: Annotated[str, AfterValidator(_part)]
+    act: Annotated[str, AfterValidator(_check_act)]
+    part: Annotated[str, AfterValidator(_check_target)]
     which: Literal["busy", "idle", "only"] = "busy"
     after_seconds: Seconds = 0.0
     lasts_seconds: Seconds = 0.0
@@ -124,52 +125,52 @@ def drill_problems(document: Document) -> list[Problem]:
     """Find acts that do not fit their target, and lasting faults without a duration."""
     spec = document.data.get("spec") if isinstance(document.data, dict) else None
     faults = spec.get("faults") if isinstance(spec, dict) else None
-    found = []
+    problems = []
     for i, fault in enumerate(faults if isinstance(faults, list) else []):
         act, part = (fault.get("act"), fault.get("part")) if isinstance(fault, dict) else (None, None)
         if act not in set(Act) or part not in set(Target):
             continue
-        if part not in FITS[Act(act)]:
-            fits = ", ".join(sorted(FITS[Act(act)]))
-            found.append(document.problem(("spec", "faults", i, "part"), f"{act} applies to {fits}, not {part}"))
-        elif act in _LASTING and not fault.get("lastsSeconds"):
-            found.append(document.problem(("spec", "faults", i, "act"), f"{act} needs a duration: set lastsSeconds"))
-    return found
+        if part not in TARGETS_BY_ACT[Act(act)]:
+            targets = ", ".join(sorted(TARGETS_BY_ACT[Act(act)]))
+            problems.append(document.problem(("spec", "faults", i, "part"), f"{act} applies to {targets}, not {part}"))
+        elif act in _LASTING_ACTS and not fault.get("lastsSeconds"):
+            problems.append(document.problem(("spec", "faults", i, "act"), f"{act} needs a duration: set lastsSeconds"))
+    return problems
 
 
 def read_drills(text: str, file: str) -> list[Drill]:
     """Parse all drills in a text. Raises ConfigError listing every problem."""
-    made: list[Drill] = []
+    drills: list[Drill] = []
     problems: list[Problem] = []
     for document in parse(text, file):
-        found, wrong = check(DrillDocument, document)
-        problems += [*wrong, *drill_problems(document)]
-        if found is not None:
-            made.append(_drill(found))
+        valid, field_problems = check(DrillDocument, document)
+        problems += [*field_problems, *drill_problems(document)]
+        if valid is not None:
+            drills.append(_to_drill(valid))
     fail(problems)
-    return made
+    return drills
 
 
 @lru_cache(maxsize=1)
 def shipped() -> dict[str, Drill]:
     """Return the built-in drills by name, in file order."""
-    found: dict[str, Drill] = {}
+    drills: dict[str, Drill] = {}
     for path in sorted(_FOLDER.iterdir(), key=lambda path: path.name):
         for drill in read_drills(path.read_text(encoding="utf-8"), path.name):
-            found[drill.name] = drill
-    return found
+            drills[drill.name] = drill
+    return drills
 
 
 def find(name: str) -> Drill:
     """Return a built-in drill. Raises NotFound."""
-    known = shipped()
-    if name not in known:
-        near = nearest(name, list(known))
-        raise NotFound(f"no drill {name!r}", hint=f"did you mean {near}?" if near else "infctl drill ls")
-    return known[name]
+    drills = shipped()
+    if name not in drills:
+        suggestion = nearest(name, list(drills))
+        raise NotFound(f"no drill {name!r}", hint=f"did you mean {suggestion}?" if suggestion else "infctl drill ls")
+    return drills[name]
 
 
-def _drill(document: DrillDocument) -> Drill:
+def _to_drill(document: DrillDocument) -> Drill:
     spec = document.spec
 
     def values(part: Part) -> dict[str, Any]:
@@ -177,9 +178,14 @@ def _drill(document: DrillDocument) -> Drill:
 
     faults = tuple(
         domain.Fault(
-            Act(one.act), Target(one.part), domain.Which(one.which), one.after_seconds, one.lasts_seconds, one.count
+            Act(fault.act),
+            Target(fault.part),
+            domain.Which(fault.which),
+            fault.after_seconds,
+            fault.lasts_seconds,
+            fault.count,
         )
-        for one in spec.faults
+        for fault in spec.faults
     )
     promise = values(spec.promise)
     promise["errors"] = frozenset(spec.promise.errors)

@@ -38,7 +38,7 @@ class RawSection:
             if not isinstance(value, dict):
                 return None
             if key not in value:
-                return _default(self._model, path)
+                return _find_default(self._model, path)
             value = value[key]
         return value
 
@@ -68,60 +68,68 @@ class RawGroup(RawSection):
         return [(h.get("node"), [str(g) for g in h["gpus"]] if isinstance(h.get("gpus"), list) else []) for h in hosts]
 
 
-def _default(model: type[BaseModel], path: tuple[str, ...]) -> Any:
+def _find_default(model: type[BaseModel], path: tuple[str, ...]) -> Any:
     for name, info in model.model_fields.items():
         if (info.alias or name) != path[0]:
             continue
         if len(path) > 1:
             inner = info.annotation
-            return _default(inner, path[1:]) if isinstance(inner, type) and issubclass(inner, BaseModel) else None
+            return _find_default(inner, path[1:]) if isinstance(inner, type) and issubclass(inner, BaseModel) else None
         return None if info.is_required() else info.get_default(call_default_factory=True)
     return None
 
 
 def group_problems(document: Document) -> list[Problem]:
-    given = RawGroup(document.data.get("spec") if isinstance(document.data, dict) else None)
-    found = [*_where(given), *worker_violations(given)]
-    return [document.problem(("spec", *key), text, hint) for key, text, hint in found]
+    group = RawGroup(document.data.get("spec") if isinstance(document.data, dict) else None)
+    violations = [*_check_hosts(group), *worker_violations(group)]
+    return [document.problem(("spec", *key), text, hint) for key, text, hint in violations]
 
 
-def worker_violations(given: RawGroup) -> Iterator[Violation]:
+def worker_violations(group: RawGroup) -> Iterator[Violation]:
     """Check the rules that also apply to a pool's template."""
-    for rule in (_engine, _standby, _ranks, _gpus, _restart, _drain, _environment):
-        yield from rule(given)
+    for rule in (
+        _check_engine,
+        _check_standby,
+        _check_ranks,
+        _check_gpus,
+        _check_restart,
+        _check_drain,
+        _check_environment,
+    ):
+        yield from rule(group)
 
 
-def _where(given: RawGroup) -> Iterator[Violation]:
-    if "node" in given.spec and "hosts" in given.spec:
+def _check_hosts(group: RawGroup) -> Iterator[Violation]:
+    if "node" in group.spec and "hosts" in group.spec:
         yield (
             ("node",),
             "cannot be combined with hosts",
             "node is shorthand for a single host: keep only one of the two",
         )
-    elif not given("node") and not given("hosts"):
+    elif not group("node") and not group("hosts"):
         yield ("node",), "required, but missing", "or hosts, a list of nodes with their GPUs"
-    names = [node for node, _ in given.hosts()]
+    names = [node for node, _ in group.hosts()]
     for i, name in enumerate(names):
         if isinstance(name, str) and name in names[:i]:
             yield ("hosts", i, "node"), f"node {name} is given twice", "one entry for each host, with all its GPUs"
 
 
-def _engine(given: RawGroup) -> Iterator[Violation]:
-    engine = given("engine")
-    if given("mounts") and not given("image"):
+def _check_engine(group: RawGroup) -> Iterator[Violation]:
+    engine = group("engine")
+    if group("mounts") and not group("image"):
         yield ("mounts",), "needs image", "an engine without an image sees all of the host's files"
-    if engine == "sglang" and not given("python") and not given("image"):
+    if engine == "sglang" and not group("python") and not group("image"):
         yield ("python",), "required with engine sglang", "the interpreter of SGLang's own environment, or set image"
-    if given("role") in ("prefill", "decode"):
-        if (given.size("dataParallel") or 1) > 1:
+    if group("role") in ("prefill", "decode"):
+        if (group.size("dataParallel") or 1) > 1:
             yield (
                 ("dataParallel",),
                 "a prefill or decode group must have one replica",
                 "make each replica a group of its own",
             )
-    elif engine == "sim" and (given.size("dataParallel") or 1) > 1:
+    elif engine == "sim" and (group.size("dataParallel") or 1) > 1:
         yield ("dataParallel",), "the simulated engine has one replica only", ""
-    if given("deterministic") is True and value_of(given.strings("engineArgs"), "--speculative-algorithm") is not None:
+    if group("deterministic") is True and value_of(group.strings("engineArgs"), "--speculative-algorithm") is not None:
         # draft boundaries move when a stream is replayed, and seeded noise is keyed by them (SGLang 0.5.23)
         yield (
             ("deterministic",),
@@ -130,21 +138,21 @@ def _engine(given: RawGroup) -> Iterator[Violation]:
         )
 
 
-def _standby(given: RawGroup) -> Iterator[Violation]:
-    conflict = find_conflict(hosts=len(given.hosts()), dp=given.size("dataParallel") or 1, port=given("port"))
-    if given("standby") is True and conflict:
+def _check_standby(group: RawGroup) -> Iterator[Violation]:
+    conflict = find_conflict(hosts=len(group.hosts()), dp=group.size("dataParallel") or 1, port=group("port"))
+    if group("standby") is True and conflict:
         yield ("standby",), conflict, "remove standby, or change that setting"
 
 
-def _ranks(given: RawGroup) -> Iterator[Violation]:
-    tp = given.size("tensorParallel")
-    ep = given.size("expertParallel")
+def _check_ranks(group: RawGroup) -> Iterator[Violation]:
+    tp = group.size("tensorParallel")
+    ep = group.size("expertParallel")
     if tp and ep and tp % ep:
         yield ("expertParallel",), f"expertParallel ({ep}) must divide tensorParallel ({tp})", ""
-    hosts = len(given.hosts())
-    dp = given.size("dataParallel")
+    hosts = len(group.hosts())
+    dp = group.size("dataParallel")
     for key in ("maxRunning", "maxQueued"):
-        cap = given.number(key)
+        cap = group.number(key)
         if cap is not None and dp and cap % dp:
             yield (key,), f"{key} ({cap:g}) must be a multiple of dataParallel ({dp})", "each replica gets its share"
     if hosts > 1 and dp and dp > 1:
@@ -153,24 +161,24 @@ def _ranks(given: RawGroup) -> Iterator[Violation]:
             "the engine cannot spread replicas over several hosts",
             "make each replica a group of its own, or use --attn-dp-size in engineArgs",
         )
-    ranks = rank_count(given)
+    ranks = rank_count(group)
     if hosts > 1 and ranks and ranks % hosts:
         yield ("hosts",), f"{ranks} ranks do not spread evenly over {hosts} hosts", ""
 
 
-def rank_count(given: RawGroup) -> int | None:
-    sizes = [given.size(key) for key in ("tensorParallel", "pipelineParallel", "dataParallel")]
+def rank_count(group: RawGroup) -> int | None:
+    sizes = [group.size(key) for key in ("tensorParallel", "pipelineParallel", "dataParallel")]
     return None if None in sizes else (sizes[0] or 1) * (sizes[1] or 1) * (sizes[2] or 1)
 
 
-def _gpus(given: RawGroup) -> Iterator[Violation]:
-    hosts = given.hosts()
-    ranks = rank_count(given)
-    named = [bool(gpus) for _, gpus in hosts]
+def _check_gpus(group: RawGroup) -> Iterator[Violation]:
+    hosts = group.hosts()
+    ranks = rank_count(group)
+    has_gpus = [bool(gpus) for _, gpus in hosts]
     for i, (_, gpus) in enumerate(hosts):
         key = ("hosts", i, "gpus")
         if not gpus:
-            if any(named):
+            if any(has_gpus):
                 yield key, "no GPUs are named here, but on another host they are", "name them on every host or on none"
             continue
         if len(set(gpus)) < len(gpus):
@@ -181,28 +189,28 @@ def _gpus(given: RawGroup) -> Iterator[Violation]:
             yield key, f"GPUs: {len(gpus)}, ranks here: {ranks // len(hosts)}", "one GPU for each rank"
 
 
-def _restart(given: RawGroup) -> Iterator[Violation]:
-    first = given.number("restart", "firstDelaySeconds")
-    most = given.number("restart", "maxDelaySeconds")
-    interval = given.number("restart", "intervalSeconds")
-    if first is not None and most is not None and first > most:
+def _check_restart(group: RawGroup) -> Iterator[Violation]:
+    first_delay = group.number("restart", "firstDelaySeconds")
+    max_delay = group.number("restart", "maxDelaySeconds")
+    interval = group.number("restart", "intervalSeconds")
+    if first_delay is not None and max_delay is not None and first_delay > max_delay:
         yield (
             ("restart", "firstDelaySeconds"),
-            f"firstDelaySeconds ({first:g}) must not exceed maxDelaySeconds ({most:g})",
+            f"firstDelaySeconds ({first_delay:g}) must not exceed maxDelaySeconds ({max_delay:g})",
             "",
         )
-    if most is not None and interval is not None and most >= interval:
+    if max_delay is not None and interval is not None and max_delay >= interval:
         yield (
             ("restart", "maxDelaySeconds"),
-            f"maxDelaySeconds ({most:g}) must be shorter than intervalSeconds ({interval:g})",
+            f"maxDelaySeconds ({max_delay:g}) must be shorter than intervalSeconds ({interval:g})",
             "otherwise failures expire during the backoff, and a crash loop never stops",
         )
 
 
-def _drain(given: RawGroup) -> Iterator[Violation]:
-    hand_over = given.number("drain", "handOverSeconds")
-    deadline = given.number("drain", "deadlineSeconds")
-    grace = given.number("drain", "killGraceSeconds")
+def _check_drain(group: RawGroup) -> Iterator[Violation]:
+    hand_over = group.number("drain", "handOverSeconds")
+    deadline = group.number("drain", "deadlineSeconds")
+    grace = group.number("drain", "killGraceSeconds")
     if grace is not None and deadline is not None and grace >= deadline:
         yield (
             ("drain", "killGraceSeconds"),
@@ -217,8 +225,8 @@ def _drain(given: RawGroup) -> Iterator[Violation]:
         )
 
 
-def _environment(given: RawGroup) -> Iterator[Violation]:
-    env = given("env")
+def _check_environment(group: RawGroup) -> Iterator[Violation]:
+    env = group("env")
     for name in env if isinstance(env, dict) else ():
-        if why := engine_env.refusal(str(name)):
-            yield ("env", str(name)), why, ""
+        if reason := engine_env.refusal(str(name)):
+            yield ("env", str(name)), reason, ""

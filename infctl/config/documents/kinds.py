@@ -53,70 +53,74 @@ def owner(group: GroupDocument) -> str:
     return group.spec.node or group.spec.hosts[0].node
 
 
-def problems_between(read: Sequence[ParsedDocument]) -> list[Problem]:
+def problems_between(documents: Sequence[ParsedDocument]) -> list[Problem]:
     """Find groups on one node whose fixed port ranges overlap, and aliases that would name two models."""
-    found: list[Problem] = []
-    pools = [(one.source, one.document.spec) for one in read if isinstance(one.document, PoolDocument)]
+    problems: list[Problem] = []
+    pools = [(parsed.source, parsed.document.spec) for parsed in documents if isinstance(parsed.document, PoolDocument)]
     models = {pool.model: pool.model for _, pool in pools}
     for source, pool in pools:
         for i, alias in enumerate(pool.aliases):
             if (model := models.setdefault(alias, pool.model)) != pool.model:
-                found.append(source.problem(("spec", "aliases", i), f"{alias!r} already names the model {model}"))
-    fixed: list[tuple[str, int, str]] = []
-    for one in read:
-        if isinstance(one.document, GroupDocument) and (port := one.document.spec.port):
-            node = owner(one.document)
-            name = one.document.metadata.name
-            for other_node, other, other_name in fixed:
-                if node == other_node and abs(port - other) < PORT_STEP:
-                    message = f"{port} is less than {PORT_STEP} from {other} of group {other_name} on the same node"
-                    found.append(
-                        one.source.problem(("spec", "port"), message, "or set port 0 to let the daemon choose")
+                problems.append(source.problem(("spec", "aliases", i), f"{alias!r} already names the model {model}"))
+    fixed_ports: list[tuple[str, int, str]] = []
+    for parsed in documents:
+        if isinstance(parsed.document, GroupDocument) and (port := parsed.document.spec.port):
+            node = owner(parsed.document)
+            name = parsed.document.metadata.name
+            for other_node, other_port, other_name in fixed_ports:
+                if node == other_node and abs(port - other_port) < PORT_STEP:
+                    message = (
+                        f"{port} is less than {PORT_STEP} from {other_port} of group {other_name} on the same node"
                     )
-            fixed.append((node, port, name))
-    return found
+                    problems.append(
+                        parsed.source.problem(("spec", "port"), message, "or set port 0 to let the daemon choose")
+                    )
+            fixed_ports.append((node, port, name))
+    return problems
 
 
-def notes(read: Sequence[ParsedDocument]) -> list[Problem]:
+def notes(documents: Sequence[ParsedDocument]) -> list[Problem]:
     """Find settings that are valid but may surprise."""
-    groups = [(one, one.document) for one in read if isinstance(one.document, GroupDocument)]
-    found: list[Problem] = []
-    used: dict[tuple[str, str], str] = {}
-    for one, group in groups:
+    groups = [(parsed, parsed.document) for parsed in documents if isinstance(parsed.document, GroupDocument)]
+    problems: list[Problem] = []
+    gpu_users: dict[tuple[str, str], str] = {}
+    for parsed, group in groups:
         if group.spec.role != "unified":
             message = f"SGLang ignores the queue cap of a {group.spec.role} worker"
-            found.append(one.source.problem(("spec", "maxQueued"), message, "only gateways enforce it"))
+            problems.append(parsed.source.problem(("spec", "maxQueued"), message, "only gateways enforce it"))
         for i, host in enumerate(group.spec.hosts):
             for gpu in host.gpus:
-                other = used.setdefault((host.node, gpu), group.metadata.name)
+                other = gpu_users.setdefault((host.node, gpu), group.metadata.name)
                 if other != group.metadata.name:
                     message = f"GPU {gpu} of {host.node} is used by group {other} too"
-                    found.append(
-                        one.source.problem(("spec", "hosts", i, "gpus"), message, "both must fit in its memory")
+                    problems.append(
+                        parsed.source.problem(("spec", "hosts", i, "gpus"), message, "both must fit in its memory")
                     )
-    for one in read:
-        if isinstance(one.document, PoolDocument):
-            written = [g.spec.role for _, g in groups if g.spec.pool == one.document.metadata.name]
-            found += _replica_notes(one.document, one.source, written)
-        if not isinstance(one.document, PoolDocument) or not (budget := one.document.spec.budgets.recovery_tokens):
+    for parsed in documents:
+        if isinstance(parsed.document, PoolDocument):
+            group_roles = [group.spec.role for _, group in groups if group.spec.pool == parsed.document.metadata.name]
+            problems += _replica_notes(parsed.document, parsed.source, group_roles)
+        if not isinstance(parsed.document, PoolDocument) or not (
+            budget := parsed.document.spec.budgets.recovery_tokens
+        ):
             continue
         loads = [
-            (g.spec.max_running * g.spec.context_length, f"group {g.metadata.name}")
-            for _, g in groups
-            if g.spec.pool == one.document.metadata.name
+            (group.spec.max_running * group.spec.context_length, f"group {group.metadata.name}")
+            for _, group in groups
+            if group.spec.pool == parsed.document.metadata.name
         ]
-        templates = [role.template for role in one.document.spec.roles.values() if role.template]
+        templates = [role.template for role in parsed.document.spec.roles.values() if role.template]
         loads += [(template.max_running * template.context_length, "a replica") for template in templates]
         load, name = max(loads, default=(0, ""))
         if load > budget:
             message = f"{budget} is less than the {load} tokens that {name} may hold (maxRunning x contextLength)"
             hint = "after a fault some of its streams would wait or fail"
-            found.append(one.source.problem(("spec", "budgets", "recoveryTokens"), message, hint))
-    return found
+            problems.append(parsed.source.problem(("spec", "budgets", "recoveryTokens"), message, hint))
+    return problems
 
 
-def _replica_notes(pool: PoolDocument, source: Document, written: Sequence[str]) -> Iterator[Problem]:
-    """`written` has the role of each Group document of this pool."""
+def _replica_notes(pool: PoolDocument, source: Document, group_roles: Sequence[str]) -> Iterator[Problem]:
+    """`group_roles` has the role of each Group document of this pool."""
     spec = pool.spec
     if spec.roles and not spec.budgets.disruptions:
         message = "0 allows no drain, so rollouts and scaling down will wait"
@@ -125,7 +129,7 @@ def _replica_notes(pool: PoolDocument, source: Document, written: Sequence[str])
         path = ROLE_PATHS[name]
         count = role.autoscale.max_replicas if role.autoscale else role.count
         key = ("autoscale", "maxReplicas") if role.autoscale else ("replicas",)
-        groups = count + role.spares + written.count(name)
+        groups = count + role.spares + group_roles.count(name)
         if groups < spec.min_ready:
             message = f"{count} is less than minReady ({spec.min_ready}), so no ready group can be drained"
             yield source.problem((*path, *key), message, "lower minReady")

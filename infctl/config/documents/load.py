@@ -30,52 +30,54 @@ def load_documents(sources: Iterable[tuple[str, str]]) -> list[Located]:
 
 def read_documents(sources: Iterable[tuple[str, str]]) -> tuple[list[Located], list[Problem]]:
     """Load documents like `load_documents`, and also return the notes on them."""
-    found: list[ParsedDocument] = []
+    loaded: list[ParsedDocument] = []
     problems: list[Problem] = []
-    seen: dict[tuple[str, str], str] = {}
+    locations: dict[tuple[str, str], str] = {}
     for file, text in sources:
         try:
             documents = parse(text, file)
         except ConfigError as error:
-            problems.append(_whole(error, file))
+            problems.append(_to_problem(error, file))
             continue
         for document in documents:
-            made, wrong = _document(document)
-            problems.extend(wrong)
-            if made is None:
+            valid, document_problems = _check_document(document)
+            problems.extend(document_problems)
+            if valid is None:
                 continue
-            key = (made.kind, made.metadata.name)
-            place = f"{file}:{document.line}"
-            if key in seen:
+            key = (valid.kind, valid.metadata.name)
+            location = f"{file}:{document.line}"
+            if key in locations:
                 problems.append(
-                    document.problem(("metadata", "name"), f"{key[0]} {key[1]} is given twice (first at {seen[key]})")
+                    document.problem(
+                        ("metadata", "name"), f"{key[0]} {key[1]} is given twice (first at {locations[key]})"
+                    )
                 )
                 continue
-            seen[key] = place
-            found.append(ParsedDocument(made, document))
-    fail([*problems, *problems_between(found)])
-    return [Located(one.document, one.source.file, one.source.line) for one in found], notes(found)
+            locations[key] = location
+            loaded.append(ParsedDocument(valid, document))
+    fail([*problems, *problems_between(loaded)])
+    return [Located(parsed.document, parsed.source.file, parsed.source.line) for parsed in loaded], notes(loaded)
 
 
-def _document(document: Document) -> tuple[AnyDocument | None, list[Problem]]:
+def _check_document(document: Document) -> tuple[AnyDocument | None, list[Problem]]:
     data = document.data
     if (size := len(json.dumps(data, ensure_ascii=False).encode())) > MAX_SPEC_BYTES:
         return None, [document.problem((), f"the document has {size:,} bytes; the limit is {MAX_SPEC_BYTES >> 20} MiB")]
     kind = data.get("kind") if isinstance(data, dict) else None
     if isinstance(kind, str) and kind in DOCUMENTS:
-        made, problems = check(DOCUMENTS[kind], document)
+        valid, problems = check(DOCUMENTS[kind], document)
         problems += RULES[kind](document)
-        return (None if problems else made), problems
+        return (None if problems else valid), problems
     if not isinstance(data, dict):
         return None, [document.problem((), "expected a mapping with apiVersion, kind, metadata and spec")]
     if kind is None:
         return None, [document.problem(("kind",), "required, but missing", f"one of {', '.join(DOCUMENTS)}")]
-    near = nearest(str(kind), list(DOCUMENTS))
-    hint = f"did you mean {near}?" if near else f"one of {', '.join(DOCUMENTS)}"
+    suggestion = nearest(str(kind), list(DOCUMENTS))
+    hint = f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(DOCUMENTS)}"
     return None, [document.problem(("kind",), f"unknown kind {kind!r}", hint)]
 
 
-def _whole(error: ConfigError, file: str) -> Problem:
+def _to_problem(error: ConfigError, file: str) -> Problem:
     """Convert a YAML syntax error into a `Problem`."""
     text = error.message.removeprefix(file)
     line = 0

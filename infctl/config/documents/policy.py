@@ -18,12 +18,13 @@ from infctl.domain.gpu.types import FaultClass
 THE_ONE = "default"
 
 
-def _fault_class(text: str) -> str:
-    known = [str(one) for one in FaultClass]
-    if text not in known:
-        near = nearest(text, known)
+def _check_fault_class(text: str) -> str:
+    classes = [str(fault_class) for fault_class in FaultClass]
+    if text not in classes:
+        suggestion = nearest(text, classes)
         raise ValueError(
-            f"unknown class {text!r}, " + (f"did you mean {near}?" if near else f"one of {', '.join(known)}")
+            f"unknown class {text!r}, "
+            + (f"did you mean {suggestion}?" if suggestion else f"one of {', '.join(classes)}")
         )
     return text
 
@@ -32,7 +33,7 @@ class XidPart(Part):
     """Overrides the class of one Xid, or of one SXid if `switch` is set."""
 
     number: int = Field(ge=1, le=65535)
-    fault_class: Annotated[str, AfterValidator(_fault_class)] = Field(alias="class")
+    fault_class: Annotated[str, AfterValidator(_check_fault_class)] = Field(alias="class")
     reason: Annotated[PlainText, Field(min_length=1, max_length=256)]
     switch: bool = False
 
@@ -66,24 +67,24 @@ class PolicyDocument(Part):
 
 def policy_problems(document: Document) -> list[Problem]:
     """Find a wrong name and duplicate Xid rules, even if other keys are invalid."""
-    found = []
-    name = _at(_at(document.data, "metadata"), "name")
+    problems = []
+    name = _get_key(_get_key(document.data, "metadata"), "name")
     if isinstance(name, str) and name != THE_ONE:
         message = f"a cluster has one policy, which must be named {THE_ONE}, not {name}"
-        found.append(document.problem(("metadata", "name"), message))
-    rules = _at(_at(document.data, "spec"), "xids")
-    seen: dict[tuple[int, bool], int] = {}
+        problems.append(document.problem(("metadata", "name"), message))
+    rules = _get_key(_get_key(document.data, "spec"), "xids")
+    first_indexes: dict[tuple[int, bool], int] = {}
     for i, rule in enumerate(rules if isinstance(rules, list) else []):
-        number = _at(rule, "number")
-        switch = _at(rule, "switch") is True
+        number = _get_key(rule, "number")
+        switch = _get_key(rule, "switch") is True
         if not isinstance(number, int) or isinstance(number, bool):
             continue
-        if (first := seen.setdefault((number, switch), i)) != i:
-            what = "SXid" if switch else "Xid"
-            message = f"{what} {number} already has a rule: spec.xids[{first}]"
-            found.append(document.problem(("spec", "xids", i, "number"), message, "keep one of them"))
-    return found
+        if (first := first_indexes.setdefault((number, switch), i)) != i:
+            label = "SXid" if switch else "Xid"
+            message = f"{label} {number} already has a rule: spec.xids[{first}]"
+            problems.append(document.problem(("spec", "xids", i, "number"), message, "keep one of them"))
+    return problems
 
 
-def _at(data: Any, key: str) -> Any:
+def _get_key(data: Any, key: str) -> Any:
     return data.get(key) if isinstance(data, dict) else None

@@ -15,8 +15,8 @@ from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath, Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
 
-_TOKENS = 8
-_CANARY = ("spec", "canary")
+_DEFAULT_CANARY_TOKENS = 8
+_CANARY_PATH = ("spec", "canary")
 
 
 class CanaryPart(Part):
@@ -28,8 +28,8 @@ class CanaryPart(Part):
     revision: str = ""
 
     @property
-    def asked(self) -> int:
-        return self.tokens or len(self.answer) or _TOKENS
+    def token_count(self) -> int:
+        return self.tokens or len(self.answer) or _DEFAULT_CANARY_TOKENS
 
 
 class BudgetsPart(Part):
@@ -83,17 +83,17 @@ def pool_problems(document: Document) -> list[Problem]:
 
 def _canary_problems(document: Document) -> list[Problem]:
     data: Any = document.data
-    for key in _CANARY:
+    for key in _CANARY_PATH:
         data = data.get(key) if isinstance(data, dict) else None
     if not isinstance(data, dict):
         return []
     answer = data.get("answer")
     tokens = data.get("tokens")
-    found = []
+    problems = []
     if isinstance(answer, list) and answer and isinstance(tokens, int) and len(answer) != tokens:
         message = f"has {len(answer)} token ids, but the canary requests {tokens}"
-        found.append(document.problem((*_CANARY, "answer"), message, "omit tokens, or make the two agree"))
+        problems.append(document.problem((*_CANARY_PATH, "answer"), message, "omit tokens, or make the two agree"))
     if data.get("revision") and not answer:
-        found.append(document.problem((*_CANARY, "revision"), "has no effect without an answer",
+        problems.append(document.problem((*_CANARY_PATH, "revision"), "has no effect without an answer",
                                       "set canary.answer, or remove canary.revision"))  # fmt: skip
-    return found
+    return problems

@@ -22,34 +22,34 @@ def replica_problems(document: Document) -> list[Problem]:
     spec = RawSection(document.data, RolePart).inner("spec", RolePart)
     roles = {"unified": spec} if any(key in spec.spec for key in RolePart.model_fields) else {}
     roles |= {role: spec.inner(role, RolePart) for role in ("prefill", "decode") if role in spec.spec}
-    found = {ROLE_PATHS[name]: _role(name, role) for name, role in roles.items()}
-    found["spec", "rollout"] = _rollout(spec.inner("rollout", RolloutPart), roles)
-    found[()] = chain(_pairs(roles), _ports(roles), _name(document, roles))
-    return [document.problem((*path, *key), text, hint) for path in found for key, text, hint in found[path]]
+    violations = {ROLE_PATHS[name]: _check_role(name, role) for name, role in roles.items()}
+    violations["spec", "rollout"] = _check_rollout(spec.inner("rollout", RolloutPart), roles)
+    violations[()] = chain(_check_pairs(roles), _check_ports(roles), _check_name(document, roles))
+    return [document.problem((*path, *key), text, hint) for path in violations for key, text, hint in violations[path]]
 
 
-def _role(name: str, role: RawSection) -> Iterator[Violation]:
+def _check_role(name: str, role: RawSection) -> Iterator[Violation]:
     if role("template") is None:
         yield ("template",), "required, but missing", "the spec of each replica: a group's, without pool, node or hosts"
     elif role("replicas") is None and role("autoscale") is None:
         yield ("replicas",), "required with a template", "or autoscale, with minReplicas and maxReplicas"
     if isinstance(role("template"), dict):
-        yield from _template(name, role)
-    least = role.number("autoscale", "minReplicas")
-    most = role.number("autoscale", "maxReplicas")
-    if least is None or most is None:
+        yield from _check_template(name, role)
+    minimum = role.number("autoscale", "minReplicas")
+    maximum = role.number("autoscale", "maxReplicas")
+    if minimum is None or maximum is None:
         return
-    if least > most:
-        yield ("autoscale", "minReplicas"), f"minReplicas ({least:g}) must not exceed maxReplicas ({most:g})", ""
-    elif (replicas := role.number("replicas")) is not None and not least <= replicas <= most:
+    if minimum > maximum:
+        yield ("autoscale", "minReplicas"), f"minReplicas ({minimum:g}) must not exceed maxReplicas ({maximum:g})", ""
+    elif (replicas := role.number("replicas")) is not None and not minimum <= replicas <= maximum:
         yield (
             ("replicas",),
-            f"replicas ({replicas:g}) is outside autoscale's range of {least:g} to {most:g}",
+            f"replicas ({replicas:g}) is outside autoscale's range of {minimum:g} to {maximum:g}",
             "omit it to start with minReplicas",
         )
 
 
-def _template(name: str, role: RawSection) -> Iterator[Violation]:
+def _check_template(name: str, role: RawSection) -> Iterator[Violation]:
     template = role("template")
     hosts = min(role.size("placement", "hostsPerGroup") or 1, 64)
     if template.get("role") in [other for other in ROLE_PATHS if other != name]:
@@ -76,7 +76,7 @@ def _template(name: str, role: RawSection) -> Iterator[Violation]:
         yield ("placement", "gpus"), f"GPUs: {len(gpus)}, ranks on each host: {ranks // hosts}", "one GPU for each rank"
 
 
-def _rollout(rollout: RawSection, roles: dict[str, RawSection]) -> Iterator[Violation]:
+def _check_rollout(rollout: RawSection, roles: dict[str, RawSection]) -> Iterator[Violation]:
     if rollout.spec and not roles:
         yield (), "has no effect without a template", "add spec.replicas and spec.template"
     if rollout.number("maxSurge") == 0 and rollout.number("maxUnavailable") == 0:
@@ -87,47 +87,47 @@ def _rollout(rollout: RawSection, roles: dict[str, RawSection]) -> Iterator[Viol
         )
     if rollout("autoPromote") is False and rollout.number("canary") == 0:
         yield ("autoPromote",), "has no effect without canary groups", "set rollout.canary to 1 or more"
-    healthy = rollout.number("minHealthySeconds")
+    min_healthy = rollout.number("minHealthySeconds")
     deadline = rollout.number("progressDeadlineSeconds")
-    if healthy is not None and deadline is not None and 0 < deadline <= healthy:
+    if min_healthy is not None and deadline is not None and 0 < deadline <= min_healthy:
         yield (
             ("minHealthySeconds",),
-            f"minHealthySeconds ({healthy:g}) must be shorter than progressDeadlineSeconds ({deadline:g})",
+            f"minHealthySeconds ({min_healthy:g}) must be shorter than progressDeadlineSeconds ({deadline:g})",
             "otherwise every rollout misses its deadline",
         )
 
 
-def _pairs(roles: dict[str, RawSection]) -> Iterator[Violation]:
+def _check_pairs(roles: dict[str, RawSection]) -> Iterator[Violation]:
     for role, other in (("prefill", "decode"), ("decode", "prefill")):
         if role in roles and other not in roles:
             yield ROLE_PATHS[role], f"{role} groups cannot serve without {other} groups", f"add spec.{other}"
 
 
-def _ports(roles: dict[str, RawSection]) -> Iterator[Violation]:
+def _check_ports(roles: dict[str, RawSection]) -> Iterator[Violation]:
     """Find roles whose fixed port ranges overlap and whose selectors allow the same node."""
-    fixed: list[tuple[str, int, dict[str, Any]]] = []
+    fixed_ports: list[tuple[str, int, dict[str, Any]]] = []
     for name, role in roles.items():
         port = role.size("template", "port")
         selector = role("placement", "nodeSelector")
         if not port or not isinstance(selector, dict):
             continue
-        for other, other_port, labels in fixed:
+        for other, other_port, labels in fixed_ports:
             if abs(port - other_port) < PORT_STEP and all(labels.get(k, v) == v for k, v in selector.items()):
                 yield (
                     (*ROLE_PATHS[name], "template", "port"),
                     f"{port} is less than {PORT_STEP} from {other_port} of the {other} groups, which may share a node",
                     "or remove port to let the daemon choose",
                 )
-        fixed.append((name, port, selector))
+        fixed_ports.append((name, port, selector))
 
 
-def _name(document: Document, roles: dict[str, RawSection]) -> Iterator[Violation]:
+def _check_name(document: Document, roles: dict[str, RawSection]) -> Iterator[Violation]:
     name = RawSection(document.data, RolePart)("metadata", "name")
     suffix = max(("-" if role == "unified" else f"-{role}-" for role in roles), key=len, default="")
-    most = _MAX_NAME - len(f"{suffix}{MAX_REPLICAS}")
-    if roles and isinstance(name, str) and most < len(name) <= _MAX_NAME:
+    max_length = _MAX_NAME - len(f"{suffix}{MAX_REPLICAS}")
+    if roles and isinstance(name, str) and max_length < len(name) <= _MAX_NAME:
         yield (
             ("metadata", "name"),
-            f"has {len(name)} characters, but at most {most} fit into the names of its groups",
+            f"has {len(name)} characters, but at most {max_length} fit into the names of its groups",
             f"groups are named POOL{suffix}NUMBER",
         )

@@ -39,12 +39,12 @@ _UNITS = {"Mi": 2**20, "Gi": 2**30, "M": 10**6, "G": 10**9}
 
 
 def _parse_memory(value: object) -> int:
-    found = re.fullmatch(r"([0-9]{1,7}(?:\.[0-9]{1,3})?) ?([MG]i?)B?", str(value))
-    if found is None:
+    match = re.fullmatch(r"([0-9]{1,7}(?:\.[0-9]{1,3})?) ?([MG]i?)B?", str(value))
+    if match is None:
         raise ValueError(f"must be a size with its unit, such as 80GB or 79GiB, not {value!r}")
-    unit = _UNITS[found[2]]
-    step = _UNITS[found[2].replace("G", "M")]  # so that it can be written again without a fraction
-    return round(float(found[1]) * unit / step) * step
+    unit = _UNITS[match[2]]
+    step = _UNITS[match[2].replace("G", "M")]  # so that it can be written again without a fraction
+    return round(float(match[1]) * unit / step) * step
 
 
 class PlacementPart(Part):

@@ -9,7 +9,7 @@ from pydantic import Field
 from infctl.config.validation.check import Part
 from infctl.domain.operations.slo import DEFAULTS, LONGEST, Indicator
 
-_DEFAULT = {one.aim: one for one in DEFAULTS}
+_DEFAULT = {objective.aim: objective for objective in DEFAULTS}
 Target = Annotated[float, Field(ge=0.5, lt=1)]
 Window = Annotated[float, Field(ge=60, le=LONGEST)]
 Within = Annotated[float, Field(gt=0, le=600)]

@@ -10,13 +10,13 @@ from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath
 
 
-def _on_off(value: Any) -> Any:
+def _restore_on_off(value: Any) -> Any:
     """Convert back the booleans that YAML makes of a bare on or off."""
     return ("on" if value else "off") if isinstance(value, bool) else value
 
 
-Watch = Annotated[Literal["auto", "on", "off"], BeforeValidator(_on_off)]
-Canary = Annotated[Literal["auto", "off"], BeforeValidator(_on_off)]
+Watch = Annotated[Literal["auto", "on", "off"], BeforeValidator(_restore_on_off)]
+Canary = Annotated[Literal["auto", "off"], BeforeValidator(_restore_on_off)]
 
 
 class GpuPart(Part):

@@ -36,21 +36,21 @@ class LimitsPart(Part):
 def timer_problems(document: Document, part: LimitsPart, path: Path_ = ("limits",)) -> list[Problem]:
     """Report each violated timer constraint at the line of its key."""
     limits = part.to_limits()
-    found: list[Problem] = []
+    problems: list[Problem] = []
     for name, sentence in limits.problems():
-        key = _key(name)
+        key = _key_of(name)
         for field in sorted(Limits.__slots__, key=len, reverse=True):
             if field != "migrations":
                 sentence = _rename(sentence, field)
-        found.append(document.problem((*path, key), sentence))
-    return found
+        problems.append(document.problem((*path, key), sentence))
+    return problems
 
 
-def _key(name: str) -> str:
+def _key_of(name: str) -> str:
     info = LimitsPart.model_fields.get(f"{name}_seconds") or LimitsPart.model_fields[name]
     return info.alias or name
 
 
 def _rename(sentence: str, field: str) -> str:
-    words = [_key(field) if word == field else word for word in sentence.split(" ")]
+    words = [_key_of(field) if word == field else word for word in sentence.split(" ")]
     return " ".join(words)

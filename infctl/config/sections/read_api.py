@@ -12,13 +12,13 @@ from infctl.config.security.read_api import DEFAULT, ReadApi, host_port
 from infctl.config.validation.check import Part
 
 
-def _address(text: str) -> str:
+def _check_address(text: str) -> str:
     if text:
         host_port(text)
     return text
 
 
-Address = Annotated[str, AfterValidator(_address)]
+Address = Annotated[str, AfterValidator(_check_address)]
 
 
 class ReadApiPart(Part):

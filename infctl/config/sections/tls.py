@@ -21,7 +21,7 @@ class ServerTlsPart(Part):
     client_ca: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _check_complete(self) -> Self:
         if problem := missing_half(self.cert, self.key):
             raise ValueError(problem)
         if self.client_ca and not self.cert:
@@ -41,7 +41,7 @@ class EtcdTlsPart(Part):
     server_name: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _check_complete(self) -> Self:
         if problem := missing_half(self.cert, self.key):
             raise ValueError(problem)
         return self
@@ -58,8 +58,8 @@ class EngineTlsPart(Part):
     ca: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
-        if any(given := (self.cert, self.key, self.ca)) and not all(given):
+    def _check_complete(self) -> Self:
+        if any(paths := (self.cert, self.key, self.ca)) and not all(paths):
             raise ValueError("cert, key and ca are all needed")
         return self
 

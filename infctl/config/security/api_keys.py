@@ -21,20 +21,20 @@ from infctl.domain.errors import ConfigError
 NOBODY = "anyone"  # the principal of anonymous clients
 
 
-def _someone(name: str) -> str:
+def _check_principal(name: str) -> str:
     if name == NOBODY:
         raise ValueError(f"{NOBODY!r} is reserved for anonymous clients")
     return name
 
 
-def _digest(given: object) -> str:
+def _check_digest(digest: object) -> str:
     """Validate a digest without echoing it: an invalid value may be the key itself."""
-    if not isinstance(given, str) or not re.fullmatch("([0-9a-f]{64})?", given):
+    if not isinstance(digest, str) or not re.fullmatch("([0-9a-f]{64})?", digest):
         raise ValueError("expected the sha256 of a key: 64 digits of 0-9a-f")
-    return given
+    return digest
 
 
-def _timestamp(text: str) -> str:
+def _check_timestamp(text: str) -> str:
     seconds(text)
     return text
 
@@ -42,24 +42,24 @@ def _timestamp(text: str) -> str:
 def seconds(text: str) -> float:
     """Parse a time into epoch seconds; a bare date means midnight UTC. Raises ValueError."""
     try:
-        found = datetime.fromisoformat(text)
+        moment = datetime.fromisoformat(text)
     except ValueError:
         raise ValueError(f"expected a time like 2027-01-31 or 2027-01-31T12:00:00Z, not {text!r}") from None
-    return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
+    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
 
 
 class KeyPart(Part):
     """One key or, without `sha256`, the client certificate whose CN is `name`."""
 
-    name: Annotated[Name, AfterValidator(_someone)]
-    sha256: Annotated[str, BeforeValidator(_digest)] = ""
+    name: Annotated[Name, AfterValidator(_check_principal)]
+    sha256: Annotated[str, BeforeValidator(_check_digest)] = ""
     operator: bool = False
     requests_per_minute: int = Field(default=0, ge=0)
     tokens_per_minute: int = Field(default=0, ge=0)
     concurrent: int = Field(default=0, ge=0)
     weight: float = Field(default=1.0, ge=0.001, le=1_000_000)
     models: list[str] = Field(default_factory=list)
-    expires: Annotated[str, AfterValidator(_timestamp)] | None = None
+    expires: Annotated[str, AfterValidator(_check_timestamp)] | None = None
 
     def key(self) -> ApiKey:
         limits = KeyLimits(self.requests_per_minute, self.tokens_per_minute, self.concurrent, frozenset(self.models))
@@ -91,19 +91,19 @@ def read_keys(text: str, file: str) -> list[ApiKey]:
         fail([documents[1].problem((), "a second document; this file must contain only one")])
     if not documents:
         return []
-    made, problems = check(KeysDocument, documents[0])
+    keys_document, problems = check(KeysDocument, documents[0])
     fail(problems)
-    assert made is not None
-    fail(_twice(made, documents[0]))
-    return [part.key() for part in made.keys]
+    assert keys_document is not None
+    fail(_find_duplicates(keys_document, documents[0]))
+    return [part.key() for part in keys_document.keys]
 
 
-def _twice(made: KeysDocument, document: Document) -> list[Problem]:
+def _find_duplicates(keys_document: KeysDocument, document: Document) -> list[Problem]:
     """Find duplicate entries for a key or a certificate."""
-    seen: dict[str, int] = {}
-    found = []
-    for i, part in enumerate(made.keys):
-        if (first := seen.setdefault(part.sha256 or part.name, i)) != i:
-            what = "this key" if part.sha256 else f"the certificate of {part.name}"
-            found.append(document.problem(("keys", i), f"{what} already has an entry: keys[{first}]"))
-    return found
+    first_indexes: dict[str, int] = {}
+    problems = []
+    for i, part in enumerate(keys_document.keys):
+        if (first := first_indexes.setdefault(part.sha256 or part.name, i)) != i:
+            subject = "this key" if part.sha256 else f"the certificate of {part.name}"
+            problems.append(document.problem(("keys", i), f"{subject} already has an entry: keys[{first}]"))
+    return problems

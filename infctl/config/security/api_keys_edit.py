@@ -18,7 +18,7 @@ from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.ids import check_name
 
 PREFIX = "sk-infctl-"  # lets secret scanners recognise the key
-_HEAD = "apiVersion: infctl/v1\nkind: ApiKeys\nkeys:\n"
+_FILE_HEADER = "apiVersion: infctl/v1\nkind: ApiKeys\nkeys:\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,38 +42,38 @@ def new_key(name: str, *, operator: bool = False, expires: str = "") -> NewKey:
         except ValueError as error:
             raise UsageError(f"--expires: {error}") from None
         lines.append(f'  expires: "{expires}"')
-    made = NewKey(key, "\n".join(lines) + "\n")
-    read_keys(_HEAD + made.entry, "the new entry")
-    return made
+    generated = NewKey(key, "\n".join(lines) + "\n")
+    read_keys(_FILE_HEADER + generated.entry, "the new entry")
+    return generated
 
 
 def add_entry(path: Path, entry: str) -> None:
     """Append an entry, creating the file if needed. Raises ConfigError, leaving the file unchanged."""
     path = Path(os.path.realpath(path))
     text = read_file(path) if path.exists() else ""
-    before = read_keys(text, str(path))
-    indent = _indent(text)
-    changed = (text.rstrip("\n") + "\n" if before else _HEAD) + "".join(
+    old_keys = read_keys(text, str(path))
+    indent = _find_indent(text)
+    new_text = (text.rstrip("\n") + "\n" if old_keys else _FILE_HEADER) + "".join(
         f"{indent}{line}\n" for line in entry.splitlines()
     )
-    if not before and text.strip():
-        raise _by_hand(path, entry)
+    if not old_keys and text.strip():
+        raise _append_error(path, entry)
     try:
-        whole = read_keys(changed, str(path)) == [*before, *read_keys(_HEAD + entry, "the new entry")]
+        is_intact = read_keys(new_text, str(path)) == [*old_keys, *read_keys(_FILE_HEADER + entry, "the new entry")]
     except ConfigError:
-        whole = False
-    if not whole:
-        raise _by_hand(path, entry)
-    replace_file(path, changed)
+        is_intact = False
+    if not is_intact:
+        raise _append_error(path, entry)
+    replace_file(path, new_text)
 
 
-def _indent(text: str) -> str:
+def _find_indent(text: str) -> str:
     """Return the indentation of the last list item."""
     items = [line for line in text.splitlines() if line.lstrip().startswith("- name:")]
     return items[-1][: len(items[-1]) - len(items[-1].lstrip())] if items else ""
 
 
-def _by_hand(path: Path, entry: str) -> ConfigError:
+def _append_error(path: Path, entry: str) -> ConfigError:
     return ConfigError(
         f"{path}: cannot append the entry to this file",
         hint="create the key without --keys-file and add its entry by hand",

@@ -70,8 +70,8 @@ def check_read_api(api: ReadApi, origin: str) -> ReadApi:
 
 def read_token(path: Path) -> bytes:
     """Read a client's token from a file that only its owner can read. Raises ConfigError."""
-    token = _read(path)
-    _check(path, token)
+    token = _read_private_file(path)
+    _check_token(path, token)
     return token
 
 
@@ -80,15 +80,15 @@ def read_tokens(path: Path) -> dict[bytes, bool]:
 
     The value is True for `viewer TOKEN`, which gives no access to prompts and output.
     """
-    found = {}
-    for line in [line for line in _read(path).splitlines() if line.strip()] or [b""]:
+    tokens = {}
+    for line in [line for line in _read_private_file(path).splitlines() if line.strip()] or [b""]:
         token = line.removeprefix(b"viewer ").strip()
-        _check(path, token)
-        found[token] = line.startswith(b"viewer ")
-    return found
+        _check_token(path, token)
+        tokens[token] = line.startswith(b"viewer ")
+    return tokens
 
 
-def _read(path: Path) -> bytes:
+def _read_private_file(path: Path) -> bytes:
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -105,7 +105,7 @@ def _read(path: Path) -> bytes:
     return token
 
 
-def _check(path: Path, token: bytes) -> None:
+def _check_token(path: Path, token: bytes) -> None:
     if len(token) < SHORTEST_TOKEN or len(token.split()) != 1 or not token.isascii():
         raise ConfigError(
             f"token file {path}: expected one word of at least {SHORTEST_TOKEN} characters",

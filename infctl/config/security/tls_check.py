@@ -11,13 +11,13 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.tls_failure import ANOTHER_NAME, explain
 from infctl.ports.tls import TlsFiles
 
-_ROUNDS = 10  # a handshake takes three
+_MAX_ROUNDS = 10  # a handshake takes three
 
 
-def try_files(files: TlsFiles, name: str, what: str, *, mutual: bool = False) -> None:
+def try_files(files: TlsFiles, name: str, subject: str, *, mutual: bool = False) -> None:
     """Check that a client trusting `files.ca` accepts the certificate for `name`; with `mutual`, a server too.
 
-    Raises ConfigError starting with `what`.
+    Raises ConfigError starting with `subject`.
     """
     assert files.cert is not None and files.ca is not None
     try:
@@ -29,30 +29,30 @@ def try_files(files: TlsFiles, name: str, what: str, *, mutual: bool = False) ->
             client.load_cert_chain(files.cert, files.key)
         _shake_hands(server, client, name)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-        known = explain(str(error), str(files.cert))
-        if known is None:
-            raise ConfigError(f"{what}: {files.cert}: {error}") from None
-        message = f"{what}: {known.message}"
-        if known.reason == ANOTHER_NAME:
+        failure = explain(str(error), str(files.cert))
+        if failure is None:
+            raise ConfigError(f"{subject}: {files.cert}: {error}") from None
+        message = f"{subject}: {failure.message}"
+        if failure.reason == ANOTHER_NAME:
             message += f": {name} is expected"
-        raise ConfigError(message, reason=known.reason, hint=known.hint) from None
+        raise ConfigError(message, reason=failure.reason, hint=failure.hint) from None
 
 
 def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> None:
     """Run the handshake. Raises ssl.SSLError from whichever side rejects it."""
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    open_ = [
-        client.wrap_bio(back, there, server_hostname=name),
-        server.wrap_bio(there, back, server_side=True),
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    unfinished = [
+        client.wrap_bio(to_client, to_server, server_hostname=name),
+        server.wrap_bio(to_server, to_client, server_side=True),
     ]
-    for _ in range(_ROUNDS):
-        for side in tuple(open_):
+    for _ in range(_MAX_ROUNDS):
+        for side in tuple(unfinished):
             try:
                 side.do_handshake()
             except ssl.SSLWantReadError:
                 continue
-            open_.remove(side)
-        if not open_:
+            unfinished.remove(side)
+        if not unfinished:
             return
     raise ssl.SSLError("the handshake did not complete")

@@ -34,15 +34,15 @@ class Part(BaseModel):
 
 M = TypeVar("M", bound=Part)
 
-_NUMBER = "write a finite number such as 90, without quotes or a unit"
+_NUMBER_HINT = "write a finite number such as 90, without quotes or a unit"
 _HINTS = {
-    "int_type": _NUMBER,
-    "float_type": _NUMBER,
+    "int_type": _NUMBER_HINT,
+    "float_type": _NUMBER_HINT,
     "string_type": "put it in quotes if it is meant as text",
     "list_type": "write [a, b], or [] for none",
 }
-_SHORT = reprlib.Repr()
-_SHORT.maxstring = 100
+_SHORT_REPR = reprlib.Repr()
+_SHORT_REPR.maxstring = 100
 
 
 def legal_name(text: str) -> str:
@@ -62,45 +62,47 @@ def check(model: type[M], document: Document) -> tuple[M | None, list[Problem]]:
     if not isinstance(document.data, dict):
         problems.append(document.problem((), "expected a mapping of keys to values"))
         return None, problems
-    document.data = _as_meant(model, document.data, (), document)
+    document.data = _coerce(model, document.data, (), document)
     try:
-        made = model.model_validate(document.data)
+        part = model.model_validate(document.data)
     except ValidationError as error:
-        problems.extend(_problem(model, document, dict(e)) for e in error.errors(include_url=False))
+        problems.extend(_to_problem(model, document, dict(e)) for e in error.errors(include_url=False))
         return None, problems
-    return (None if problems else made), problems
+    return (None if problems else part), problems
 
 
-def _as_meant(kind: Any, value: Any, path: Path_, document: Document) -> Any:
+def _coerce(kind: Any, value: Any, path: Path_, document: Document) -> Any:
     """Read `value` as the type `kind` needs it: text as it was typed, and a section with no entries as empty."""
     origin = get_origin(kind)
-    inner = get_args(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
-        converts = any(isinstance(one, BeforeValidator) for one in inner)
-        return value if converts else _as_meant(inner[0], value, path, document)
+        converts = any(isinstance(annotation, BeforeValidator) for annotation in arguments)
+        return value if converts else _coerce(arguments[0], value, path, document)
     if origin in (Union, UnionType):
-        choices = [one for one in inner if one is not NoneType]
-        return value if value is None or len(choices) > 1 else _as_meant(choices[0], value, path, document)
+        choices = [choice for choice in arguments if choice is not NoneType]
+        return value if value is None or len(choices) > 1 else _coerce(choices[0], value, path, document)
     if path in document.spellings:
-        typed = document.spellings[path]
-        return typed if kind is str or (origin is Literal and typed in inner) else value
-    section = isinstance(kind, type) and issubclass(kind, BaseModel)
-    if value is None and (section or origin is dict):
+        spelling = document.spellings[path]
+        return spelling if kind is str or (origin is Literal and spelling in arguments) else value
+    is_section = isinstance(kind, type) and issubclass(kind, BaseModel)
+    if value is None and (is_section or origin is dict):
         return {}
     if origin is list and isinstance(value, list):
-        return [_as_meant(inner[0], one, (*path, i), document) for i, one in enumerate(value)]
-    if isinstance(value, dict) and (section or origin is dict):
-        fields = {f.alias: f.annotation for f in kind.model_fields.values()} if section else {}
-        return {k: _as_meant(fields.get(k) if section else inner[1], v, (*path, k), document) for k, v in value.items()}
+        return [_coerce(arguments[0], element, (*path, i), document) for i, element in enumerate(value)]
+    if isinstance(value, dict) and (is_section or origin is dict):
+        fields = {f.alias: f.annotation for f in kind.model_fields.values()} if is_section else {}
+        return {
+            k: _coerce(fields.get(k) if is_section else arguments[1], v, (*path, k), document) for k, v in value.items()
+        }
     return value
 
 
-def _problem(model: type[Part], document: Document, error: dict[str, Any]) -> Problem:
+def _to_problem(model: type[Part], document: Document, error: dict[str, Any]) -> Problem:
     path: Path_ = tuple(error["loc"])
     kind = error["type"]
     if kind == "extra_forbidden":
-        near = nearest(str(path[-1]), known_keys(model, path[:-1]))
-        return document.problem(path, "unknown key", f"did you mean {near}?" if near else "")
+        suggestion = nearest(str(path[-1]), known_keys(model, path[:-1]))
+        return document.problem(path, "unknown key", f"did you mean {suggestion}?" if suggestion else "")
     if kind == "missing":
         return document.problem(path, "required, but missing")
     message = str(error["msg"]).removeprefix("Value error, ")
@@ -108,31 +110,33 @@ def _problem(model: type[Part], document: Document, error: dict[str, Any]) -> Pr
     if value is None and kind != "list_type":
         return document.problem(path, "has no value", "give it one, or remove the key")
     if kind != "value_error" and isinstance(value, (str, int, float, bool)):
-        shown = _SHORT.repr(value) if isinstance(value, str) else document.spellings.get(path, value)
-        message = f"{message}, not {shown}"
+        spelling = _SHORT_REPR.repr(value) if isinstance(value, str) else document.spellings.get(path, value)
+        message = f"{message}, not {spelling}"
     hint = "" if path in document.spellings else _HINTS.get(kind, "")
     return document.problem(path, message[:1].lower() + message[1:], hint)
 
 
 def known_keys(model: type[BaseModel], path: Path_) -> list[str]:
     """Return the valid keys at `path` below `model`, as written in a file."""
-    here: type[BaseModel] = model
+    section: type[BaseModel] = model
     for part in path:
         if isinstance(part, int):
             continue
-        for name, info in here.model_fields.items():
+        for name, info in section.model_fields.items():
             inner = info.annotation
             inner = next(iter(get_args(inner)), inner) if get_origin(inner) in (list, Union, UnionType) else inner
             if (info.alias or name) == part and isinstance(inner, type) and issubclass(inner, BaseModel):
-                here = inner
+                section = inner
                 break
         else:
             return []
-    return [info.alias or name for name, info in here.model_fields.items()]
+    return [info.alias or name for name, info in section.model_fields.items()]
 
 
 def nearest(word: str, known: list[str]) -> str:
     """Return the closest match for `word`, or ""."""
-    lower = {k.lower(): k for k in known}
-    found = difflib.get_close_matches(word.lower().replace("_", "").replace("-", ""), list(lower), n=1, cutoff=0.6)
-    return lower[found[0]] if found else ""
+    by_lower_case = {k.lower(): k for k in known}
+    matches = difflib.get_close_matches(
+        word.lower().replace("_", "").replace("-", ""), list(by_lower_case), n=1, cutoff=0.6
+    )
+    return by_lower_case[matches[0]] if matches else ""

@@ -24,7 +24,7 @@ MAX_VALUES = 50_000
 MAX_DEPTH = 32
 _TOO_DEEP = f"nested more than {MAX_DEPTH} levels deep"
 _TAG = "tag:yaml.org,2002:"
-_PLAIN = {
+_PLAIN_SCALARS = {
     "null": r"~|null|Null|NULL|",
     "bool": r"true|True|TRUE|false|False|FALSE|yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF",
     "int": r"[-+]?([0-9][0-9_]*|0x[0-9a-fA-F][0-9a-fA-F_]*|0o[0-7][0-7_]*|0b[01][01_]*)",
@@ -34,12 +34,12 @@ _PLAIN = {
 
 
 class _Loader(yaml.SafeLoader):
-    """Resolves unquoted values by `_PLAIN`; everything else, including dates and `.inf`, is text."""
+    """Resolves unquoted values by `_PLAIN_SCALARS`; everything else, including dates and `.inf`, is text."""
 
     yaml_implicit_resolvers: ClassVar[dict[Any, Any]] = {}  # type: ignore[misc]
 
 
-for _kind, _pattern in _PLAIN.items():
+for _kind, _pattern in _PLAIN_SCALARS.items():
     _Loader.add_implicit_resolver(_TAG + _kind, re.compile(f"(?:{_pattern})$"), None)
 
 
@@ -95,10 +95,10 @@ def fail(problems: Sequence[Problem]) -> None:
     """Raise one ConfigError that names every problem; do nothing when there is none."""
     if not problems:
         return
-    ordered = sorted(problems, key=lambda p: (p.file, p.line))
+    ordered = sorted(problems, key=lambda problem: (problem.file, problem.line))
     if len(ordered) == 1:
         raise ConfigError(str(ordered[0]))
-    lines = "\n".join(f"  {p}" for p in ordered)
+    lines = "\n".join(f"  {problem}" for problem in ordered)
     raise ConfigError(f"{len(ordered)} problems in the configuration\n{lines}")
 
 
@@ -135,7 +135,7 @@ def parse(text: str, file: str) -> list[Document]:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise ConfigError(f"{file}:{line}: not valid YAML: contains the character U+{error.character:04X}") from None
-    found: list[Document] = []
+    documents: list[Document] = []
     try:
         while loader.check_node():
             node = loader.get_node()
@@ -143,22 +143,22 @@ def parse(text: str, file: str) -> list[Document]:
                 continue
             document = Document(file, None, node.start_mark.line + 1)
             document.data = _Reader(document).read(node, ())
-            found.append(document)
+            documents.append(document)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 0
         hint = "the file has no-break spaces; replace them with plain ones" if "\xa0" in text else ""
-        why = f"not valid YAML: {error.problem or error.context}"
-        raise ConfigError(str(Problem(file, line, "", why, hint))) from None
+        message = f"not valid YAML: {error.problem or error.context}"
+        raise ConfigError(str(Problem(file, line, "", message, hint))) from None
     except (RecursionError, ValueError, OverflowError) as error:  # the last two: an escape beyond Unicode
-        why = _TOO_DEEP if isinstance(error, RecursionError) else f"not valid YAML: {error}"
-        raise ConfigError(str(Problem(file, loader.line + 1, "", why))) from None
+        message = _TOO_DEEP if isinstance(error, RecursionError) else f"not valid YAML: {error}"
+        raise ConfigError(str(Problem(file, loader.line + 1, "", message))) from None
     finally:
         loader.dispose()
-    return found
+    return documents
 
 
-def _value(tag: str, text: str) -> Any:
+def _convert_scalar(tag: str, text: str) -> Any:
     """Convert a scalar. A number too large to store stays text. Raises ValueError."""
     match tag.removeprefix(_TAG):
         case "null":
@@ -184,41 +184,42 @@ class _Reader:
 
     def __init__(self, document: Document) -> None:
         self._document = document
-        self._open: set[int] = set()
-        self._values = 0
+        self._open_nodes: set[int] = set()
+        self._value_count = 0
         self._size = 0
 
     def read(self, node: yaml.Node, path: Path_) -> Any:
-        self._count(node, path)
+        self._check_limits(node, path)
         if isinstance(node, yaml.ScalarNode):
-            return self._scalar(node, path)
-        self._open.add(id(node))
+            return self._read_scalar(node, path)
+        self._open_nodes.add(id(node))
         try:
             if isinstance(node, yaml.SequenceNode):
-                return [self._item(child, child, (*path, i)) for i, child in enumerate(node.value)]
+                return [self._read_item(child, child, (*path, i)) for i, child in enumerate(node.value)]
             return {
-                name: self._item(key, value, (*path, name)) for name, (key, value) in self._keys(node, path).items()
+                name: self._read_item(key, value, (*path, name))
+                for name, (key, value) in self._collect_keys(node, path).items()
             }
         finally:
-            self._open.discard(id(node))
+            self._open_nodes.discard(id(node))
 
-    def _count(self, node: yaml.Node, path: Path_) -> None:
+    def _check_limits(self, node: yaml.Node, path: Path_) -> None:
         """Raise ConfigError if reading `node` would exceed a limit."""
-        self._values += 1
+        self._value_count += 1
         self._size += len(node.value)
-        if id(node) in self._open:
-            why = "an alias that contains itself"
-        elif len(self._open) > MAX_DEPTH:
-            why = _TOO_DEEP
-        elif self._values > MAX_VALUES or self._size > MAX_BYTES:
-            why = f"too many values: the limit is {MAX_VALUES:,} and {MAX_BYTES >> 20} MiB, with aliases expanded"
+        if id(node) in self._open_nodes:
+            message = "an alias that contains itself"
+        elif len(self._open_nodes) > MAX_DEPTH:
+            message = _TOO_DEEP
+        elif self._value_count > MAX_VALUES or self._size > MAX_BYTES:
+            message = f"too many values: the limit is {MAX_VALUES:,} and {MAX_BYTES >> 20} MiB, with aliases expanded"
         else:
             return
-        raise ConfigError(str(self._document.problem(path[:2], why)))
+        raise ConfigError(str(self._document.problem(path[:2], message)))
 
-    def _scalar(self, node: yaml.ScalarNode, path: Path_) -> Any:
+    def _read_scalar(self, node: yaml.ScalarNode, path: Path_) -> Any:
         try:
-            value = _value(node.tag, node.value)
+            value = _convert_scalar(node.tag, node.value)
         except ValueError as error:
             self._document.problems.append(self._document.problem(path, f"unreadable value: {error}"))
             return None
@@ -226,11 +227,11 @@ class _Reader:
             self._document.spellings[path] = node.value
         return value
 
-    def _item(self, start: yaml.Node, node: yaml.Node, path: Path_) -> Any:
+    def _read_item(self, start: yaml.Node, node: yaml.Node, path: Path_) -> Any:
         self._document.lines[path] = start.start_mark.line + 1
         return self.read(node, path)
 
-    def _keys(self, node: yaml.Node, path: Path_) -> dict[str, tuple[yaml.Node, yaml.Node]]:
+    def _collect_keys(self, node: yaml.Node, path: Path_) -> dict[str, tuple[yaml.Node, yaml.Node]]:
         """Return a mapping's key and value nodes by name. Its own keys override those merged in with `<<`."""
         own: dict[str, tuple[yaml.Node, yaml.Node]] = {}
         merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
@@ -240,22 +241,22 @@ class _Reader:
                 self._refuse(key, path, "a key must be text", "quote a value that starts with {")
             elif key.tag == _TAG + "merge":
                 for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
-                    merged = self._merged(source, path) | merged
-            elif (name := _value("str", key.value)) in own:
+                    merged = self._collect_merged_keys(source, path) | merged
+            elif (name := _convert_scalar("str", key.value)) in own:
                 self._refuse(key, (*path, name), f"given twice (first on line {own[name][0].start_mark.line + 1})")
             else:
                 own[name] = key, value
         return merged | own
 
-    def _merged(self, node: yaml.Node, path: Path_) -> dict[str, tuple[yaml.Node, yaml.Node]]:
-        self._count(node, path)
+    def _collect_merged_keys(self, node: yaml.Node, path: Path_) -> dict[str, tuple[yaml.Node, yaml.Node]]:
+        self._check_limits(node, path)
         if not isinstance(node, yaml.MappingNode):
             self._refuse(node, (*path, "<<"), "only mappings can be merged")
             return {}
-        self._values += len(node.value)
-        self._open.add(id(node))
-        keys = self._keys(node, path)
-        self._open.discard(id(node))
+        self._value_count += len(node.value)
+        self._open_nodes.add(id(node))
+        keys = self._collect_keys(node, path)
+        self._open_nodes.discard(id(node))
         return keys
 
     def _refuse(self, node: yaml.Node, path: Path_, message: str, hint: str = "") -> None:

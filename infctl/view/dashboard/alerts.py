@@ -15,8 +15,8 @@ from infctl.view.state.pool_problems import all_problems
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
-STALE = 10.0  # seconds; maximum age of a gateway's routing table
-_WRONG = frozenset({"failed", "backoff", "ending"})
+MAX_TABLE_AGE_SECONDS = 10.0  # seconds; maximum age of a gateway's routing table
+_FAILING_PHASES = frozenset({"failed", "backoff", "ending"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,56 +29,73 @@ class Alert:
     since: str = ""
 
 
-def alerts(s: Snapshot) -> list[Alert]:
-    found = [*_pools(s), *_nodes(s), *_groups(s), *_gpus(s), *_gateways(s)]
-    found += [Alert(Tone.BAD if one.bad else Tone.WARN, one.subject, one.text, one.since) for one in all_problems(s)]
-    return sorted(found, key=lambda alert: (alert.tone is not Tone.BAD, alert.subject))
+def alerts(snapshot: Snapshot) -> list[Alert]:
+    all_alerts = [
+        *_pool_alerts(snapshot),
+        *_node_alerts(snapshot),
+        *_group_alerts(snapshot),
+        *_gpu_alerts(snapshot),
+        *_gateway_alerts(snapshot),
+    ]
+    all_alerts += [
+        Alert(Tone.BAD if problem.bad else Tone.WARN, problem.subject, problem.text, problem.since)
+        for problem in all_problems(snapshot)
+    ]
+    return sorted(all_alerts, key=lambda alert: (alert.tone is not Tone.BAD, alert.subject))
 
 
-def _pools(s: Snapshot) -> Iterator[Alert]:
+def _pool_alerts(snapshot: Snapshot) -> Iterator[Alert]:
     roles: dict[str, list[str]] = {}
-    for endpoint in s.endpoints.values():
+    for endpoint in snapshot.endpoints.values():
         if endpoint.state == "ready":
             roles.setdefault(endpoint.pool, []).append(endpoint.role)
-    wanted = {group.pool for group in s.groups.values()}
-    for name, pool in s.pools.items():
+    pools_with_groups = {group.pool for group in snapshot.groups.values()}
+    for name, pool in snapshot.pools.items():
         ready = strength(roles.get(name, ()))
-        least = max(1, pool.min_ready)
-        if name in wanted and ready < least:
+        needed = max(1, pool.min_ready)
+        if name in pools_with_groups and ready < needed:
             tone = Tone.WARN if ready else Tone.BAD
-            yield Alert(tone, f"pool/{name}", f"{ready} ready, {least} needed" if ready else "no ready groups")
+            yield Alert(tone, f"pool/{name}", f"{ready} ready, {needed} needed" if ready else "no ready groups")
 
 
-def _nodes(s: Snapshot) -> Iterator[Alert]:
-    used = placed(s)
-    for name in {*s.node_status, *s.node_specs, *used}:
-        if name not in s.node_leases:
-            yield Alert(Tone.BAD if name in used else Tone.WARN, f"node/{name}", "node daemon is not responding")
-        elif (spec := s.node_specs.get(name)) is not None and spec.cordoned:
+def _node_alerts(snapshot: Snapshot) -> Iterator[Alert]:
+    groups_by_node = placed(snapshot)
+    for name in {*snapshot.node_status, *snapshot.node_specs, *groups_by_node}:
+        if name not in snapshot.node_leases:
+            yield Alert(
+                Tone.BAD if name in groups_by_node else Tone.WARN, f"node/{name}", "node daemon is not responding"
+            )
+        elif (spec := snapshot.node_specs.get(name)) is not None and spec.cordoned:
             by = f" by {spec.actor}{f': {spec.reason}' if spec.reason else ''}" if spec.actor else ""
-            yield Alert(Tone.WARN, f"node/{name}", f"{node_phase(s, name, used.get(name, ())).lower()}{by}")
+            yield Alert(
+                Tone.WARN, f"node/{name}", f"{node_phase(snapshot, name, groups_by_node.get(name, ())).lower()}{by}"
+            )
 
 
-def _groups(s: Snapshot) -> Iterator[Alert]:
-    for name in s.groups:
-        status = s.group_status.get(name)
-        if status is None or status.node not in s.node_leases:
+def _group_alerts(snapshot: Snapshot) -> Iterator[Alert]:
+    for name in snapshot.groups:
+        status = snapshot.group_status.get(name)
+        if status is None or status.node not in snapshot.node_leases:
             continue  # covered by the node's alert
-        phase = group_phase(s, name)
-        endpoint = s.endpoints.get(name)
-        said = reason_and_message(status.reason, status.message)
-        if phase in _WRONG:
+        phase = group_phase(snapshot, name)
+        endpoint = snapshot.endpoints.get(name)
+        detail = reason_and_message(status.reason, status.message)
+        if phase in _FAILING_PHASES:
             tone = Tone.BAD if phase == "failed" else Tone.WARN
-            yield Alert(tone, f"group/{name}", f"{phase}{f': {said}' if said else ''}", status.updated_at)
+            yield Alert(tone, f"group/{name}", f"{phase}{f': {detail}' if detail else ''}", status.updated_at)
         elif phase not in AT_REST and endpoint is not None and endpoint.state in ("suspect", "unfit"):
-            why = next((c for c in status.conditions if c.status == "False"), None)
-            text = f"{endpoint.state}: {reason_and_message(why.reason, why.message)}" if why else endpoint.state
-            yield Alert(Tone.WARN, f"group/{name}", text, why.since if why else "")
+            condition = next((c for c in status.conditions if c.status == "False"), None)
+            text = (
+                f"{endpoint.state}: {reason_and_message(condition.reason, condition.message)}"
+                if condition
+                else endpoint.state
+            )
+            yield Alert(Tone.WARN, f"group/{name}", text, condition.since if condition else "")
 
 
-def _gpus(s: Snapshot) -> Iterator[Alert]:
-    for node, status in s.node_status.items():
-        if node not in s.node_leases:
+def _gpu_alerts(snapshot: Snapshot) -> Iterator[Alert]:
+    for node, status in snapshot.node_status.items():
+        if node not in snapshot.node_leases:
             continue
         for gpu in status.gpus:
             if not gpu.findings:
@@ -87,14 +104,14 @@ def _gpus(s: Snapshot) -> Iterator[Alert]:
             if class_weight(worst.fault_class) >= FaultClass.UNKNOWN.weight:
                 tone = Tone.BAD if gpu.held else Tone.WARN
                 text = f"{worst.key}: {worst.evidence or worst.fault_class}"
-                where = f"{node}/{gpu.index}" if gpu.index >= 0 else short_name(gpu.name)
-                yield Alert(tone, f"gpu/{where}", text, worst.first_at)
+                gpu_name = f"{node}/{gpu.index}" if gpu.index >= 0 else short_name(gpu.name)
+                yield Alert(tone, f"gpu/{gpu_name}", text, worst.first_at)
 
 
-def _gateways(s: Snapshot) -> Iterator[Alert]:
-    if s.endpoints and not s.gateways:
+def _gateway_alerts(snapshot: Snapshot) -> Iterator[Alert]:
+    if snapshot.endpoints and not snapshot.gateways:
         yield Alert(Tone.BAD, "gateway", "no gateway is running; clients cannot reach this cluster")
-    for name, gateway in merge_workers(s.gateways).items():
-        if gateway.snapshot_age_ms > STALE * 1000.0:
+    for name, gateway in merge_workers(snapshot.gateways).items():
+        if gateway.snapshot_age_ms > MAX_TABLE_AGE_SECONDS * 1000.0:
             text = f"routing table is {gateway.snapshot_age_ms / 1000.0:.0f} s old"
             yield Alert(Tone.WARN, f"gateway/{name}", text, gateway.updated_at)

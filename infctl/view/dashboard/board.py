@@ -27,31 +27,31 @@ class Board:
     def __init__(self) -> None:
         self.snapshot = Snapshot()
         self.history = History()
-        self.close = LiveValues()
-        self._many: dict[Kind, StreamRows | GpuRows] = {Kind.STREAM: StreamRows(), Kind.GPU: GpuRows()}
-        self._trackers = {kind: DocumentTracker(kind, self.snapshot) for kind in Kind if kind not in self._many}
+        self.live_values = LiveValues()
+        self._row_caches: dict[Kind, StreamRows | GpuRows] = {Kind.STREAM: StreamRows(), Kind.GPU: GpuRows()}
+        self._trackers = {kind: DocumentTracker(kind, self.snapshot) for kind in Kind if kind not in self._row_caches}
 
     def take(self, snapshot: Snapshot, changed: Iterable[Parts]) -> Iterator[Kind | None]:
         """Apply changes in small batches; after each, yield the kind whose rows changed, or None."""
         self.snapshot = snapshot
         changed = tuple(changed)
-        for kind, many in self._many.items():
-            for otherwise in many.taking(snapshot, changed):
-                yield kind if otherwise else None
-        for kind, kept in self._trackers.items():
-            for changes in kept.taking(snapshot, changed, BATCH_SIZES.get(kind, DEFAULT_BATCH_SIZE)):
+        for kind, cache in self._row_caches.items():
+            for has_changed in cache.take_in_batches(snapshot, changed):
+                yield kind if has_changed else None
+        for kind, tracker in self._trackers.items():
+            for changes in tracker.take_in_batches(snapshot, changed, BATCH_SIZES.get(kind, DEFAULT_BATCH_SIZE)):
                 yield kind if changes else None
 
     def rows(self, kind: Kind) -> list[Row]:
         """Return rows by name, or newest first for events."""
-        if kind in self._many:
-            return self._many[kind].rows
-        found = [Row(("", str(document["metadata"]["name"])), document) for document in self._trackers[kind].told]
+        if kind in self._row_caches:
+            return self._row_caches[kind].rows
+        rows = [Row(("", str(document["metadata"]["name"])), document) for document in self._trackers[kind].told]
         if kind is Kind.EVENT:
-            return sorted(found, key=lambda row: (row.of["metadata"]["createdAt"], row.name), reverse=True)
-        return sorted(found, key=lambda row: row.key)
+            return sorted(rows, key=lambda row: (row.of["metadata"]["createdAt"], row.name), reverse=True)
+        return sorted(rows, key=lambda row: row.key)
 
     def find(self, kind: Kind, name: str) -> Row | None:
-        if kind in self._many:
-            return self._many[kind].find(name)
+        if kind in self._row_caches:
+            return self._row_caches[kind].find(name)
         return next((row for row in self.rows(kind) if row.name == name), None)

@@ -14,49 +14,49 @@ from infctl.view.documents.columns import COLUMNS, Column
 from infctl.view.humanize import age, duration, seconds_since, size
 from infctl.view.kinds import Kind
 
-_BAR = 8
+_BAR_WIDTH = 8
 
 
-def _with_group(document: Doc, _: datetime) -> str:
+def _format_group(document: Doc, _: datetime) -> str:
     group = document["status"]["group"] or "-"
     generation = document["live"]["generation"]
     return f"{group}@{generation}" if generation else group
 
 
-def _committed(document: Doc, _: datetime) -> str:
+def _format_committed(document: Doc, _: datetime) -> str:
     live = document["live"]["committed"]
     return str(document["status"]["committedTokens"] if live is None else live)
 
 
-def _rate(document: Doc, _: datetime) -> str:
+def _format_rate(document: Doc, _: datetime) -> str:
     rate = document["live"]["rate"]
     return "-" if rate is None else f"{rate:.0f}/s"
 
 
-def _left(document: Doc, now: datetime) -> str:
+def _format_deadline(document: Doc, now: datetime) -> str:
     """Format the time remaining until the request's deadline."""
-    found = seconds_since(document["status"]["deadlineAt"] or "", now)
+    overdue = seconds_since(document["status"]["deadlineAt"] or "", now)
     running = document["status"]["finishReason"] is None and document["status"]["error"] is None
-    return duration(-found) if found is not None and found < 0 and running else "-"
+    return duration(-overdue) if overdue is not None and overdue < 0 and running else "-"
 
 
-def _memory(document: Doc, _: datetime) -> str:
+def _format_memory(document: Doc, _: datetime) -> str:
     gpu = document["live"]
-    whole = document["status"]["memoryBytes"]
-    if gpu is None or gpu.memory_used is None or not whole:
-        return f"-/{size(whole)}"
-    return f"{bar(gpu.memory_used / whole, _BAR)} {size(gpu.memory_used)}"
+    total = document["status"]["memoryBytes"]
+    if gpu is None or gpu.memory_used is None or not total:
+        return f"-/{size(total)}"
+    return f"{bar(gpu.memory_used / total, _BAR_WIDTH)} {size(gpu.memory_used)}"
 
 
-def _unit(title: str, field: str, unit: str, by: int = 1) -> Column:
+def _live_column(title: str, field: str, unit: str, divisor: int = 1) -> Column:
     def cell(document: Doc, _: datetime) -> str:
         value: Any = getattr(document["live"], field, None)
-        return "-" if value is None else f"{value / by:.0f}{unit}"
+        return "-" if value is None else f"{value / divisor:.0f}{unit}"
 
     return Column(title, cell, right=True, sorts=False)
 
 
-def _by(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...]:
+def _sort_by_record(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...]:
     """Sort by attributes of the underlying record; building 20,000 documents would be too slow."""
     return tuple(
         replace(column, sort_by=attrgetter(*sort_by[column.title].split())) if column.sorts else column
@@ -64,23 +64,23 @@ def _by(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...
     )
 
 
-_OF = {kind: {column.title: column for column in COLUMNS[kind]} for kind in (Kind.STREAM, Kind.GPU)}
-_STREAM = _OF[Kind.STREAM]
-_GPU = _OF[Kind.GPU]
+_COLUMNS_BY_TITLE = {kind: {column.title: column for column in COLUMNS[kind]} for kind in (Kind.STREAM, Kind.GPU)}
+_STREAM = _COLUMNS_BY_TITLE[Kind.STREAM]
+_GPU = _COLUMNS_BY_TITLE[Kind.GPU]
 
 # NOTES comes early, so that a narrow terminal shows it
 GROUPS = sorted(COLUMNS[Kind.GROUP], key=lambda column: column.title not in ("NAME", "STATUS", "REASON", "NOTES"))
-STREAMS = _by(
+STREAMS = _sort_by_record(
     (
         _STREAM["STREAM"],
         _STREAM["STATUS"],
-        Column("GROUP", _with_group),
+        Column("GROUP", _format_group),
         _STREAM["EPOCH"],
-        Column("TOKENS", _committed, right=True),
-        Column("RATE", _rate, right=True, sorts=False),
+        Column("TOKENS", _format_committed, right=True),
+        Column("RATE", _format_rate, right=True, sorts=False),
         _STREAM["MIGRATIONS"],
         _STREAM["AGE"],
-        Column("DEADLINE", _left, right=True),
+        Column("DEADLINE", _format_deadline, right=True),
         _STREAM["CONTRACT"],
         _STREAM["MODEL"],
         *(column for column in COLUMNS[Kind.STREAM] if column.wide),
@@ -92,15 +92,15 @@ STREAMS = _by(
         "REPLAYED": "replayed_tokens", "FINISH": "finish_reason", "ERROR": "error",
     },
 )  # fmt: skip
-GPUS = _by(
+GPUS = _sort_by_record(
     (
         _GPU["NODE"],
         _GPU["INDEX"],
         _GPU["NAME"],
         _GPU["STATE"],
-        Column("MEMORY", _memory),
-        _unit("TEMP", "temperature", "°C"),
-        _unit("POWER", "power", "W", 1000),
+        Column("MEMORY", _format_memory),
+        _live_column("TEMP", "temperature", "°C"),
+        _live_column("POWER", "power", "W", 1000),
         _GPU["REASON"],
         _GPU["GROUPS"],
         Column("SINCE", lambda d, now: age(d["status"]["since"], now)),

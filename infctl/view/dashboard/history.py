@@ -8,38 +8,38 @@ from dataclasses import dataclass, field
 from infctl.view.state.load import group_traffic
 from infctl.view.state.snapshot import Snapshot
 
-POINTS = 60
-EVERY = 2.0  # seconds; the gateways' reporting interval
+MAX_SAMPLES = 60
+SAMPLE_SECONDS = 2.0  # seconds; the gateways' reporting interval
 
 
 @dataclass(slots=True)
 class Series:
     """TTFT and ITL in milliseconds and tokens per second, newest last. Missing samples are 0."""
 
-    first_token: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
-    between: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
-    rate: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
+    ttft_ms: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
+    itl_ms: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
+    rate: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
 
 
 class History:
     def __init__(self) -> None:
         self.groups: dict[str, Series] = {}
-        self._next = 0.0
+        self._next_sample_at = 0.0
 
-    def take(self, s: Snapshot, now: float) -> None:
-        """Add a sample, at most one per `EVERY` seconds. `now` is monotonic."""
-        if now < self._next:
+    def take(self, snapshot: Snapshot, now: float) -> None:
+        """Add a sample, at most one per `SAMPLE_SECONDS` seconds. `now` is monotonic."""
+        if now < self._next_sample_at:
             return
-        self._next = now + EVERY
-        for name in self.groups.keys() - s.groups.keys():
+        self._next_sample_at = now + SAMPLE_SECONDS
+        for name in self.groups.keys() - snapshot.groups.keys():
             del self.groups[name]
-        for name in s.groups:
-            has = group_traffic(s, name)
+        for name in snapshot.groups:
+            traffic = group_traffic(snapshot, name)
             series = self.groups.get(name)
             if series is None:
-                if not has.told:
+                if not traffic.reporting_gateways:
                     continue
                 series = self.groups[name] = Series()
-            series.first_token.append(has.ttft_ms or 0.0)
-            series.between.append(has.itl_ms or 0.0)
-            series.rate.append(has.tokens_per_s)
+            series.ttft_ms.append(traffic.ttft_ms or 0.0)
+            series.itl_ms.append(traffic.itl_ms or 0.0)
+            series.rate.append(traffic.tokens_per_s)

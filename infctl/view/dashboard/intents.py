@@ -10,30 +10,30 @@ from infctl.view.printable import flat
 from infctl.view.state.drains import intent_rows
 from infctl.view.state.snapshot import Snapshot
 
-_OVER = ("complete", "reverted", "failed")
+_FINAL_STATES = ("complete", "reverted", "failed")
 
 
-def intent_lines(s: Snapshot, now: datetime, width: int, most: int) -> list[str]:
-    """Return at most `most` lines, rollouts first; the last one counts any that do not fit."""
-    found = list(_rollouts(s))
-    for _, kind, target, actor, state, streams, waits, then in intent_rows(
-        s, *{intent.target for intent in s.intents.values()}
+def intent_lines(snapshot: Snapshot, now: datetime, width: int, max_lines: int) -> list[str]:
+    """Return at most `max_lines` lines, rollouts first; the last one counts any that do not fit."""
+    lines = list(_rollout_lines(snapshot))
+    for _, kind, target, actor, state, streams, waits, next_step in intent_rows(
+        snapshot, *{intent.target for intent in snapshot.intents.values()}
     ):
-        what, _, at = then.rpartition(" at ")
+        step, _, at = next_step.rpartition(" at ")
         parts = [state.removeprefix(f"{target.partition('/')[2]} ")]
         parts += [f"{streams} stream{'' if streams == '1' else 's'} left"] if streams not in ("-", "0") else []
-        parts += [f"{what} at {clock(at, now).partition('.')[0]}"] if what else []
+        parts += [f"{step} at {clock(at, now).partition('.')[0]}"] if step else []
         parts += [f"waiting for {waits}"] if waits != "-" else []
-        found.append(f"{kind} {target} by {actor}: {', '.join(parts)}")
-    found = [text if len(text) <= width else f"{text[: width - 1]}…" for text in map(flat, found)]
-    if len(found) <= most:
-        return found
-    return [*found[: most - 1], f"and {len(found) - most + 1} more in progress"]
+        lines.append(f"{kind} {target} by {actor}: {', '.join(parts)}")
+    lines = [text if len(text) <= width else f"{text[: width - 1]}…" for text in map(flat, lines)]
+    if len(lines) <= max_lines:
+        return lines
+    return [*lines[: max_lines - 1], f"and {len(lines) - max_lines + 1} more in progress"]
 
 
-def _rollouts(s: Snapshot) -> Iterator[str]:
-    for name, status in sorted(s.pool_status.items()):
-        if status.state not in _OVER:
+def _rollout_lines(snapshot: Snapshot) -> Iterator[str]:
+    for name, status in sorted(snapshot.pool_status.items()):
+        if status.state not in _FINAL_STATES:
             roles = status.roles.values()
-            updated = f"{sum(one.updated for one in roles)} of {sum(one.groups for one in roles)} updated"
+            updated = f"{sum(role.updated for role in roles)} of {sum(role.groups for role in roles)} updated"
             yield f"rollout pool/{name}: {', '.join(filter(None, (status.state, updated, status.message)))}"

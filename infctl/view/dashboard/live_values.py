@@ -12,7 +12,7 @@ from infctl.view.documents.build import Doc
 from infctl.view.gpu.sample import LiveGpus
 from infctl.view.state.snapshot import Snapshot
 
-FRESH = 5.0  # seconds
+MAX_AGE_SECONDS = 5.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,26 +33,26 @@ class LiveValues:
 
     def take_streams(self, committed: Mapping[str, int], now: float) -> None:
         """Replace all stream samples."""
-        found = {}
+        samples = {}
         for name, count in committed.items():
             before = self._streams.get(name)
             rate = None
             if before is not None and now > before.at:
                 rate = (count - before.committed) / (now - before.at)
-            found[name] = StreamSample(count, now, rate)
-        self._streams = found
+            samples[name] = StreamSample(count, now, rate)
+        self._streams = samples
 
-    def take_gpus(self, told: Mapping[str, LiveGpus], now: float) -> None:
-        self._gpus = {node: (now, live) for node, live in told.items()}
+    def take_gpus(self, samples: Mapping[str, LiveGpus], now: float) -> None:
+        self._gpus = {node: (now, live) for node, live in samples.items()}
 
-    def with_live_values(self, s: Snapshot, document: Doc, now: float) -> Doc:
+    def with_live_values(self, snapshot: Snapshot, document: Doc, now: float) -> Doc:
         """Return the document with a `live` field added for streams and GPUs."""
         kind = document["kind"]
         status = document["status"]
         if kind == "Stream":
-            registered = s.generations.get(status["group"] or "")
-            glance = self._streams.get(document["metadata"]["name"])
-            fresh = glance if glance is not None and now - glance.at < FRESH else None
+            registered = snapshot.generations.get(status["group"] or "")
+            sample = self._streams.get(document["metadata"]["name"])
+            fresh = sample if sample is not None and now - sample.at < MAX_AGE_SECONDS else None
             return {
                 **document,
                 "live": {
@@ -64,7 +64,11 @@ class LiveValues:
                 },
             }
         if kind == "Gpu":
-            at, live = self._gpus.get(status["node"], (0.0, None))
-            gpu = live.of(status["pci"], status["uuid"] or "") if live and now - at < 3 * FRESH else None
+            sampled_at, live = self._gpus.get(status["node"], (0.0, None))
+            gpu = (
+                live.of(status["pci"], status["uuid"] or "")
+                if live and now - sampled_at < 3 * MAX_AGE_SECONDS
+                else None
+            )
             return {**document, "live": gpu}
         return document

@@ -43,8 +43,8 @@ class Row:
 
     @property
     def document(self) -> Doc:
-        made: Doc = self.of
-        return made
+        document: Doc = self.of
+        return document
 
     @property
     def text(self) -> str:
@@ -70,10 +70,10 @@ class StreamRow(Row):
         return as_document(stream_view(self.name, self.of))
 
     def _search_terms(self) -> Iterable[str]:
-        r = self.of
+        record = self.of
         return (
-            *(r.state, r.owner, r.model, r.principal, r.contract, r.contract_reason),
-            *(r.group, r.launch, r.finish_reason, r.error),
+            *(record.state, record.owner, record.model, record.principal, record.contract, record.contract_reason),
+            *(record.group, record.launch, record.finish_reason, record.error),
         )
 
 
@@ -99,19 +99,19 @@ class GpuRow(Row):
 class LoadRow(Row):
     """A group's load. Built lazily, because gateways update all groups constantly."""
 
-    __slots__ = ("_made", "_snapshot")
+    __slots__ = ("_document", "_snapshot")
 
-    def __init__(self, s: Snapshot, name: str) -> None:
+    def __init__(self, snapshot: Snapshot, name: str) -> None:
         self.key = "", name
-        self._snapshot = s
-        self._made: Doc | None = None
+        self._snapshot = snapshot
+        self._document: Doc | None = None
         self._text = ""
 
     @property
     def of(self) -> Doc:
-        if self._made is None:
-            self._made = group_load(self._snapshot, self.name)
-        return self._made
+        if self._document is None:
+            self._document = group_load(self._snapshot, self.name)
+        return self._document
 
     @property
     def document(self) -> Doc:

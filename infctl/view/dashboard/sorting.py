@@ -22,7 +22,7 @@ class SortOrder:
     """`column` is a column title. Empty keeps the default order: by name, or newest first for events."""
 
     column: str = ""
-    down: bool = False
+    descending: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class RowFilter:
     """A case-insensitive filter: a row must contain every word and no `!word`."""
 
     words: tuple[str, ...] = ()
-    without: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, text: str) -> RowFilter:
@@ -38,45 +38,45 @@ class RowFilter:
         without = tuple(word[1:] for word in words if word.startswith("!") and len(word) > 1)
         return cls(tuple(word for word in words if not word.startswith("!")), without)
 
-    def kept(self, rows: Sequence[Row]) -> Sequence[Row]:
+    def apply(self, rows: Sequence[Row]) -> Sequence[Row]:
         for word in self.words:
             rows = [row for row in rows if word in row.text]
-        for word in self.without:
+        for word in self.excluded:
             rows = [row for row in rows if word not in row.text]
         return rows
 
 
 def arrange(
-    rows: Sequence[Row], columns: Sequence[Column], order: SortOrder, sieve: RowFilter, now: datetime
+    rows: Sequence[Row], columns: Sequence[Column], order: SortOrder, row_filter: RowFilter, now: datetime
 ) -> Sequence[Row]:
     """Filter and sort rows (stable). Numbers precede text; unknown values come last in either direction."""
-    rows = sieve.kept(rows)
+    rows = row_filter.apply(rows)
     column = next((column for column in columns if column.title == order.column and column.sorts), None)
     if column is None:
-        return rows[::-1] if order.down else rows
-    value = column.sort_by or _by_text(column, now)
+        return rows[::-1] if order.descending else rows
+    sort_key = column.sort_by or _text_key(column, now)
     numbers: list[tuple[Any, Row]] = []
-    words: list[tuple[Any, Row]] = []
+    texts: list[tuple[Any, Row]] = []
     unknown: list[Row] = []
     for row in rows:
-        found = value(row.of)
-        if found is None or found == "":
+        key = sort_key(row.of)
+        if key is None or key == "":
             unknown.append(row)
-        elif isinstance(found, str):
-            words.append((found, row))
+        elif isinstance(key, str):
+            texts.append((key, row))
         else:
-            numbers.append((found, row))
-    for some in (numbers, words):
-        some.sort(key=itemgetter(0), reverse=order.down)
-    known = (*words, *numbers) if order.down else (*numbers, *words)
+            numbers.append((key, row))
+    for keyed_rows in (numbers, texts):
+        keyed_rows.sort(key=itemgetter(0), reverse=order.descending)
+    known = (*texts, *numbers) if order.descending else (*numbers, *texts)
     return [*(row for _, row in known), *unknown]
 
 
-def _by_text(column: Column, now: datetime) -> Callable[[Any], float | str | None]:
+def _text_key(column: Column, now: datetime) -> Callable[[Any], float | str | None]:
     """Return a sort key based on the cell's text."""
 
-    def value(of: Any) -> float | str | None:
-        text = column.cell(of, now)
+    def sort_key(document: Any) -> float | str | None:
+        text = column.cell(document, now)
         if text in ("", "-"):
             return None
         if text[0] in _NUMERIC and text[-1] in _NUMERIC:
@@ -86,4 +86,4 @@ def _by_text(column: Column, now: datetime) -> Callable[[Any], float | str | Non
                 pass
         return text
 
-    return value
+    return sort_key

@@ -11,11 +11,11 @@ EMPTY = "░"
 
 def spark(values: Sequence[float], width: int) -> str:
     """Draw the last `width` values, scaled to the highest; 0 is blank."""
-    shown = list(values)[-width:] if width > 0 else []
-    most = max(shown, default=0.0)
-    if most <= 0:
+    recent = list(values)[-width:] if width > 0 else []
+    highest = max(recent, default=0.0)
+    if highest <= 0:
         return ""
-    return "".join(BARS[min(7, int(value / most * 7.999))] if value > 0 else " " for value in shown)
+    return "".join(BARS[min(7, int(value / highest * 7.999))] if value > 0 else " " for value in recent)
 
 
 def bar(share: float, width: int) -> str:

@@ -19,77 +19,83 @@ from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 from infctl.view.wrap import hang
 
-_HEAD = 11
-_AGE = 8
+_LABEL_WIDTH = 11
+_AGE_WIDTH = 8
 
 
-def summary_lines(s: Snapshot, now: datetime, width: int, most: int) -> list[Line]:
-    """Return at most `most` lines; the last one counts any alerts that do not fit."""
-    lines: list[Line] = [line for label, text in _facts(s) for line in _fact(label, text, width)]
-    found = alerts(s)
-    if not found:
-        return [*lines, (("Alerts".ljust(_HEAD), "bold"), ("none", "green"))][:most]
-    bad = sum(alert.tone is Tone.BAD for alert in found)
-    lines.append((("Alerts".ljust(_HEAD), "bold"), (f"{len(found)}, {bad} critical", "red" if bad else "yellow")))
-    room = max(1, most - len(lines))
-    shown = found if len(found) <= room else found[: room - 1]
-    longest = max((len(alert.subject) for alert in shown), default=0)
-    lines += [_alert(alert, longest, now, width) for alert in shown]
-    if len(shown) < len(found):
-        lines.append(((f"  and {len(found) - len(shown)} more", "yellow"),))
-    return lines[:most]
+def summary_lines(snapshot: Snapshot, now: datetime, width: int, max_lines: int) -> list[Line]:
+    """Return at most `max_lines` lines; the last one counts any alerts that do not fit."""
+    lines: list[Line] = [line for label, text in _list_facts(snapshot) for line in _format_fact(label, text, width)]
+    all_alerts = alerts(snapshot)
+    if not all_alerts:
+        return [*lines, (("Alerts".ljust(_LABEL_WIDTH), "bold"), ("none", "green"))][:max_lines]
+    critical = sum(alert.tone is Tone.BAD for alert in all_alerts)
+    lines.append(
+        (
+            ("Alerts".ljust(_LABEL_WIDTH), "bold"),
+            (f"{len(all_alerts)}, {critical} critical", "red" if critical else "yellow"),
+        )
+    )
+    room = max(1, max_lines - len(lines))
+    visible = all_alerts if len(all_alerts) <= room else all_alerts[: room - 1]
+    subject_width = max((len(alert.subject) for alert in visible), default=0)
+    lines += [_format_alert(alert, subject_width, now, width) for alert in visible]
+    if len(visible) < len(all_alerts):
+        lines.append(((f"  and {len(all_alerts) - len(visible)} more", "yellow"),))
+    return lines[:max_lines]
 
 
-def _fact(label: str, text: str, width: int) -> Iterator[Line]:
-    head = label.ljust(_HEAD)
-    for n, line in enumerate(hang(head, text, " " * _HEAD, width)):
-        yield ((head, "bold"), (line[_HEAD:], "")) if n == 0 else ((line, ""),)
+def _format_fact(label: str, text: str, width: int) -> Iterator[Line]:
+    head = label.ljust(_LABEL_WIDTH)
+    for index, line in enumerate(hang(head, text, " " * _LABEL_WIDTH, width)):
+        yield ((head, "bold"), (line[_LABEL_WIDTH:], "")) if index == 0 else ((line, ""),)
 
 
-def _alert(alert: Alert, longest: int, now: datetime, width: int) -> Line:
-    word = "CRIT" if alert.tone is Tone.BAD else "warn"
+def _format_alert(alert: Alert, subject_width: int, now: datetime, width: int) -> Line:
+    severity = "CRIT" if alert.tone is Tone.BAD else "warn"
     since = age(alert.since, now) if alert.since else ""
-    head = f"  {word}  {flat(alert.subject).ljust(longest)}  {since.rjust(_AGE)}  "
+    head = f"  {severity}  {flat(alert.subject).ljust(subject_width)}  {since.rjust(_AGE_WIDTH)}  "
     text = flat(alert.text)
     room = max(8, width - len(head)) if width else len(text)
     return (head, STYLES[alert.tone]), (text if len(text) <= room else f"{text[: room - 1]}…", "")
 
 
-def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
-    phases = Counter(group_state(s, name).lower() for name in s.groups)
-    held = sum(gpu.held for status in s.node_status.values() for gpu in status.gpus)
-    gpus = sum(len(status.gpus) for status in s.node_status.values())
-    nodes = {*s.node_leases, *s.node_status, *s.node_specs}
+def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
+    phases = Counter(group_state(snapshot, name).lower() for name in snapshot.groups)
+    held = sum(gpu.held for status in snapshot.node_status.values() for gpu in status.gpus)
+    gpus = sum(len(status.gpus) for status in snapshot.node_status.values())
+    nodes = {*snapshot.node_leases, *snapshot.node_status, *snapshot.node_specs}
     yield (
         "Cluster",
         "; ".join(
             part
             for part in (
-                f"{_count(len(nodes), 'node')}, {len(s.node_leases)} up",
-                f"{_count(len(s.groups), 'group')}: {', '.join(f'{n} {phase}' for phase, n in phases.most_common())}"
-                if s.groups
+                f"{_format_count(len(nodes), 'node')}, {len(snapshot.node_leases)} up",
+                f"{_format_count(len(snapshot.groups), 'group')}: "
+                f"{', '.join(f'{n} {phase}' for phase, n in phases.most_common())}"
+                if snapshot.groups
                 else "no groups",
-                _count(len(group_workers(s.gateways)), "gateway"),
-                f"{_count(gpus, 'GPU')}, {held} held" if gpus else "",
+                _format_count(len(group_workers(snapshot.gateways)), "gateway"),
+                f"{_format_count(gpus, 'GPU')}, {held} held" if gpus else "",
             )
             if part
         ),
     )
-    waiting = sum(gateway.waiting_for_slot for gateway in s.gateways.values())
+    waiting = sum(gateway.waiting_for_slot for gateway in snapshot.gateways.values())
     waiting_text = f"{waiting} waiting for a slot, " if waiting else ""
-    running = sum(gateway.streams for gateway in s.gateways.values()) - waiting
-    queued = sum(gateway.queued for gateway in s.gateways.values())
+    running = sum(gateway.streams for gateway in snapshot.gateways.values()) - waiting
+    queued = sum(gateway.queued for gateway in snapshot.gateways.values())
     rate = 0.0
-    first = 0.0
-    between = 0.0
-    for gateway in s.gateways.values():
+    ttft_ms = 0.0
+    itl_ms = 0.0
+    for gateway in snapshot.gateways.values():
         for load in gateway.launches.values():
             rate += load.tokens_per_s
-            if load.ttft_ms is not None and load.ttft_ms > first:
-                first = load.ttft_ms
-            if load.itl_ms is not None and load.itl_ms > between:
-                between = load.itl_ms
-    detached = sum(r.detached and r.state not in TERMINAL for r in s.streams.values())
+            if load.ttft_ms is not None and load.ttft_ms > ttft_ms:
+                ttft_ms = load.ttft_ms
+            if load.itl_ms is not None and load.itl_ms > itl_ms:
+                itl_ms = load.itl_ms
+    detached = sum(stream.detached and stream.state not in TERMINAL for stream in snapshot.streams.values())
     yield (
         "Streams",
         "; ".join(
@@ -97,34 +103,36 @@ def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
             for part in (
                 f"{running} running, {waiting_text}{queued} queued",
                 f"{rate:.0f} tokens/s",
-                f"slowest group: TTFT {_ms(first)}, ITL {_ms(between or None)}" if first else "",
+                f"slowest group: TTFT {_format_ms(ttft_ms)}, ITL {_format_ms(itl_ms or None)}" if ttft_ms else "",
                 f"{detached} detached" if detached else "",
             )
             if part
         ),
     )
-    done = recovered(s)
+    recovery = measure_recovery(snapshot)
     yield (
         "Recovery",
         "; ".join(
             part
             for part in (
-                f"{_count(done.moved, 'stream')} migrated recently",
-                f"stalled {_ms(done.gap_p50)} (p50), {_ms(done.gap_p99)} (p99)" if done.moved else "",
-                f"{done.again} tokens recomputed" if done.moved else "",
-                f"{done.lost} lost" if done.lost else "",
-                f"{done.late} late frames dropped",
+                f"{_format_count(recovery.moved, 'stream')} migrated recently",
+                f"stalled {_format_ms(recovery.gap_p50)} (p50), {_format_ms(recovery.gap_p99)} (p99)"
+                if recovery.moved
+                else "",
+                f"{recovery.recomputed_tokens} tokens recomputed" if recovery.moved else "",
+                f"{recovery.lost} lost" if recovery.lost else "",
+                f"{recovery.late_frames} late frames dropped",
             )
             if part
         ),
     )
 
 
-def _count(n: int, word: str) -> str:
-    return f"{n} {word}{'' if n == 1 else 's'}"
+def _format_count(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def _ms(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     if value is None:
         return "-"
     return f"{value:.0f}ms" if value < 1000.0 else f"{value / 1000.0:.2f}s"
@@ -133,39 +141,39 @@ def _ms(value: float | None) -> str:
 @dataclass(frozen=True, slots=True)
 class RecoveryStats:
     """Counts of migrated (`moved`) and failed (`lost`) streams, stall times in milliseconds, recomputed tokens
-    (`again`) and dropped frames of old launches and epochs (`late`).
+    (`recomputed_tokens`) and dropped frames of old launches and epochs (`late_frames`).
     """
 
     moved: int
     lost: int
     gap_p50: float | None
     gap_p99: float | None
-    again: int
-    late: int
+    recomputed_tokens: int
+    late_frames: int
 
 
-def recovered(s: Snapshot) -> RecoveryStats:
+def measure_recovery(snapshot: Snapshot) -> RecoveryStats:
     gaps = []
-    again = 0
+    recomputed_tokens = 0
     lost = 0
-    for event in s.events.values():
+    for event in snapshot.events.values():
         if event.kind == "stream.resumed":
-            gaps.append(_number(event.fields.get("frozen_ms")))
-            again += int(_number(event.fields.get("replayed_tokens")))
+            gaps.append(_to_number(event.fields.get("frozen_ms")))
+            recomputed_tokens += int(_to_number(event.fields.get("replayed_tokens")))
         elif event.kind == "stream.failed":
             lost += 1
     gaps.sort()
     late = 0
-    for gateway in s.gateways.values():
+    for gateway in snapshot.gateways.values():
         counters = gateway.stats.get("counters")
         if isinstance(counters, dict):
-            late += sum(int(_number(n)) for name, n in counters.items() if str(name).startswith("dropped_"))
-    return RecoveryStats(len(gaps), lost, _at(gaps, 0.5), _at(gaps, 0.99), again, late)
+            late += sum(int(_to_number(n)) for name, n in counters.items() if str(name).startswith("dropped_"))
+    return RecoveryStats(len(gaps), lost, _percentile(gaps, 0.5), _percentile(gaps, 0.99), recomputed_tokens, late)
 
 
-def _at(values: list[float], share: float) -> float | None:
+def _percentile(values: list[float], share: float) -> float | None:
     return values[max(0, math.ceil(share * len(values)) - 1)] if values else None
 
 
-def _number(value: object) -> float:
+def _to_number(value: object) -> float:
     return float(value) if isinstance(value, int | float) else 0.0

@@ -17,7 +17,7 @@ MAX_ROWS = 10
 # a gateway writes every 2 s
 GATEWAY_SILENT = 10.0
 # events that explain why a stream left a launch
-_ENDS = frozenset({"fault.written", "worker.suspected"})
+_LAUNCH_END_EVENTS = frozenset({"fault.written", "worker.suspected"})
 # duplicated from domain.request, which is slow to import; a test compares the two
 TERMINAL = frozenset({"COMPLETED", "CANCELLED", "FAILED"})
 
@@ -38,33 +38,39 @@ class PageContext:
         return seconds_since(text, self.now) if text else None
 
     def add_events(
-        self, page: Page, own: str, *others: str, actor: str = "", faults: Iterable[str] = (), lost: Iterable[str] = ()
+        self,
+        page: Page,
+        subject_address: str,
+        *others: str,
+        actor: str = "",
+        faults: Iterable[str] = (),
+        lost: Iterable[str] = (),
     ) -> None:
         """Add the latest events about these subjects to the page, oldest first.
 
         Includes events by `actor`, events of `faults`, and fault notices and suspicions of the `lost` launches.
         """
-        subjects = frozenset((own, *others))
+        subjects = frozenset((subject_address, *others))
         fault_ids = frozenset(f for f in faults if f)
         launches = frozenset(launch for launch in lost if launch)
-        found = [
-            e
-            for _, e in sorted(self.snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
-            if e.subject in subjects
-            or (actor and e.actor == actor)
-            or (e.fault_id and e.fault_id in fault_ids)
-            or (e.kind in _ENDS and e.fields.get("launch") in launches)
+        events = [
+            event
+            for _, event in sorted(self.snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
+            if event.subject in subjects
+            or (actor and event.actor == actor)
+            or (event.fault_id and event.fault_id in fault_ids)
+            or (event.kind in _LAUNCH_END_EVENTS and event.fields.get("launch") in launches)
         ]
-        page.events = [self._line(e, own) for e in found[-MAX_EVENTS:]]
-        page.earlier = len(found) - len(page.events)
+        page.events = [self._format_event(event, subject_address) for event in events[-MAX_EVENTS:]]
+        page.earlier = len(events) - len(page.events)
         page.zone = self.now.tzname() or ""
 
-    def _line(self, event: EventRecord, own: str) -> EventRow:
+    def _format_event(self, event: EventRecord, subject_address: str) -> EventRow:
         """Format an event, without repeating the page's own subject."""
-        said = reason_and_message(event.reason, event.message)
-        subject = "" if event.subject == own else event.subject
-        by = "" if event.actor in (own, event.subject) else f" ({event.actor})"
-        text = ": ".join(part for part in (subject, said) if part) + by
+        detail = reason_and_message(event.reason, event.message)
+        subject = "" if event.subject == subject_address else event.subject
+        by = "" if event.actor in (subject_address, event.subject) else f" ({event.actor})"
+        text = ": ".join(part for part in (subject, detail) if part) + by
         return EventRow(clock(event.at, self.now), self.ago(event.at), event.kind, text.strip())
 
     def node_is_live(self, node: str) -> bool:
@@ -83,36 +89,53 @@ class PageContext:
         return (group, launch) in self.snapshot.faults or generation is None or generation.launch != launch
 
     def suspicions_of(self, launch: str) -> list[Suspicion]:
-        return [s for (_, found, _), s in sorted(self.snapshot.suspicions.items()) if found == launch]
+        return [
+            suspicion
+            for (_, suspected, _), suspicion in sorted(self.snapshot.suspicions.items())
+            if suspected == launch
+        ]
 
     def live_streams(self, *, launch: str = "", owner: str = "") -> list[StreamRecord]:
         """Return unfinished streams, oldest first."""
-        found = [
-            r
-            for r in self.snapshot.streams.values()
-            if r.state not in TERMINAL and (not launch or r.launch == launch) and (not owner or r.owner == owner)
+        streams = [
+            stream
+            for stream in self.snapshot.streams.values()
+            if stream.state not in TERMINAL
+            and (not launch or stream.launch == launch)
+            and (not owner or stream.owner == owner)
         ]
-        return sorted(found, key=lambda r: (r.started_at, r.stream))
+        return sorted(streams, key=lambda stream: (stream.started_at, stream.stream))
 
     def ready_in(self, pool: str) -> int:
         """Return the pool's number of ready workers, as `strength` counts them."""
-        ready = (e for e in self.snapshot.endpoints.values() if e.pool == pool and e.state == "ready")
-        return strength(e.role for e in ready)
+        ready = (
+            endpoint
+            for endpoint in self.snapshot.endpoints.values()
+            if endpoint.pool == pool and endpoint.state == "ready"
+        )
+        return strength(endpoint.role for endpoint in ready)
 
 
 def is_live(stream: StreamRecord) -> bool:
     return stream.state not in TERMINAL
 
 
-def count(n: int, what: str, many: str = "") -> str:
+def count(n: int, noun: str, plural: str = "") -> str:
     """Format a count: `1 stream`, `3 streams`, `no streams`."""
-    return f"{n or 'no'} {what if n == 1 else many or what + 's'}"
+    return f"{n or 'no'} {noun if n == 1 else plural or noun + 's'}"
 
 
 def stream_rows(ctx: PageContext, streams: list[StreamRecord]) -> list[tuple[str, ...]]:
     return [
-        (r.stream, r.state, r.group or "-", str(r.committed), str(r.migrations), ctx.ago(r.started_at) or "-")
-        for r in streams[:MAX_ROWS]
+        (
+            stream.stream,
+            stream.state,
+            stream.group or "-",
+            str(stream.committed),
+            str(stream.migrations),
+            ctx.ago(stream.started_at) or "-",
+        )
+        for stream in streams[:MAX_ROWS]
     ]
 
 

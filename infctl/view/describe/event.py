@@ -11,21 +11,21 @@ from infctl.view.tones import Tone
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    e = ctx.snapshot.events[name]
-    page = Page(f"event/{name}", e.kind, Tone.PLAIN, e.message or e.reason)
-    page.fact("At", clock(e.at, ctx.now), ctx.ago(e.at), e.at)
-    page.fact("Subject", e.subject)
-    page.fact("Actor", e.actor)
-    page.fact("Reason", e.reason)
-    if e.fault_id:
-        page.fact("Fault", e.fault_id)
-    for key, value in e.fields.items():
+    event = ctx.snapshot.events[name]
+    page = Page(f"event/{name}", event.kind, Tone.PLAIN, event.message or event.reason)
+    page.fact("At", clock(event.at, ctx.now), ctx.ago(event.at), event.at)
+    page.fact("Subject", event.subject)
+    page.fact("Actor", event.actor)
+    page.fact("Reason", event.reason)
+    if event.fault_id:
+        page.fact("Fault", event.fault_id)
+    for key, value in event.fields.items():
         page.fact(key, value if isinstance(value, str) else json.dumps(value))
-    if e.fault_id:
-        ctx.add_events(page, "", faults=[e.fault_id])
+    if event.fault_id:
+        ctx.add_events(page, "", faults=[event.fault_id])
     else:
-        ctx.add_events(page, e.subject)
-    kind, slash, _ = e.subject.partition("/")
+        ctx.add_events(page, event.subject)
+    kind, slash, _ = event.subject.partition("/")
     if slash and kind in ("node", "pool", "group", "endpoint", "stream", "gateway"):
-        page.step("See its current state:", "infctl describe", e.subject)
+        page.step("See its current state:", "infctl describe", event.subject)
     return page

@@ -14,7 +14,7 @@ from infctl.view.tones import Tone
 
 FINDING_HEADS = ("ID", "FINDING", "CLASS", "COUNT", "FIRST", "LAST", "EVIDENCE")
 _TONES = {str(GpuState.OK): Tone.GOOD, str(GpuState.DEGRADED): Tone.WARN, str(GpuState.UNKNOWN): Tone.WARN}
-_WHY = {
+_MEANINGS = {
     str(GpuState.OK): "healthy",
     str(GpuState.DEGRADED): "usable, but needs attention",
     str(GpuState.UNKNOWN): "no recent sample; running groups continue, new launches are blocked",
@@ -26,98 +26,102 @@ _WHY = {
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    found = [gpu for gpu in every_gpu(ctx.snapshot) if gpu.name == name]
-    return describe_gpu(ctx, next((gpu for gpu in found if gpu.heard), found[0]))
+    matches = [gpu for gpu in every_gpu(ctx.snapshot) if gpu.name == name]
+    return describe_gpu(ctx, next((gpu for gpu in matches if gpu.is_node_live), matches[0]))
 
 
 def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
-    s = ctx.snapshot
+    snapshot = ctx.snapshot
     record = gpu.record
     address = f"gpu/{gpu.name}"
-    page = Page(address, gpu.state, _TONES.get(gpu.state, Tone.BAD), _why(gpu))
+    page = Page(address, gpu.state, _TONES.get(gpu.state, Tone.BAD), _explain_state(gpu))
     page.fact("Node", gpu.node, f"index {gpu.index}" if gpu.index is not None else "")
     page.fact("PCI address", record.pci)
     page.fact("UUID", record.uuid)
     page.fact("Model", record.model, f"{size(record.memory_total)} of memory" if record.memory_total else "")
-    page.fact("Driver", gpu.driver, f"recovery action {said}" if (said := action_name(record.recovery_action)) else "")
+    page.fact(
+        "Driver", gpu.driver, f"recovery action {action}" if (action := action_name(record.recovery_action)) else ""
+    )
     page.fact("State since", ctx.ago(record.since))
     page.fact("Held", "yes: new launches are blocked" if record.held else "no")
-    page.table("Findings", FINDING_HEADS, finding_rows(ctx, [finding_view(f) for f in record.findings]),
+    page.table("Findings", FINDING_HEADS, finding_rows(ctx, [finding_view(finding) for finding in record.findings]),
                right="COUNT")  # fmt: skip
     page.table("Groups that use it", ("GROUP", "STATE", "POOL", "RANK", "LAUNCH", "STREAMS"),
-               [_group(ctx, gpu, group) for group in record.groups], right="RANK STREAMS")  # fmt: skip
-    page.table("Intents", INTENT_HEADS, intent_rows(s, address), right="STREAMS")
+               [_group_row(ctx, gpu, group) for group in record.groups], right="RANK STREAMS")  # fmt: skip
+    page.table("Intents", INTENT_HEADS, intent_rows(snapshot, address), right="STREAMS")
     ctx.add_events(page, address, faults=[finding.id for finding in record.findings])
     _advise(ctx, page, gpu)
     return page
 
 
-def _why(gpu: Gpu) -> str:
-    if not gpu.heard:
+def _explain_state(gpu: Gpu) -> str:
+    if not gpu.is_node_live:
         last = f"last reported state: {gpu.record.state}"
         return f"the daemon on node/{gpu.node} is not responding; {last}"
-    said = ": ".join(part for part in (gpu.record.reason, gpu.record.message) if part)
-    return said or _WHY.get(gpu.state, "state unknown to this version of infctl")
+    detail = ": ".join(part for part in (gpu.record.reason, gpu.record.message) if part)
+    return detail or _MEANINGS.get(gpu.state, "state unknown to this version of infctl")
 
 
 def finding_rows(ctx: PageContext, findings: list[FindingView]) -> list[tuple[str, ...]]:
     """Format findings, most severe first, then oldest first."""
     return [
         (
-            f.id,
-            f.key,
-            f.fault_class if f.settled else f"{f.fault_class}?",
-            str(f.count),
-            ctx.ago(f.first_at) or "-",
-            ctx.ago(f.last_at) or "-",
-            f"{f.evidence or '-'}{f' (caused by {f.cause})' if f.cause else ''}",
+            finding.id,
+            finding.key,
+            finding.fault_class if finding.settled else f"{finding.fault_class}?",
+            str(finding.count),
+            ctx.ago(finding.first_at) or "-",
+            ctx.ago(finding.last_at) or "-",
+            f"{finding.evidence or '-'}{f' (caused by {finding.cause})' if finding.cause else ''}",
         )
-        for f in sorted(findings, key=lambda f: (-class_weight(f.fault_class), f.first_at or "", f.id))
+        for finding in sorted(
+            findings, key=lambda finding: (-class_weight(finding.fault_class), finding.first_at or "", finding.id)
+        )
     ]
 
 
-def _group(ctx: PageContext, gpu: Gpu, group: str) -> tuple[str, ...]:
-    s = ctx.snapshot
-    generation = s.generations.get(group)
-    spec = s.groups.get(group)
+def _group_row(ctx: PageContext, gpu: Gpu, group: str) -> tuple[str, ...]:
+    snapshot = ctx.snapshot
+    generation = snapshot.generations.get(group)
+    spec = snapshot.groups.get(group)
     launch = generation.launch if generation else ""
     return (
         group,
-        group_state(s, group),
+        group_state(snapshot, group),
         spec.pool if spec else "-",
-        _rank(ctx, gpu, group),
+        _find_rank(ctx, gpu, group),
         launch or "-",
         str(len(ctx.live_streams(launch=launch))) if launch else "0",
     )
 
 
-def _rank(ctx: PageContext, gpu: Gpu, group: str) -> str:
+def _find_rank(ctx: PageContext, gpu: Gpu, group: str) -> str:
     """Return the rank pinned to the GPU, or "-" if the spec lets the engine choose."""
     spec = running_spec(ctx.snapshot, group)
     if spec is None:
         return "-"
-    for n, host in enumerate(spec.placement):
+    for node_rank, host in enumerate(spec.placement):
         if host.node == gpu.node:
             names = [name.lower() for name in host.gpus]
             for name in (gpu.record.uuid.lower(), str(gpu.record.index)):
                 if name in names:
-                    return str(n * spec.ranks_per_host + names.index(name))
+                    return str(node_rank * spec.ranks_per_host + names.index(name))
     return "-"
 
 
 def _advise(ctx: PageContext, page: Page, gpu: Gpu) -> None:
     record = gpu.record
-    word = short_name(gpu.name)
-    if not gpu.heard:
+    name = short_name(gpu.name)
+    if not gpu.is_node_live:
         page.step("Its current state is unknown. Check the node:", "infctl describe", f"node/{gpu.node}")
         return
     if record.action:
         page.step(record.action)
     if record.findings:
-        page.step("See the timeline from the GPU fault to the affected streams:", "infctl gpu events", word)
+        page.step("See the timeline from the GPU fault to the affected streams:", "infctl gpu events", name)
         page.step("List the saved incident bundles:", "infctl incident ls --node", gpu.node)
     if gpu.state != GpuState.OK:
-        page.step("See the latest sample:", "infctl gpu show", word)
+        page.step("See the latest sample:", "infctl gpu show", name)
     if record.findings and record.held:
         page.step("After the repair, clear any findings that remain open:",
-                  "infctl gpu clear --reason TEXT", word)  # fmt: skip
+                  "infctl gpu clear --reason TEXT", name)  # fmt: skip

@@ -45,54 +45,54 @@ _HOST_HEADS = ("HOST", "NODE-RANK", "STATE", "RANKS", "PID", "GPUS", "SINCE")
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    s = ctx.snapshot
-    spec = s.groups.get(name)
-    status = s.group_status.get(name)
-    generation = s.generations.get(name)
-    endpoint = s.endpoints.get(name)
+    snapshot = ctx.snapshot
+    spec = snapshot.groups.get(name)
+    status = snapshot.group_status.get(name)
+    generation = snapshot.generations.get(name)
+    endpoint = snapshot.endpoints.get(name)
     node = spec.node if spec else (status.node if status else "")
-    page = _headline(ctx, name, spec, status)
-    parts = host_parts(s, name)
+    page = _start_page(ctx, name, spec, status)
+    parts = host_parts(snapshot, name)
     if spec:
-        pool = s.pools.get(spec.pool)
+        pool = snapshot.pools.get(spec.pool)
         ready = ctx.ready_in(spec.pool)
         page.fact("Pool", spec.pool, f"model {pool.model}, {ready} ready, {pool.min_ready} needed" if pool
                   else "which does not exist")  # fmt: skip
         add_launch_wait(ctx, page, pool)
     if spec and spec.template_hash:
         page.fact("Managed by", "the controller", f"from template {spec.template_hash} of pool/{spec.pool}")
-    if is_spare(s, name):
+    if is_spare(snapshot, name):
         page.fact("Spare", "gets requests only while fewer groups are ready than the pool has replicas")
     if spec and spec.hosts and not parts:
-        page.fact("GPUs", _gpus(spec))
+        page.fact("GPUs", _format_gpus(spec))
     if node:
         page.fact("Node", node, f"owner, one of {len(parts)} hosts" if parts else "",
                   "" if ctx.node_is_live(node) else "daemon not responding")  # fmt: skip
     if spec:
-        page.fact("Engine", spec.engine, _sizes(spec), f"model {spec.model_path}",
+        page.fact("Engine", spec.engine, _format_sizes(spec), f"model {spec.model_path}",
                   f"revision {spec.revision}" if spec.revision else "")  # fmt: skip
     if spec and spec.image:
         page.fact("Image", spec.image.name, *spec.image.mounts)
-    if created := group_created(s, name):
+    if created := group_created(snapshot, name):
         page.fact("Created", ctx.ago(created))
     if generation:
         page.fact("Generation", str(generation.generation), f"registered {ctx.ago(generation.at)}".rstrip(),
                   _registered_by(generation))  # fmt: skip
-        _launch(ctx, page, generation.launch)
+        _add_launch(ctx, page, generation.launch)
     if status:
-        wanted = spec.ranks if spec else 0
+        expected_ranks = spec.ranks if spec else 0
         page.fact(
             "Ranks",
-            f"{wanted} expected" if wanted else "",
-            f"{sum(one.part.ranks for one in parts if one.part)} seen on {len(parts)} hosts" if parts else "",
+            f"{expected_ranks} expected" if expected_ranks else "",
+            f"{sum(host.part.ranks for host in parts if host.part)} seen on {len(parts)} hosts" if parts else "",
             f"{count(status.processes, 'engine process', 'engine processes')} alive" + (f" on {node}" if parts else ""),
             f"main pid {status.pid}" if status.pid else "",
         )
-        page.fact("Restarts", str(group_restarts(s, name)), _policy(spec))
+        page.fact("Restarts", str(group_restarts(snapshot, name)), _format_restart_policy(spec))
         _add_start_facts(page, status)
         if status.kill_at:
-            left = -(ctx.since(status.kill_at) or 0.0)
-            page.fact("Stalled", f"the launch will be terminated in {duration(left)} unless it recovers")
+            remaining = -(ctx.since(status.kill_at) or 0.0)
+            page.fact("Stalled", f"the launch will be terminated in {duration(remaining)} unless it recovers")
     page.fact("Endpoint", *((endpoint.url, endpoint.state, f"generation {endpoint.generation}",
                              f"published {ctx.ago(endpoint.published_at)}") if endpoint else ("none",)))  # fmt: skip
     if spec:
@@ -102,43 +102,62 @@ def describe(ctx: PageContext, name: str) -> Page:
     if endpoint:
         page.fact("Plugin", ", ".join(endpoint.capabilities) or "no capabilities", endpoint.plugin_problem)
     launch = generation.launch if generation else ""
-    live = ctx.live_streams(launch=launch) if launch else []
-    page.fact("Streams", count(len(live), "stream") + " on this launch")
-    if is_outdated(s, name):
-        page.fact("Spec", "outdated", "the pool has another template now" if has_old_template(s, name)
+    streams = ctx.live_streams(launch=launch) if launch else []
+    page.fact("Streams", count(len(streams), "stream") + " on this launch")
+    if is_outdated(snapshot, name):
+        page.fact("Spec", "outdated", "the pool has another template now" if has_old_template(snapshot, name)
                   else "this launch was started with an older spec")  # fmt: skip
     elif spec and status and status.spec_revision:
-        seen = status.spec_revision == s.spec_revisions.get(name)
-        page.fact("Spec", "up to date" if seen else "the daemon has not seen the latest change yet")
+        is_observed = status.spec_revision == snapshot.spec_revisions.get(name)
+        page.fact("Spec", "up to date" if is_observed else "the daemon has not seen the latest change yet")
     if status:
         page.fact("Last change", ctx.ago(status.updated_at), f"reported by node/{status.node}")
-    _hosts_table(ctx, page, parts)
+    _add_hosts_table(ctx, page, parts)
     if status:
-        page.table("Health", ("CONDITION", "STATUS", "SINCE", "REASON"),
-                   [(c.type, c.status, ctx.ago(c.since), c.reason + (f": {c.message}" if c.message else ""))
-                    for c in status.conditions])  # fmt: skip
+        page.table(
+            "Health",
+            ("CONDITION", "STATUS", "SINCE", "REASON"),
+            [
+                (
+                    condition.type,
+                    condition.status,
+                    ctx.ago(condition.since),
+                    condition.reason + (f": {condition.message}" if condition.message else ""),
+                )
+                for condition in status.conditions
+            ],
+        )
     suspicions = ctx.suspicions_of(launch) if launch else []
-    page.table("Suspected by", ("GATEWAY", "KIND", "WHEN", "REASON"),
-               [(x.gateway, x.kind, ctx.ago(x.at), x.why) for x in suspicions])  # fmt: skip
+    page.table(
+        "Suspected by",
+        ("GATEWAY", "KIND", "WHEN", "REASON"),
+        [(suspicion.gateway, suspicion.kind, ctx.ago(suspicion.at), suspicion.why) for suspicion in suspicions],
+    )
     faults = ctx.faults_of(name)[-MAX_ROWS:]
-    page.table("Recent faults, oldest first", ("LAUNCH", "GEN", "WHEN", "REASON", "EVIDENCE"),
-               [(f.launch, str(f.generation), ctx.ago(f.at), f.reason, f.evidence or "-") for f in faults],
-               right="GEN")  # fmt: skip
+    page.table(
+        "Recent faults, oldest first",
+        ("LAUNCH", "GEN", "WHEN", "REASON", "EVIDENCE"),
+        [
+            (fault.launch, str(fault.generation), ctx.ago(fault.at), fault.reason, fault.evidence or "-")
+            for fault in faults
+        ],
+        right="GEN",
+    )
     nodes = {node, *(host.node for host in spec.placement)} if spec else {node}
-    intents = intent_rows(s, f"group/{name}", *(f"node/{one}" for one in nodes))
+    intents = intent_rows(snapshot, f"group/{name}", *(f"node/{host_name}" for host_name in nodes))
     page.table("Intents", INTENT_HEADS, intents, right="STREAMS")
-    page.table("Streams on this launch", STREAM_HEADS, stream_rows(ctx, live), right="TOKENS MIGRATIONS")
+    page.table("Streams on this launch", STREAM_HEADS, stream_rows(ctx, streams), right="TOKENS MIGRATIONS")
     ctx.add_events(page, f"group/{name}")
     _advise(ctx, page, name, spec, status, parts, suspected=bool(suspicions))
     return page
 
 
-def _headline(ctx: PageContext, name: str, spec: GroupSpec | None, status: GroupStatus | None) -> Page:
+def _start_page(ctx: PageContext, name: str, spec: GroupSpec | None, status: GroupStatus | None) -> Page:
     address = f"group/{name}"
     if status is None:
         state = "Unknown" if spec else "Gone"
-        why = "no daemon has reported its status" if spec else "deleted; only its generation remains"
-        return Page(address, state, Tone.WARN if spec else Tone.PLAIN, why)
+        meaning_text = "no daemon has reported its status" if spec else "deleted; only its generation remains"
+        return Page(address, state, Tone.WARN if spec else Tone.PLAIN, meaning_text)
     phase = group_phase(ctx.snapshot, name)
     meaning = MEANS.get(phase, "")
     if status.reason:
@@ -153,7 +172,7 @@ def _headline(ctx: PageContext, name: str, spec: GroupSpec | None, status: Group
     return Page(address, state, _TONES.get(phase, Tone.WARN), meaning.lstrip("; "))
 
 
-def _launch(ctx: PageContext, page: Page, launch: str) -> None:
+def _add_launch(ctx: PageContext, page: Page, launch: str) -> None:
     record = ctx.snapshot.launches.get(launch)
     if record is None:
         page.fact("Launch", launch)
@@ -168,34 +187,34 @@ def _registered_by(generation: Generation) -> str:
     return f"by node/{generation.owner}" if generation.owner else ""
 
 
-def _sizes(spec: GroupSpec) -> str:
-    sizes = [f"{what} {size}" for what, size in (("PP", spec.pp), ("DP", spec.dp), ("EP", spec.ep)) if size > 1]
+def _format_sizes(spec: GroupSpec) -> str:
+    sizes = [f"{label} {size}" for label, size in (("PP", spec.pp), ("DP", spec.dp), ("EP", spec.ep)) if size > 1]
     role = [] if spec.role == "unified" else [spec.role]
     return " ".join([f"TP {spec.tp}", *sizes, *role])
 
 
-def _gpus(spec: GroupSpec) -> str:
+def _format_gpus(spec: GroupSpec) -> str:
     """Format each host with its GPUs."""
-    return "; ".join(f"{h.node}: {', '.join(h.gpus) or 'any'}" for h in spec.hosts)
+    return "; ".join(f"{host.node}: {', '.join(host.gpus) or 'any'}" for host in spec.hosts)
 
 
-def _log_location(ctx: PageContext, group: str, how: str, launch: str, node: str) -> str:
+def _log_location(ctx: PageContext, group: str, flags: str, launch: str, node: str) -> str:
     """Say where to find the engine log: on the host that reported the fault, else on the owner."""
     fault = ctx.snapshot.faults.get((group, launch))
-    kind, _, by = fault.by.partition("/") if fault else ("", "", "")
-    if kind == "node" and by != node:
-        node = by
-        how = f"--host {by} {how}"
-    command = f"infctl logs group/{group} {how}"
+    kind, _, reporter = fault.by.partition("/") if fault else ("", "", "")
+    if kind == "node" and reporter != node:
+        node = reporter
+        flags = f"--host {reporter} {flags}"
+    command = f"infctl logs group/{group} {flags}"
     return f"engine log: {command} (logs/{launch}.log under the daemon's stateDir on {node})."
 
 
-def _policy(spec: GroupSpec | None) -> str:
+def _format_restart_policy(spec: GroupSpec | None) -> str:
     if spec is None:
         return ""
-    r = spec.restart
-    return (f"next launch after {duration(r.first_delay)} to {duration(r.max_delay)}; "
-            f"gives up after {r.attempts} failures within {duration(r.interval)}")  # fmt: skip
+    restart = spec.restart
+    return (f"next launch after {duration(restart.first_delay)} to {duration(restart.max_delay)}; "
+            f"gives up after {restart.attempts} failures within {duration(restart.interval)}")  # fmt: skip
 
 
 def _add_start_facts(page: Page, status: GroupStatus) -> None:
@@ -250,11 +269,11 @@ def _advise(
         page.step("It restarts automatically; its streams have migrated to other groups in the pool.", *follow)
         page.step(log)
     elif status.phase in _STARTING:
-        for_long = ctx.since(status.updated_at) or 0.0
+        elapsed = ctx.since(status.updated_at) or 0.0
         limit = spec.restart.canary_deadline if status.phase == "canary" else spec.restart.load_deadline
         timeout = duration(limit) if status.phase == "canary" else f"{duration(limit)} without progress"
-        page.step(f"Starting: {status.phase} for {duration(for_long)}, timeout {timeout}.", *follow)
-        if for_long > limit / 2:
+        page.step(f"Starting: {status.phase} for {duration(elapsed)}, timeout {timeout}.", *follow)
+        if elapsed > limit / 2:
             page.step(log)
     elif status.phase == "ready" and name not in ctx.snapshot.endpoints:
         page.step("The daemon republishes the endpoint automatically. If it does not, check its connection to etcd.",
@@ -281,60 +300,60 @@ def _advise(
 
 def _advise_on_spec(ctx: PageContext, page: Page, spec: GroupSpec) -> None:
     """Say what the controller will do with the group, or how to make it run its latest spec."""
-    s = ctx.snapshot
+    snapshot = ctx.snapshot
     name = spec.name
     pool = f"pool/{spec.pool}"
-    on_drained_node = name in s.holds and s.holds[name].by.startswith("node/")
-    if spec.template_hash and spec.pool not in s.pools:
+    on_drained_node = name in snapshot.holds and snapshot.holds[name].by.startswith("node/")
+    if spec.template_hash and spec.pool not in snapshot.pools:
         page.step("Its pool was deleted, so the controller drains and removes it.", "infctl controller status")
-    elif is_retiring(s, name):
+    elif is_retiring(snapshot, name):
         page.step("The controller removes it once it is drained.", "infctl describe", pool)
-    elif has_old_template(s, name):
+    elif has_old_template(snapshot, name):
         page.step("It is outdated; the pool's rollout replaces it.", "infctl rollout status", pool)
     elif spec.template_hash and (on_drained_node or not ctx.node_is_live(spec.node)):
         page.step("The controller replaces it on another node if there is room.", "infctl describe", pool)
-    elif spec.template_hash and group_phase(s, name) == "failed":
+    elif spec.template_hash and group_phase(snapshot, name) == "failed":
         page.step("Its spec comes from the pool's template; make changes there.", "infctl describe", pool)
-    elif runs_old_spec(s, name) and name not in s.holds:
+    elif runs_old_spec(snapshot, name) and name not in snapshot.holds:
         page.step("It is outdated; the changed spec takes effect with a restart.", "infctl restart", f"group/{name}")
 
 
-def _hosts_table(ctx: PageContext, page: Page, parts: list[HostPart]) -> None:
+def _add_hosts_table(ctx: PageContext, page: Page, parts: list[HostPart]) -> None:
     """Add the table of hosts. RANKS is seen/expected; NOTE appears only if a host has a message."""
-    noted = any(one.part and one.part.message for one in parts)
-    rows = [(*_host_row(ctx, one), *((_note(one),) if noted else ())) for one in parts]
-    page.table("Hosts", (*_HOST_HEADS, "NOTE") if noted else _HOST_HEADS, rows, right="NODE-RANK RANKS PID")
+    has_notes = any(host.part and host.part.message for host in parts)
+    rows = [(*_host_row(ctx, host), *((_host_note(host),) if has_notes else ())) for host in parts]
+    page.table("Hosts", (*_HOST_HEADS, "NOTE") if has_notes else _HOST_HEADS, rows, right="NODE-RANK RANKS PID")
 
 
-def _host_row(ctx: PageContext, one: HostPart) -> tuple[str, ...]:
-    part = one.part
+def _host_row(ctx: PageContext, host: HostPart) -> tuple[str, ...]:
+    part = host.part
     return (
-        one.node,
-        str(one.node_rank),
-        one.state,
-        f"{part.ranks if part else '-'}/{one.wanted}",
+        host.node,
+        str(host.node_rank),
+        host.state,
+        f"{part.ranks if part else '-'}/{host.wanted}",
         str(part.pid) if part and part.pid else "-",
-        ", ".join(one.gpus) or "any",
+        ", ".join(host.gpus) or "any",
         (ctx.ago(part.at) if part else "") or "-",
     )
 
 
-def _note(one: HostPart) -> str:
-    return (one.part.message if one.part else "") or "-"
+def _host_note(host: HostPart) -> str:
+    return (host.part.message if host.part else "") or "-"
 
 
 def _advise_hosts(page: Page, group: str, parts: list[HostPart]) -> None:
     """Add a step for each other host that the launch is waiting for."""
-    for one in parts[1:]:
-        if not one.heard:
-            page.step(f"Waiting for {one.node}: its daemon is not responding. Lease expiry does not stop engines.",
-                      "infctl describe", f"node/{one.node}")  # fmt: skip
-        elif one.part is None:
-            page.step(f"Waiting for {one.node}: its daemon has not started its ranks, or has stopped them.",
-                      "infctl describe", f"node/{one.node}")  # fmt: skip
-        elif one.state == "stuck":
-            page.step(f"Processes on {one.node} survived SIGKILL; new launches there wait until they exit.",
-                      "infctl describe", f"node/{one.node}")  # fmt: skip
-        elif not one.loaded:
-            page.step(f"Waiting for {one.node}, which is {one.state}. See its engine log:",
-                      f"infctl logs group/{group} --host", one.node)  # fmt: skip
+    for host in parts[1:]:
+        if not host.is_node_live:
+            page.step(f"Waiting for {host.node}: its daemon is not responding. Lease expiry does not stop engines.",
+                      "infctl describe", f"node/{host.node}")  # fmt: skip
+        elif host.part is None:
+            page.step(f"Waiting for {host.node}: its daemon has not started its ranks, or has stopped them.",
+                      "infctl describe", f"node/{host.node}")  # fmt: skip
+        elif host.state == "stuck":
+            page.step(f"Processes on {host.node} survived SIGKILL; new launches there wait until they exit.",
+                      "infctl describe", f"node/{host.node}")  # fmt: skip
+        elif not host.loaded:
+            page.step(f"Waiting for {host.node}, which is {host.state}. See its engine log:",
+                      f"infctl logs group/{group} --host", host.node)  # fmt: skip

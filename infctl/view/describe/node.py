@@ -11,27 +11,27 @@ from infctl.view.state.gpus import finding_view, gpus_of, short_name
 from infctl.view.state.hosts import HostPart, guests, running_spec
 from infctl.view.tones import Tone
 
-PARTS = ("GROUP", "OWNER", "NODE-RANK", "STATE", "RANKS", "PID", "SINCE", "LAUNCH")
+MEMBER_HEADS = ("GROUP", "OWNER", "NODE-RANK", "STATE", "RANKS", "PID", "SINCE", "LAUNCH")
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    s = ctx.snapshot
-    lease = s.node_leases.get(name)
-    status = s.node_status.get(name)
-    spec = s.node_specs.get(name)
-    groups = groups_on(s, name)
-    owned = [group for group in groups if s.groups[group].node == name]
-    parts = guests(s, name)
+    snapshot = ctx.snapshot
+    lease = snapshot.node_leases.get(name)
+    status = snapshot.node_status.get(name)
+    spec = snapshot.node_specs.get(name)
+    groups = groups_on(snapshot, name)
+    owned = [group for group in groups if snapshot.groups[group].node == name]
+    parts = guests(snapshot, name)
     address = f"node/{name}"
     if lease is None:
         page = Page(
             address, "NotResponding", Tone.BAD, "the daemon's lease has expired; the state of its groups is unknown"
         )
     elif spec and spec.cordoned:
-        page = Page(address, node_phase(s, name), Tone.WARN, spec.reason)
+        page = Page(address, node_phase(snapshot, name), Tone.WARN, spec.reason)
     else:
-        lent = f", {len(groups) - len(owned)} owned by other hosts" if len(owned) < len(groups) else ""
-        page = Page(address, "Ready", Tone.GOOD, f"{count(len(groups), 'group')} placed here{lent}")
+        foreign = f", {len(groups) - len(owned)} owned by other hosts" if len(owned) < len(groups) else ""
+        page = Page(address, "Ready", Tone.GOOD, f"{count(len(groups), 'group')} placed here{foreign}")
     if lease:
         page.fact("Daemon", f"infctl-noded {lease.version}".rstrip(), f"started {ctx.ago(lease.started_at)}",
                   f"incarnation {lease.incarnation}")  # fmt: skip
@@ -54,23 +54,36 @@ def describe(ctx: PageContext, name: str) -> Page:
         ])  # fmt: skip
     rows = []
     for group in owned:
-        said = s.group_status.get(group)
-        live = ctx.live_streams(launch=said.launch) if said and said.launch else []
-        rows.append((group, group_state(s, group), (said.reason if said else "") or "-", s.groups[group].pool,
-                     str(s.groups[group].ranks), str(said.processes if said else 0), str(len(live))))  # fmt: skip
+        group_status = snapshot.group_status.get(group)
+        streams = ctx.live_streams(launch=group_status.launch) if group_status and group_status.launch else []
+        rows.append(
+            (
+                group,
+                group_state(snapshot, group),
+                (group_status.reason if group_status else "") or "-",
+                snapshot.groups[group].pool,
+                str(snapshot.groups[group].ranks),
+                str(group_status.processes if group_status else 0),
+                str(len(streams)),
+            )
+        )
     page.table("Groups", ("GROUP", "STATE", "REASON", "POOL", "RANKS", "PROCESSES", "STREAMS"), rows,
                right="RANKS PROCESSES STREAMS")  # fmt: skip
-    page.table("Members of groups owned by other nodes", PARTS, [_part(ctx, group, one) for group, one in parts],
-               right="NODE-RANK RANKS PID")  # fmt: skip
-    _gpus(ctx, page, name)
-    intents = intent_rows(s, address, *(f"group/{group}" for group in groups))
+    page.table(
+        "Members of groups owned by other nodes",
+        MEMBER_HEADS,
+        [_member_row(ctx, group, host) for group, host in parts],
+        right="NODE-RANK RANKS PID",
+    )
+    _add_gpus(ctx, page, name)
+    intents = intent_rows(snapshot, address, *(f"group/{group}" for group in groups))
     page.table("Intents", INTENT_HEADS, intents, right="STREAMS")
     ctx.add_events(page, address, actor=address)
-    _advise(ctx, page, name, groups, [(group, one) for group, one in parts if one.part and not one.loaded])
+    _advise(ctx, page, name, groups, [(group, host) for group, host in parts if host.part and not host.loaded])
     return page
 
 
-def _gpus(ctx: PageContext, page: Page, name: str) -> None:
+def _add_gpus(ctx: PageContext, page: Page, name: str) -> None:
     status = ctx.snapshot.node_status.get(name)
     rows = [
         ("-" if gpu.index is None else str(gpu.index), short_name(gpu.name), gpu.record.model or "-", gpu.state,
@@ -82,15 +95,15 @@ def _gpus(ctx: PageContext, page: Page, name: str) -> None:
     page.table("Node-wide findings", FINDING_HEADS, finding_rows(ctx, findings), right="COUNT")
 
 
-def _part(ctx: PageContext, group: str, one: HostPart) -> tuple[str, ...]:
+def _member_row(ctx: PageContext, group: str, host: HostPart) -> tuple[str, ...]:
     generation = ctx.snapshot.generations.get(group)
-    part = one.part
+    part = host.part
     return (
         group,
         spec.node if (spec := running_spec(ctx.snapshot, group)) else "-",
-        str(one.node_rank),
-        one.state,
-        f"{part.ranks if part else '-'}/{one.wanted}",
+        str(host.node_rank),
+        host.state,
+        f"{part.ranks if part else '-'}/{host.wanted}",
         str(part.pid) if part and part.pid else "-",
         (ctx.ago(part.at) if part else "") or "-",
         generation.launch if generation else "-",
@@ -99,29 +112,33 @@ def _part(ctx: PageContext, group: str, one: HostPart) -> tuple[str, ...]:
 
 def _advise(ctx: PageContext, page: Page, name: str, groups: list[str], unloaded: list[tuple[str, HostPart]]) -> None:
     """Add next steps. `unloaded` lists the group members on this node that are not loaded."""
-    s = ctx.snapshot
-    if name not in s.node_leases:
+    snapshot = ctx.snapshot
+    if name not in snapshot.node_leases:
         page.step(f"Check the daemon and the host: run systemctl status infctl-noded on {name}.")
         page.step("Lease expiry does not stop engines; they may keep serving until their endpoints are removed.",
                   "infctl get endpoints")  # fmt: skip
         return
-    spec = s.node_specs.get(name)
+    spec = snapshot.node_specs.get(name)
     if spec and spec.cordoned:
         if spec.drain:
             page.step("Undrain the node to return it and its groups to service.", "infctl undrain", f"node/{name}")
         else:
             page.step("It accepts no new groups until it is uncordoned.", "infctl uncordon", f"node/{name}")
-    for gpu in gpus_of(s, name):
+    for gpu in gpus_of(snapshot, name):
         if gpu.state != "ok":
             page.step(f"GPU {gpu.record.index} is {gpu.state}.", "infctl describe", f"gpu/{gpu.name}")
     for group in groups:
-        said = s.group_status.get(group)
-        if group in s.holds:
+        group_status = snapshot.group_status.get(group)
+        if group in snapshot.holds:
             continue
-        if said is None or said.phase != "ready":
-            page.step(f"group/{group} is {said.phase if said else 'not started'}.", "infctl describe", f"group/{group}")
-    for group, one in unloaded:
-        page.step(f"group/{group} is {one.state} on this node. See its engine log:",
+        if group_status is None or group_status.phase != "ready":
+            page.step(
+                f"group/{group} is {group_status.phase if group_status else 'not started'}.",
+                "infctl describe",
+                f"group/{group}",
+            )
+    for group, host in unloaded:
+        page.step(f"group/{group} is {host.state} on this node. See its engine log:",
                   f"infctl logs group/{group} --host", name)  # fmt: skip
     if not groups:
         page.step(f"No groups are placed here. Apply a group with node: {name}.", "infctl apply -f GROUP.yaml")

@@ -16,15 +16,15 @@ from infctl.view.tones import Tone
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    s = ctx.snapshot
-    pool = s.pools[name]
-    groups = sorted(g.name for g in s.groups.values() if g.pool == name)
-    endpoints = [e for e in s.endpoints.values() if e.pool == name]
+    snapshot = ctx.snapshot
+    pool = snapshot.pools[name]
+    groups = sorted(g.name for g in snapshot.groups.values() if g.pool == name)
+    endpoints = [e for e in snapshot.endpoints.values() if e.pool == name]
     ready = [e for e in endpoints if e.state == "ready"]
-    serving = count_serving(s, name)
-    state, tone = _state(serving, pool.min_ready)
-    have = f"{len(ready)} of {count(len(groups), 'group')} ready" if groups else "no groups"
-    page = Page(f"pool/{name}", state, tone, f"{have}, {pool.min_ready} needed")
+    serving = count_serving(snapshot, name)
+    state, tone = _judge_readiness(serving, pool.min_ready)
+    readiness = f"{len(ready)} of {count(len(groups), 'group')} ready" if groups else "no groups"
+    page = Page(f"pool/{name}", state, tone, f"{readiness}, {pool.min_ready} needed")
     page.fact(
         "Model", f"{pool.model} (the name clients request)", f"also {', '.join(pool.aliases)}" if pool.aliases else ""
     )
@@ -33,11 +33,11 @@ def describe(ctx: PageContext, name: str) -> Page:
     )
     revisions = sorted({e.revision for e in ready})
     page.fact("Revisions", *(short(r, 20) for r in revisions))
-    outdated = [g for g in groups if is_outdated(s, g)]
+    outdated = [g for g in groups if is_outdated(snapshot, g)]
     if outdated:
         page.fact("Outdated", some_of(outdated))
-    _replicas(ctx, page, name)
-    answer = s.answers.get(name)
+    _add_replicas(ctx, page, name)
+    answer = snapshot.answers.get(name)
     page.fact("Routing", pool.routing)
     add_launch_wait(ctx, page, pool)
     if pool.seed_requests:
@@ -53,25 +53,29 @@ def describe(ctx: PageContext, name: str) -> Page:
     else:
         page.fact("Known answer", "set by an operator" if pool.canary_answer else
                   "none yet; recorded by the first launch that responds")  # fmt: skip
-    live = [r for r in ctx.live_streams() if r.model == pool.model]
-    page.fact("Streams", f"{count(len(live), 'stream')} of this model running")
-    _groups_table(ctx, page, groups)
+    streams = [r for r in ctx.live_streams() if r.model == pool.model]
+    page.fact("Streams", f"{count(len(streams), 'stream')} of this model running")
+    _add_groups_table(ctx, page, groups)
     ctx.add_events(page, f"pool/{name}", *(f"group/{g}" for g in groups))
-    for one in (*(controller_problems(s) if pool.roles else ()), *pool_problems(s, name, outdated)):
-        text = f"Controller: {one.text}" if one.check == "controller" else f"{one.text[0].upper()}{one.text[1:]}"
-        command = "infctl get nodes -o wide" if one.check == "placement" else one.command
-        page.step(f"{'; '.join(filter(None, (text, one.hint)))}.", command)
+    for problem in (*(controller_problems(snapshot) if pool.roles else ()), *pool_problems(snapshot, name, outdated)):
+        text = (
+            f"Controller: {problem.text}"
+            if problem.check == "controller"
+            else f"{problem.text[0].upper()}{problem.text[1:]}"
+        )
+        command = "infctl get nodes -o wide" if problem.check == "placement" else problem.command
+        page.step(f"{'; '.join(filter(None, (text, problem.hint)))}.", command)
     if not groups and not pool.roles:
         page.step(f"The pool has no groups. Apply one with pool: {name}.", "infctl apply -f GROUP.yaml")
-    missing = [g for g in groups if g not in {e.group for e in ready} and not is_retiring(s, g)]
-    for node in sorted({s.groups[g].node for g in missing if not ctx.node_is_live(s.groups[g].node)}):
+    missing = [g for g in groups if g not in {e.group for e in ready} and not is_retiring(snapshot, g)]
+    for node in sorted({snapshot.groups[g].node for g in missing if not ctx.node_is_live(snapshot.groups[g].node)}):
         page.step(f"The daemon on node/{node} is not responding.", "infctl describe", f"node/{node}")
     for group in missing:
-        if ctx.node_is_live(s.groups[group].node):
+        if ctx.node_is_live(snapshot.groups[group].node):
             page.step(f"group/{group} is not serving.", "infctl describe", f"group/{group}")
-    if answer and (odd := [voice.group for voice in answer.refused if voice.group in groups]):
-        page.step(f"{', '.join(odd)} returned a different canary answer. Two groups that agree settle it, "
-                  "or set the answer in the pool's spec.", "infctl describe", f"group/{odd[0]}")  # fmt: skip
+    if answer and (dissenters := [vote.group for vote in answer.refused if vote.group in groups]):
+        page.step(f"{', '.join(dissenters)} returned a different canary answer. Two groups that agree settle it, "
+                  "or set the answer in the pool's spec.", "infctl describe", f"group/{dissenters[0]}")  # fmt: skip
     if serving and serving == pool.min_ready:
         page.step("There is no spare group: one more failure takes the pool below minReady.")
     if len(revisions) > 1:
@@ -84,12 +88,12 @@ def describe(ctx: PageContext, name: str) -> Page:
     return page
 
 
-def _replicas(ctx: PageContext, page: Page, name: str) -> None:
+def _add_replicas(ctx: PageContext, page: Page, name: str) -> None:
     """Add what the controller reports about the pool."""
-    s = ctx.snapshot
-    status = s.pool_status.get(name)
-    roles = s.pools[name].roles
-    if awaits_controller(s, name):
+    snapshot = ctx.snapshot
+    status = snapshot.pool_status.get(name)
+    roles = snapshot.pools[name].roles
+    if awaits_controller(snapshot, name):
         page.fact("Spec", "the controller has not seen the latest change yet")
     if status is None:
         return
@@ -103,9 +107,19 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
         if spec.autoscale is not None:
             page.fact("Autoscale", f"{spec.autoscale.min} to {spec.autoscale.max} {role} replicas")
     reported = status.roles.items()
-    page.table("Replicas", ("ROLE", "DESIRED", "GROUPS", "READY", "UPDATED", "UNPLACED", "SPARES"),
-               [(role, *map(str, (r.desired, r.groups, r.ready, r.updated, r.unplaced)), ", ".join(r.spares) or "-")
-                for role, r in reported], right="DESIRED GROUPS READY UPDATED UNPLACED")  # fmt: skip
+    page.table(
+        "Replicas",
+        ("ROLE", "DESIRED", "GROUPS", "READY", "UPDATED", "UNPLACED", "SPARES"),
+        [
+            (
+                role,
+                *map(str, (counts.desired, counts.groups, counts.ready, counts.updated, counts.unplaced)),
+                ", ".join(counts.spares) or "-",
+            )
+            for role, counts in reported
+        ],
+        right="DESIRED GROUPS READY UPDATED UNPLACED",
+    )
     failures = [
         (", ".join(failure.nodes), "backing off" if failure.backing_off else "last choice", failure.why)
         for failure in status.host_failures
@@ -117,49 +131,52 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
         for move in counts.moves
     ]
     page.table("Moves that make room", ("POOL", "ROLE", "STOPS ON", "STARTS ON"), moves)
-    page.table("Why groups cannot be placed", ("ROLE", "NODE", "REASON"),
-               [(role, node, why) for role, r in reported for node, why in sorted(r.why_unplaced.items())])  # fmt: skip
+    page.table(
+        "Why groups cannot be placed",
+        ("ROLE", "NODE", "REASON"),
+        [(role, node, reason) for role, counts in reported for node, reason in sorted(counts.why_unplaced.items())],
+    )
 
 
 def _list_nodes(hosts: tuple[Host, ...]) -> str:
     return ", ".join(host.node for host in hosts) or "-"
 
 
-def _groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:
+def _add_groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:
     """Add the table of groups. NOTES appears only if one is outdated or a spare."""
-    s = ctx.snapshot
+    snapshot = ctx.snapshot
     heads = ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH")
-    notes = {g: ",".join(["outdated"] * is_outdated(s, g) + ["spare"] * is_spare(s, g)) for g in groups}
+    notes = {g: ",".join(["outdated"] * is_outdated(snapshot, g) + ["spare"] * is_spare(snapshot, g)) for g in groups}
     if any(notes.values()):
-        page.table("Groups", (*heads, "NOTES"), [(*_row(ctx, g), notes[g] or "-") for g in groups], right="GEN")
+        page.table("Groups", (*heads, "NOTES"), [(*_group_row(ctx, g), notes[g] or "-") for g in groups], right="GEN")
     else:
-        page.table("Groups", heads, [_row(ctx, g) for g in groups], right="GEN")
+        page.table("Groups", heads, [_group_row(ctx, g) for g in groups], right="GEN")
 
 
 def _answer_source(answer: KnownAnswer) -> str:
     """Describe where the known answer came from."""
     if answer.by_operator:
         return "set by an operator"
-    voices = " and ".join(sorted(voice.group for voice in answer.voices))
-    return f"confirmed by {voices}" if answer.confirmed else f"provisional{f', from {voices} only' if voices else ''}"
+    voters = " and ".join(sorted(vote.group for vote in answer.voices))
+    return f"confirmed by {voters}" if answer.confirmed else f"provisional{f', from {voters} only' if voters else ''}"
 
 
-def _state(ready: int, needed: int) -> tuple[str, Tone]:
+def _judge_readiness(ready: int, needed: int) -> tuple[str, Tone]:
     if ready and ready >= needed:
         return "Ready", Tone.GOOD
     return ("Degraded", Tone.WARN) if ready else ("NotReady", Tone.BAD)
 
 
-def _row(ctx: PageContext, name: str) -> tuple[str, ...]:
-    s = ctx.snapshot
-    status = s.group_status.get(name)
-    generation = s.generations.get(name)
-    node = s.groups[name].node
-    heard = ctx.node_is_live(node)
+def _group_row(ctx: PageContext, name: str) -> tuple[str, ...]:
+    snapshot = ctx.snapshot
+    status = snapshot.group_status.get(name)
+    generation = snapshot.generations.get(name)
+    node = snapshot.groups[name].node
+    is_node_live = ctx.node_is_live(node)
     return (
         name,
-        group_state(s, name),
-        (status.reason if status and heard else "" if heard else "node not responding") or "-",
+        group_state(snapshot, name),
+        (status.reason if status and is_node_live else "" if is_node_live else "node not responding") or "-",
         node,
         str(generation.generation) if generation else "-",
         generation.launch if generation else "-",

@@ -25,7 +25,7 @@ PROMISES = {
     "restart-only": "starts again on another worker after a fault",
     "none": "fails on a fault after the first token",
 }
-ENDS = {
+ERROR_MEANINGS = {
     "invalid_request": "The request was invalid; the error names the field.",
     "overloaded": "All ready groups were full. The client was told when to retry.",
     "unavailable": "No group could serve it, or it reached the migration limit.",
@@ -36,53 +36,65 @@ ENDS = {
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    r = ctx.snapshot.streams[name]
-    live = is_live(r)
-    tone = Tone.BAD if r.state == "FAILED" else (Tone.WARN if r.state in ("MIGRATING", "CANCELLING") else Tone.GOOD)
-    page = Page(f"stream/{name}", r.state, tone, r.error or MEANS.get(r.state, ""))
-    page.fact("Model", r.model)
-    page.fact("Owner", f"gateway/{r.owner}", "" if ctx.gateway_is_live(r.owner) else "not responding")
-    page.fact("Epoch", f"{r.term}.{r.attempt} (term.attempt)", f"engine rid {r.rid}" if r.rid else "")
-    page.fact("Contract", f"{r.contract}: {PROMISES.get(r.contract, '')}".rstrip(": "),
-              f"reason {r.contract_reason}" if r.contract_reason else "")  # fmt: skip
-    page.fact("Worker", f"group/{r.group}" if r.group else "none yet", f"launch {r.launch}" if r.launch else "")
-    page.fact("Tokens", f"{r.prompt_tokens} in the prompt", f"{r.committed} sent")
-    moves = count(r.migrations, "migration")
-    page.fact("Migrations", moves, f"{r.replayed_tokens} tokens replayed" if r.replayed_tokens else "")
-    page.fact("Time", f"started {ctx.ago(r.started_at)}", _end(ctx, r, live))
-    if r.finish_reason:
-        page.fact("Finish", r.finish_reason)
-    if r.detached:
+    stream = ctx.snapshot.streams[name]
+    live = is_live(stream)
+    tone = (
+        Tone.BAD
+        if stream.state == "FAILED"
+        else (Tone.WARN if stream.state in ("MIGRATING", "CANCELLING") else Tone.GOOD)
+    )
+    page = Page(f"stream/{name}", stream.state, tone, stream.error or MEANS.get(stream.state, ""))
+    page.fact("Model", stream.model)
+    page.fact("Owner", f"gateway/{stream.owner}", "" if ctx.gateway_is_live(stream.owner) else "not responding")
+    page.fact(
+        "Epoch", f"{stream.term}.{stream.attempt} (term.attempt)", f"engine rid {stream.rid}" if stream.rid else ""
+    )
+    page.fact("Contract", f"{stream.contract}: {PROMISES.get(stream.contract, '')}".rstrip(": "),
+              f"reason {stream.contract_reason}" if stream.contract_reason else "")  # fmt: skip
+    page.fact(
+        "Worker",
+        f"group/{stream.group}" if stream.group else "none yet",
+        f"launch {stream.launch}" if stream.launch else "",
+    )
+    page.fact("Tokens", f"{stream.prompt_tokens} in the prompt", f"{stream.committed} sent")
+    moves = count(stream.migrations, "migration")
+    page.fact("Migrations", moves, f"{stream.replayed_tokens} tokens replayed" if stream.replayed_tokens else "")
+    page.fact("Time", f"started {ctx.ago(stream.started_at)}", _format_end(ctx, stream, live))
+    if stream.finish_reason:
+        page.fact("Finish", stream.finish_reason)
+    if stream.detached:
         page.fact("Client", "disconnected; may reconnect within the grace period")
-    own = [e for e in ctx.snapshot.events.values() if e.subject == f"stream/{name}"]
-    left = [str(e.fields.get("launch", "")) for e in own if e.kind == "stream.migrating"]
-    ctx.add_events(page, f"stream/{name}", faults=[e.fault_id for e in own], lost=left)
-    _advise(ctx, page, r, live)
+    events = [event for event in ctx.snapshot.events.values() if event.subject == f"stream/{name}"]
+    lost_launches = [str(event.fields.get("launch", "")) for event in events if event.kind == "stream.migrating"]
+    ctx.add_events(page, f"stream/{name}", faults=[event.fault_id for event in events], lost=lost_launches)
+    _advise(ctx, page, stream, live)
     return page
 
 
-def _end(ctx: PageContext, r: StreamRecord, live: bool) -> str:
+def _format_end(ctx: PageContext, stream: StreamRecord, live: bool) -> str:
     if not live:
-        return f"ended {ctx.ago(r.updated_at)}"
-    left = ctx.since(r.deadline)
-    if left is None:
+        return f"ended {ctx.ago(stream.updated_at)}"
+    overdue = ctx.since(stream.deadline)
+    if overdue is None:
         return ""
-    return f"deadline in {duration(-left)}" if left < 0 else f"deadline passed {duration(left)} ago"
+    return f"deadline in {duration(-overdue)}" if overdue < 0 else f"deadline passed {duration(overdue)} ago"
 
 
-def _advise(ctx: PageContext, page: Page, r: StreamRecord, live: bool) -> None:
-    if live and not ctx.gateway_is_live(r.owner):
+def _advise(ctx: PageContext, page: Page, stream: StreamRecord, live: bool) -> None:
+    if live and not ctx.gateway_is_live(stream.owner):
         page.step("Its gateway is not responding. The stream continues only if its client reconnects or retries.",
                   "infctl get gateways")  # fmt: skip
-    if r.state in ("ADMITTED", "MIGRATING"):
-        pools = sorted(p.name for p in ctx.snapshot.pools.values() if p.model == r.model)
+    if stream.state in ("ADMITTED", "MIGRATING"):
+        pools = sorted(p.name for p in ctx.snapshot.pools.values() if p.model == stream.model)
         for pool in pools:
             page.step(f"It needs a ready group in pool/{pool}.", "infctl describe", f"pool/{pool}")
-    if r.state == "FAILED":
-        kind = r.error.partition(":")[0]
-        page.step(ENDS.get(kind, "The client received the error above."))
-        if r.group:
-            page.step("See what happened to the worker:", "infctl describe", f"group/{r.group}")
-    elif r.migrations and live:
-        told = "are in the events above" if page.events else "have expired; events are retained for a few minutes"
-        page.step(f"Details of its earlier workers {told}.")
+    if stream.state == "FAILED":
+        kind = stream.error.partition(":")[0]
+        page.step(ERROR_MEANINGS.get(kind, "The client received the error above."))
+        if stream.group:
+            page.step("See what happened to the worker:", "infctl describe", f"group/{stream.group}")
+    elif stream.migrations and live:
+        whereabouts = (
+            "are in the events above" if page.events else "have expired; events are retained for a few minutes"
+        )
+        page.step(f"Details of its earlier workers {whereabouts}.")

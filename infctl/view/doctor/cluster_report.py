@@ -48,8 +48,8 @@ class ClusterReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def worst(checks: Iterable[Check]) -> AnswerWord:
-    found = {check.answer for check in checks}
-    return next((answer for answer in reversed(ORDER) if answer in found), "ok")
+    answers = {check.answer for check in checks}
+    return next((answer for answer in reversed(ORDER) if answer in answers), "ok")
 
 
 def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
@@ -61,8 +61,8 @@ def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
             ClusterCheckView(check=c.check, answer=c.answer, message=c.message, hint=c.hint or None) for c in checks
         ],
     )
-    plain: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": plain.pop("apiVersion"), **plain}
+    fields: dict[str, Any] = msgspec.to_builtins(view)
+    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def ordered(checks: Iterable[Check]) -> list[Check]:

@@ -49,8 +49,8 @@ class HostReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="Hos
 def host_report(
     host: str, took_ms: float, checks: Sequence[HostCheckView], raw: dict[str, Any] | None = None
 ) -> HostReportView:
-    found = {check.answer for check in checks}
-    worst: AnswerWord = next((answer for answer in reversed(ORDER) if answer in found), "ok")
+    answers = {check.answer for check in checks}
+    worst: AnswerWord = next((answer for answer in reversed(ORDER) if answer in answers), "ok")
     return HostReportView(
         api_version=API_VERSION,
         host=host,
@@ -62,8 +62,8 @@ def host_report(
 
 
 def document(view: HostReportView) -> dict[str, Any]:
-    plain: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": plain.pop("apiVersion"), **plain}
+    fields: dict[str, Any] = msgspec.to_builtins(view)
+    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def rows(view: HostReportView) -> list[tuple[str, ...]]:
@@ -78,19 +78,21 @@ def probe_rows(view: HostReportView) -> list[tuple[str, ...]]:
     if not (nvml := raw.get("nvml")):
         return []
     gpus = nvml["gpus"]
-    whole = raw.get("host", {}) | {f"nvml_{name}": nvml[name] for name in ("driver", "library", "error")}
-    found: list[tuple[str, ...]] = [(name, "-", _raw(name, value)) for name, value in whole.items()]
+    host_probes = raw.get("host", {}) | {f"nvml_{name}": nvml[name] for name in ("driver", "library", "error")}
+    table: list[tuple[str, ...]] = [(name, "-", _format_raw(name, value)) for name, value in host_probes.items()]
     for name in gpus[0] if gpus else ():
         if name in ("index", "missing"):
             continue
         results: dict[str, list[str]] = {}
         for gpu in gpus:
-            results.setdefault(gpu["missing"].get(name) or _raw(name, gpu[name]), []).append(str(gpu["index"]))
-        found += [(name, ",".join(at) if len(results) > 1 else "all", result) for result, at in results.items()]
-    return found
+            results.setdefault(gpu["missing"].get(name) or _format_raw(name, gpu[name]), []).append(str(gpu["index"]))
+        table += [
+            (name, ",".join(indexes) if len(results) > 1 else "all", result) for result, indexes in results.items()
+        ]
+    return table
 
 
-def _raw(name: str, value: Any) -> str:
+def _format_raw(name: str, value: Any) -> str:
     if name in _MASKS and value is not None:
         return hex(value)
     return value if value and isinstance(value, str) else json.dumps(value)
@@ -98,11 +100,11 @@ def _raw(name: str, value: Any) -> str:
 
 def hints(view: HostReportView) -> list[str]:
     """Return the distinct hints as `check (gpu): hint`, most severe last."""
-    found: dict[str, None] = {}
+    lines: dict[str, None] = {}
     for check in sorted(view.checks, key=lambda check: ORDER.index(check.answer)):
         if check.hint:
-            found[f"{check.check}{f' ({check.gpu})' if check.gpu else ''}: {check.hint}"] = None
-    return list(found)
+            lines[f"{check.check}{f' ({check.gpu})' if check.gpu else ''}: {check.hint}"] = None
+    return list(lines)
 
 
 def summary(view: HostReportView) -> str:

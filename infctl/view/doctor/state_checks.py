@@ -22,99 +22,101 @@ from infctl.view.state.kv_use import judge_kv_use
 from infctl.view.state.pool_problems import all_problems, uses_controller
 from infctl.view.state.snapshot import Snapshot
 
-SKEW, TOO_SKEWED = 2.0, 60.0  # seconds
-_PUBLISHED = 15.0  # assumed maximum age of a gateway's record, which is written every 2 s
+SKEW_WARNING_SECONDS, SKEW_ERROR_SECONDS = 2.0, 60.0  # seconds
+_MAX_RECORD_AGE = 15.0  # assumed maximum age of a gateway's record, which is written every 2 s
 
 
 @dataclass(frozen=True, slots=True)
 class ClockSample:
-    """A remote clock, `skew` ± `unsure` seconds ahead of the local one."""
+    """A remote clock, `skew` ± `uncertainty` seconds ahead of the local one."""
 
-    whose: str
+    subject: str
     skew: float
-    unsure: float
+    uncertainty: float
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseSample:
     """A lease's remaining and granted TTL in seconds."""
 
-    whose: str
-    left: float
+    subject: str
+    remaining: float
     granted: float
 
 
-def check_clocks(samples: Iterable[ClockSample], asked: int) -> Iterator[Check]:
-    """Check for clock skew. `asked` is the number of clocks, including unreachable ones."""
-    heard = 0
-    off = False
+def check_clocks(samples: Iterable[ClockSample], total: int) -> Iterator[Check]:
+    """Check for clock skew. `total` is the number of clocks, including unreachable ones."""
+    compared = 0
+    has_skew = False
     for sample in samples:
-        heard += 1
-        least = abs(sample.skew) - sample.unsure
-        if least > SKEW:
-            off = True
-            way = "ahead of" if sample.skew > 0 else "behind"
+        compared += 1
+        min_skew = abs(sample.skew) - sample.uncertainty
+        if min_skew > SKEW_WARNING_SECONDS:
+            has_skew = True
+            direction = "ahead of" if sample.skew > 0 else "behind"
             hint = "run NTP on both machines; ages, certificates and the deadlines of resumed streams depend on it"
-            message = f"{sample.whose} is {abs(sample.skew):.0f} s {way} this machine"
-            yield Check("clocks", "bad" if least > TOO_SKEWED else "warn", message, hint)
-    if not off and asked:
-        yield Check("clocks", "ok", f"{heard} of {asked} compared, all within {SKEW:g} s")
+            message = f"{sample.subject} is {abs(sample.skew):.0f} s {direction} this machine"
+            yield Check("clocks", "bad" if min_skew > SKEW_ERROR_SECONDS else "warn", message, hint)
+    if not has_skew and total:
+        yield Check("clocks", "ok", f"{compared} of {total} compared, all within {SKEW_WARNING_SECONDS:g} s")
 
 
-def gateway_clocks(s: Snapshot, now_ms: float) -> Iterator[ClockSample]:
+def gateway_clocks(snapshot: Snapshot, now_ms: float) -> Iterator[ClockSample]:
     """Estimate each gateway's skew from the timestamp of its record, which should be seconds old."""
-    for name, gateway in sorted(merge_workers(s.gateways).items()):
+    for name, gateway in sorted(merge_workers(snapshot.gateways).items()):
         try:
             age = (now_ms - ms_of(gateway.updated_at)) / 1000.0
         except ValueError:
             continue
-        yield ClockSample(f"gateway/{name}", _PUBLISHED / 2 - age, _PUBLISHED / 2)
+        yield ClockSample(f"gateway/{name}", _MAX_RECORD_AGE / 2 - age, _MAX_RECORD_AGE / 2)
 
 
 def check_leases(samples: Sequence[LeaseSample]) -> Iterator[Check]:
     """Check lease TTLs. Timely renewals leave at least a quarter of the TTL."""
     stall = Limits().stall
-    bad = False
+    has_problem = False
     for sample in samples:
         if sample.granted <= stall:
-            bad = True
+            has_problem = True
             message = (
-                f"{sample.whose} has a lease TTL of {sample.granted:g} s, too short to detect a stall ({stall:g} s)"
+                f"{sample.subject} has a lease TTL of {sample.granted:g} s, too short to detect a stall ({stall:g} s)"
             )
             yield Check("leases", "bad", message, "set limits.leaseTtlSeconds to 10 or more, and restart it")
-        elif sample.left < sample.granted / 4:
-            bad = True
-            message = f"{sample.whose} is renewing late: {sample.left:g} of {sample.granted:g} s left"
+        elif sample.remaining < sample.granted / 4:
+            has_problem = True
+            message = f"{sample.subject} is renewing late: {sample.remaining:g} of {sample.granted:g} s left"
             yield Check("leases", "warn", message, "check for overload on its host or its network path to etcd")
-    if samples and not bad:
-        least = min(sample.left / sample.granted for sample in samples)
-        yield Check("leases", "ok", f"{len(samples)} renewed in time, at least {least:.0%} left")
+    if samples and not has_problem:
+        min_share = min(sample.remaining / sample.granted for sample in samples)
+        yield Check("leases", "ok", f"{len(samples)} renewed in time, at least {min_share:.0%} left")
 
 
-def check_timers(s: Snapshot) -> Iterator[Check]:
+def check_timers(snapshot: Snapshot) -> Iterator[Check]:
     """Check that each group's drain migrates streams before SIGTERM, and sends SIGTERM before SIGKILL."""
-    wrong = []
-    for name, group in sorted(s.groups.items()):
+    misordered = []
+    for name, group in sorted(snapshot.groups.items()):
         drain = group.drain
-        wanted = DrainSchedule(drain.hand_over, drain.deadline - drain.kill_grace, drain.deadline)
-        if not 0 <= wanted.hand_over < wanted.stop < wanted.kill:
-            wrong.append(f"group/{name}")
-    if wrong:
+        schedule = DrainSchedule(drain.hand_over, drain.deadline - drain.kill_grace, drain.deadline)
+        if not 0 <= schedule.hand_over < schedule.stop < schedule.kill:
+            misordered.append(f"group/{name}")
+    if misordered:
         hint = "set drain.handOverSeconds < deadlineSeconds - killGraceSeconds, then run infctl apply"
-        yield Check("timers", "warn", f"draining {some_of(wrong)} would send SIGTERM before the handover", hint)
-    elif s.groups:
+        yield Check("timers", "warn", f"draining {some_of(misordered)} would send SIGTERM before the handover", hint)
+    elif snapshot.groups:
         yield Check("timers", "ok", "consistent for every group")
 
 
-def check_versions(s: Snapshot, ours: str) -> Check:
-    versions: dict[str, list[str]] = {ours: ["this CLI"]}
-    told = [(f"node/{name}", lease.version) for name, lease in sorted(s.node_leases.items())]
-    told += [(f"gateway/{name}", gateway.version) for name, gateway in sorted(merge_workers(s.gateways).items())]
-    for who, version in told:
-        versions.setdefault(version or "unknown", []).append(who)
+def check_versions(snapshot: Snapshot, own_version: str) -> Check:
+    versions: dict[str, list[str]] = {own_version: ["this CLI"]}
+    reported = [(f"node/{name}", lease.version) for name, lease in sorted(snapshot.node_leases.items())]
+    reported += [
+        (f"gateway/{name}", gateway.version) for name, gateway in sorted(merge_workers(snapshot.gateways).items())
+    ]
+    for component, version in reported:
+        versions.setdefault(version or "unknown", []).append(component)
     if len(versions) == 1:
-        return Check("versions", "ok", f"all components run {ours}")
-    message = "; ".join(f"{version}: {some_of(who)}" for version, who in sorted(versions.items()))
+        return Check("versions", "ok", f"all components run {own_version}")
+    message = "; ".join(f"{version}: {some_of(components)}" for version, components in sorted(versions.items()))
     return Check(
         "versions",
         "warn",
@@ -123,18 +125,18 @@ def check_versions(s: Snapshot, ours: str) -> Check:
     )
 
 
-def check_plugin(s: Snapshot) -> Iterator[Check]:
+def check_plugin(snapshot: Snapshot) -> Iterator[Check]:
     """Report what serving groups lack without the engine plugin or a part of it, and why."""
-    lacking: dict[str, list[str]] = {}
-    for name, endpoint in sorted(s.endpoints.items()):
+    groups_by_problem: dict[str, list[str]] = {}
+    for name, endpoint in sorted(snapshot.endpoints.items()):
         if problem := _plugin_problem(endpoint):
-            lacking.setdefault(problem, []).append(name)
-    for problem, groups in lacking.items():
-        chosen = all(name in s.groups and not s.groups[name].engine_plugin for name in groups)
+            groups_by_problem.setdefault(problem, []).append(name)
+    for problem, groups in groups_by_problem.items():
+        is_deliberate = all(name in snapshot.groups and not snapshot.groups[name].engine_plugin for name in groups)
         message = f"{some_of([f'group/{name}' for name in groups])} {problem}"
         hint = f"remove the cause and run infctl restart group/{groups[0]} (docs/operate/engine-plugin.md)"
-        yield Check("plugin", "ok", message) if chosen else Check("plugin", "warn", message, hint)
-    if s.endpoints and not lacking:
+        yield Check("plugin", "ok", message) if is_deliberate else Check("plugin", "warn", message, hint)
+    if snapshot.endpoints and not groups_by_problem:
         yield Check("plugin", "ok", "every serving group has the engine plugin")
 
 
@@ -148,82 +150,103 @@ def _plugin_problem(endpoint: EndpointRecord) -> str:
         limits.append("stream every model's reasoning and tool calls")
     if FRAMES not in endpoint.capabilities:
         limits.append("send long answers at a constant cost per token")
-    why = endpoint.plugin_problem or "launched by an older infctl-noded"
-    return f"cannot {', or '.join(limits)}: {why}" if limits else ""
+    reason = endpoint.plugin_problem or "launched by an older infctl-noded"
+    return f"cannot {', or '.join(limits)}: {reason}" if limits else ""
 
 
-def check_kv_stores(s: Snapshot) -> Iterator[Check]:
+def check_kv_stores(snapshot: Snapshot) -> Iterator[Check]:
     """Report the KV stores that their pools gain nothing from."""
-    for pool in sorted(s.pools):
-        use = judge_kv_use(s, pool)
+    for pool in sorted(snapshot.pools):
+        use = judge_kv_use(snapshot, pool)
         if use.warning:
             yield Check("kv store", "warn", f"pool/{pool}: {use.warning}", use.hint)
         elif use.reused is not None:
             yield Check("kv store", "ok", f"pool/{pool} has reused {'blocks' if use.reused else 'nothing yet'}")
 
 
-def check_pools(s: Snapshot) -> Iterator[Check]:
+def check_pools(snapshot: Snapshot) -> Iterator[Check]:
     """Check the controller, placement and rollouts, and that every group runs its latest spec."""
-    passed = {"outdated": "none"} if s.groups else {}
-    if uses_controller(s) and s.leader is not None:
-        passed["controller"] = f"led by node/{s.leader.node}"
-    if s.pool_status:
+    passed = {"outdated": "none"} if snapshot.groups else {}
+    if uses_controller(snapshot) and snapshot.leader is not None:
+        passed["controller"] = f"led by node/{snapshot.leader.node}"
+    if snapshot.pool_status:
         passed |= {"placement": "every group is placed", "rollouts": "none needs an operator"}
-    for one in all_problems(s):
-        passed.pop(one.check, None)
-        message = one.text if one.subject == one.check else f"{one.subject}: {one.text}"
-        yield Check(one.check, "bad" if one.bad else "warn", message, "; ".join(filter(None, (one.hint, one.command))))
+    for problem in all_problems(snapshot):
+        passed.pop(problem.check, None)
+        message = problem.text if problem.subject == problem.check else f"{problem.subject}: {problem.text}"
+        yield Check(
+            problem.check,
+            "bad" if problem.bad else "warn",
+            message,
+            "; ".join(filter(None, (problem.hint, problem.command))),
+        )
     yield from (Check(check, "ok", message) for check, message in passed.items())
 
 
-def check_stale(s: Snapshot, unleased: Sequence[str], now_ms: float) -> Iterator[Check]:
+def check_stale(snapshot: Snapshot, unleased: Sequence[str], now_ms: float) -> Iterator[Check]:
     """Check for stale keys. `unleased` are keys that should have a lease but do not."""
-    found = False
-    for key in (*unleased[:MAX_NAMES], *s.unreadable[:MAX_NAMES]):
-        found = True
-        why = "cannot be decoded by this version" if key in s.unreadable else "has no lease and will never expire"
-        yield Check("stale keys", "warn", f"{key} {why}", "inspect it, then remove it with etcdctl del")
-    for name, endpoint in sorted(s.endpoints.items()):
-        registered = s.generations.get(name)
+    has_stale = False
+    for key in (*unleased[:MAX_NAMES], *snapshot.unreadable[:MAX_NAMES]):
+        has_stale = True
+        reason = (
+            "cannot be decoded by this version" if key in snapshot.unreadable else "has no lease and will never expire"
+        )
+        yield Check("stale keys", "warn", f"{key} {reason}", "inspect it, then remove it with etcdctl del")
+    for name, endpoint in sorted(snapshot.endpoints.items()):
+        registered = snapshot.generations.get(name)
         if registered is not None and endpoint.generation < registered.generation:
-            found = True
+            has_stale = True
             message = f"endpoint/{name} has generation {endpoint.generation}, superseded by {registered.generation}"
             yield Check("stale keys", "warn", message, "gateways ignore it; it expires with its owner's lease")
-    for intent in s.intents.values():
-        said = [status for (of, _), status in s.intent_status.items() if of == intent.intent]
-        if intent.kind in FOR_DAEMONS and not said and intent.not_after_ms and now_ms > intent.not_after_ms:
-            found = True
+    for intent in snapshot.intents.values():
+        statuses = [status for (intent_id, _), status in snapshot.intent_status.items() if intent_id == intent.intent]
+        if intent.kind in FOR_DAEMONS and not statuses and intent.not_after_ms and now_ms > intent.not_after_ms:
+            has_stale = True
             message = f"the {intent.kind} of {intent.target} requested by {intent.actor or 'unknown'} never started"
             yield Check(
                 "stale keys", "warn", message, f"check infctl describe {intent.target}, then repeat the command"
             )
-    if not found:
+    if not has_stale:
         yield Check("stale keys", "ok", "none")
 
 
-def check_orphans(s: Snapshot) -> Iterator[Check]:
+def check_orphans(snapshot: Snapshot) -> Iterator[Check]:
     """Check for objects whose node, pool, group or gateway is missing."""
-    homeless = [f"group/{n}" for n, group in sorted(s.groups.items()) if group.node not in s.node_leases]
-    if homeless:
-        message = f"no daemon supervises {some_of(homeless)}: the node is not responding"
-        by_hand = any(not group.template_hash and group.node not in s.node_leases for group in s.groups.values())
-        otherwise = "apply with another node" if by_hand else "let the controller replace the groups"
-        yield Check("orphans", "bad", message, f"infctl get nodes; start infctl-noded there, or {otherwise}")
+    unsupervised = [
+        f"group/{name}" for name, group in sorted(snapshot.groups.items()) if group.node not in snapshot.node_leases
+    ]
+    if unsupervised:
+        message = f"no daemon supervises {some_of(unsupervised)}: the node is not responding"
+        has_unmanaged = any(
+            not group.template_hash and group.node not in snapshot.node_leases for group in snapshot.groups.values()
+        )
+        alternative = "apply with another node" if has_unmanaged else "let the controller replace the groups"
+        yield Check("orphans", "bad", message, f"infctl get nodes; start infctl-noded there, or {alternative}")
     # the controller removes its own groups of a deleted pool
-    if poolless := [f"group/{n}" for n, g in sorted(s.groups.items()) if g.pool not in s.pools and not g.template_hash]:
+    if poolless := [
+        f"group/{name}"
+        for name, group in sorted(snapshot.groups.items())
+        if group.pool not in snapshot.pools and not group.template_hash
+    ]:
         yield Check(
             "orphans", "bad", f"the pool of {some_of(poolless)} does not exist", "create the pool with infctl apply"
         )
-    if held := [f"group/{n}" for n in sorted(s.holds) if n not in s.groups]:
+    if held := [f"group/{name}" for name in sorted(snapshot.holds) if name not in snapshot.groups]:
         message = f"a drain is still recorded for deleted {some_of(held)}"
         yield Check("orphans", "warn", message, "any running daemon removes it; check infctl get nodes")
-    gone = {stream.owner for stream in s.streams.values() if stream.state not in TERMINAL} - set(s.gateways)
-    left = [f"stream/{n}" for n, r in sorted(s.streams.items()) if r.owner in gone and r.state not in TERMINAL]
-    if left:
-        message = f"the gateway of {some_of(left)} is gone"
+    lost_gateways = {stream.owner for stream in snapshot.streams.values() if stream.state not in TERMINAL} - set(
+        snapshot.gateways
+    )
+    ownerless = [
+        f"stream/{name}"
+        for name, stream in sorted(snapshot.streams.items())
+        if stream.owner in lost_gateways and stream.state not in TERMINAL
+    ]
+    if ownerless:
+        message = f"the gateway of {some_of(ownerless)} is gone"
         hint = (
             "another gateway takes over when the client reconnects; otherwise the stream ends after the resume window"
         )
         yield Check("orphans", "warn", message, hint)
-    if not (homeless or poolless or held or left):
+    if not (unsupervised or poolless or held or ownerless):
         yield Check("orphans", "ok", "none")

@@ -14,9 +14,9 @@ from infctl.view.doctor.cluster_report import Check
 SLOW_MS = 100.0
 TOO_SLOW_MS = 1000.0
 NO_JOURNAL, FULL = 0.6, 0.8  # shares of the quota; above the first, gateways stop journalling streams
-CROWDED, LONG_HISTORY = 0.25, 10_000  # a share of the quota, and revisions
-SOON = timedelta(days=21)
-NOW = timedelta(days=3)
+COMPACTION_SHARE, LONG_HISTORY = 0.25, 10_000  # a share of the quota, and revisions
+EXPIRY_WARNING = timedelta(days=21)
+EXPIRY_ERROR = timedelta(days=3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,40 +40,40 @@ class CertificateExpiry:
 
 def check_members(probes: Sequence[MemberProbe], members: int) -> Iterator[Check]:
     """Check etcd's health. `members` is the member count that etcd reports, or 0 if unknown."""
-    away = [probe for probe in probes if probe.status is None]
-    there = [(probe, probe.status) for probe in probes if probe.status is not None]
-    for probe in away:
+    unreachable = [probe for probe in probes if probe.status is None]
+    reachable = [(probe, probe.status) for probe in probes if probe.status is not None]
+    for probe in unreachable:
         yield Check(
             "etcd",
-            "warn" if there else "bad",
+            "warn" if reachable else "bad",
             f"{probe.endpoint} is not responding: {probe.error}",
             "check that etcd is running there",
         )
-    if not there:
+    if not reachable:
         return
-    slowest = max((probe for probe, _ in there), key=lambda probe: probe.took_ms)
-    message = f"{len(there)} of {len(probes)} endpoints respond, the slowest in {slowest.took_ms:.0f} ms"
+    slowest = max((probe for probe, _ in reachable), key=lambda probe: probe.took_ms)
+    message = f"{len(reachable)} of {len(probes)} endpoints respond, the slowest in {slowest.took_ms:.0f} ms"
     if slowest.took_ms < SLOW_MS:
         yield Check("etcd", "ok", message)
     else:
         hint = "check disk and network latency; leases must be renewed every few seconds"
-        late = slowest.took_ms >= TOO_SLOW_MS
-        yield Check("etcd", "bad" if late else "warn", f"{message} ({slowest.endpoint})", hint)
-    yield from _leader([status for _, status in there], members)
-    if known := [status for _, status in there if status.version]:
-        yield from _versions(known)
-        yield from _space(known)
+        is_too_slow = slowest.took_ms >= TOO_SLOW_MS
+        yield Check("etcd", "bad" if is_too_slow else "warn", f"{message} ({slowest.endpoint})", hint)
+    yield from _check_leader([status for _, status in reachable], members)
+    if statuses := [status for _, status in reachable if status.version]:
+        yield from _check_versions(statuses)
+        yield from _check_space(statuses)
     else:
         hint = "upgrade etcd to its latest patch release, or let it serve /metrics on its client port"
         yield Check("space", "warn", "etcd tells only root its size, so gateways cannot guard its quota", hint)
 
 
-def _leader(found: Sequence[StoreStatus], members: int) -> Iterator[Check]:
-    clusters = {status.cluster_id for status in found}
+def _check_leader(statuses: Sequence[StoreStatus], members: int) -> Iterator[Check]:
+    clusters = {status.cluster_id for status in statuses}
     if len(clusters) > 1:
         hint = "remove the other cluster's endpoints from --endpoints, INFCTL_ENDPOINTS or the context"
         yield Check("leader", "bad", f"the endpoints belong to {len(clusters)} different etcd clusters", hint)
-    elif not all(status.leader for status in found):
+    elif not all(status.leader for status in statuses):
         hint = "etcd needs a majority: start or restore the other members (docs/operate/runbooks/etcd-member.md)"
         yield Check("leader", "bad", "etcd has no leader and rejects writes", hint)
     elif members == 1:
@@ -87,51 +87,53 @@ def _leader(found: Sequence[StoreStatus], members: int) -> Iterator[Check]:
             "use an odd number of members",
         )
     else:
-        yield Check("leader", "ok", f"{members or len(found)} members agree on a leader")
+        yield Check("leader", "ok", f"{members or len(statuses)} members agree on a leader")
 
 
-def _versions(found: Sequence[StoreStatus]) -> Iterator[Check]:
-    versions = sorted({status.version for status in found})
+def _check_versions(statuses: Sequence[StoreStatus]) -> Iterator[Check]:
+    versions = sorted({status.version for status in statuses})
     if len(versions) > 1:
         yield Check("etcd version", "warn", f"members run {' and '.join(versions)}", "finish the etcd upgrade")
         return
-    faults = EtcdBinary(Path("etcd"), _numbers(versions[0])).warnings
+    faults = EtcdBinary(Path("etcd"), _parse_version(versions[0])).warnings
     for fault in faults:
         yield Check("etcd version", "warn", fault, "use 3.5.13 or later in production")
     if not faults:
         yield Check("etcd version", "ok", f"etcd {versions[0]}")
 
 
-def _numbers(version: str) -> tuple[int, int, int]:
+def _parse_version(version: str) -> tuple[int, int, int]:
     """Parse a version; unparsable parts are 0, so that no bug counts as fixed."""
     parts = [int(part) for part in version.partition("-")[0].split(".") if part.isdecimal()]
     major, minor, patch = (*parts, 0, 0, 0)[:3]
     return major, minor, patch
 
 
-def _space(found: Sequence[StoreStatus]) -> Iterator[Check]:
-    fullest = max(found, key=lambda status: status.db_size / (status.quota or QUOTA_BYTES))
+def _check_space(statuses: Sequence[StoreStatus]) -> Iterator[Check]:
+    fullest = max(statuses, key=lambda status: status.db_size / (status.quota or QUOTA_BYTES))
     quota = fullest.quota or QUOTA_BYTES  # servers before 3.6 do not report their quota
     share = fullest.db_size / quota
     message = f"{fullest.db_size / 2**20:.0f} MiB of {quota / 2**20:.0f}{'' if fullest.quota else ' (default quota)'}"
     if share < NO_JOURNAL:
         yield Check("space", "ok", message)
         return
-    inside = fullest.db_size_in_use / quota
-    hint = "run etcdctl defrag on one member at a time" if inside < NO_JOURNAL else "raise --quota-backend-bytes"
-    more = ": streams are no longer journalled for takeover" if inside >= NO_JOURNAL else ""
-    yield Check("space", "bad" if share >= FULL else "warn", f"{message}{more}", hint)
+    share_in_use = fullest.db_size_in_use / quota
+    hint = "run etcdctl defrag on one member at a time" if share_in_use < NO_JOURNAL else "raise --quota-backend-bytes"
+    consequence = ": streams are no longer journalled for takeover" if share_in_use >= NO_JOURNAL else ""
+    yield Check("space", "bad" if share >= FULL else "warn", f"{message}{consequence}", hint)
 
 
 def check_compaction(statuses: Sequence[StoreStatus], compacted: bool, gateways: Sequence[str]) -> Check:
     """Check that history is discarded. `compacted`: it was at least once; `gateways`: those that would do it."""
     if gateways:
         return Check("compaction", "ok", f"gateway/{gateways[0]} compacts etcd when it is a quarter full")
-    crowded = any(status.db_size_in_use > CROWDED * (status.quota or QUOTA_BYTES) for status in statuses)
-    if compacted and not crowded:
+    needs_compaction = any(
+        status.db_size_in_use > COMPACTION_SHARE * (status.quota or QUOTA_BYTES) for status in statuses
+    )
+    if compacted and not needs_compaction:
         return Check("compaction", "ok", "etcd's history has been compacted")
     revisions = max(status.revision for status in statuses)
-    if not crowded and revisions < LONG_HISTORY:
+    if not needs_compaction and revisions < LONG_HISTORY:
         return Check("compaction", "ok", f"nothing has compacted etcd yet; it has only {revisions} revisions")
     message = "etcd is over a quarter full and no gateway compacts it" if compacted else "nothing compacts etcd"
     hint = "start etcd with --auto-compaction-retention=5m (docs/operate/etcd.md)"
@@ -148,16 +150,16 @@ def check_alarms(names: Sequence[str]) -> Check:
 
 
 def check_certificates(probes: Sequence[CertificateExpiry], now: datetime) -> Iterator[Check]:
-    good = []
+    expiries = []
     for probe in probes:
         if probe.ends is None:
             yield Check("certificates", "warn", f"{probe.whose}: {probe.error}")
-        elif probe.ends - now > SOON:
-            good.append(probe.ends)
+        elif probe.ends - now > EXPIRY_WARNING:
+            expiries.append(probe.ends)
         else:
-            left = probe.ends - now
-            when = f"{'expired' if left < timedelta() else 'expires'} at {probe.ends:%Y-%m-%d %H:%M} UTC"
+            remaining = probe.ends - now
+            expiry = f"{'expired' if remaining < timedelta() else 'expires'} at {probe.ends:%Y-%m-%d %H:%M} UTC"
             hint = "renew it by renaming the new file over the old one; no restart is needed"
-            yield Check("certificates", "bad" if left < NOW else "warn", f"{probe.whose} {when}", hint)
-    if good:
-        yield Check("certificates", "ok", f"{len(good)} valid, the first to expire on {min(good):%Y-%m-%d}")
+            yield Check("certificates", "bad" if remaining < EXPIRY_ERROR else "warn", f"{probe.whose} {expiry}", hint)
+    if expiries:
+        yield Check("certificates", "ok", f"{len(expiries)} valid, the first to expire on {min(expiries):%Y-%m-%d}")

@@ -38,12 +38,12 @@ T = TypeVar("T")
 
 def documents(snapshot: Snapshot, kind: Kind) -> list[Doc]:
     """Return all objects of a kind, sorted by name (events by time)."""
-    return [as_document(view) for view in _MAKERS[kind](snapshot)]
+    return [as_document(view) for view in _BUILDERS[kind](snapshot)]
 
 
 def as_document(view: View) -> Doc:
-    plain: Doc = msgspec.to_builtins(view)
-    return {"apiVersion": plain.pop("apiVersion"), **plain}
+    fields: Doc = msgspec.to_builtins(view)
+    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def as_list(kind: Kind | None, items: list[Doc], revision: int | None) -> Doc:
@@ -60,17 +60,20 @@ def _meta(name: str, created: str | None = None) -> m.Metadata:
     return m.Metadata(name=name, created_at=created or None)
 
 
-def _nodes(s: Snapshot) -> list[m.NodeView]:
-    groups = placed(s)
-    return [_node(s, name, groups.get(name, [])) for name in sorted({*s.node_leases, *s.node_status, *s.node_specs})]
+def _node_views(snapshot: Snapshot) -> list[m.NodeView]:
+    groups = placed(snapshot)
+    return [
+        _node_view(snapshot, name, groups.get(name, []))
+        for name in sorted({*snapshot.node_leases, *snapshot.node_status, *snapshot.node_specs})
+    ]
 
 
-def _node(s: Snapshot, name: str, groups: list[str]) -> m.NodeView:
-    lease = s.node_leases.get(name)
-    status = s.node_status.get(name)
-    spec = s.node_specs.get(name)
+def _node_view(snapshot: Snapshot, name: str, groups: list[str]) -> m.NodeView:
+    lease = snapshot.node_leases.get(name)
+    status = snapshot.node_status.get(name)
+    spec = snapshot.node_specs.get(name)
     cordoned = spec.cordoned if spec else False
-    phase = "NotResponding" if lease is None else node_phase(s, name, groups)
+    phase = "NotResponding" if lease is None else node_phase(snapshot, name, groups)
     reason = "LeaseGone" if lease is None else (spec.reason if spec and cordoned else "")
     return m.NodeView(
         api_version=m.API_VERSION,
@@ -87,7 +90,7 @@ def _node(s: Snapshot, name: str, groups: list[str]) -> m.NodeView:
             memory_bytes=(status.memory_bytes or None) if status else None,
             groups=groups,
             conditions=status.conditions if status else None,
-            gpus=[node_gpu(gpu) for gpu in gpus_of(s, name)],
+            gpus=[node_gpu(gpu) for gpu in gpus_of(snapshot, name)],
             gpu_driver=(status.gpu_driver or None) if status else None,
             gpu_findings=[finding_view(finding) for finding in status.gpu_findings] if status else [],
             updated_at=(status.updated_at or None) if status else None,
@@ -95,8 +98,8 @@ def _node(s: Snapshot, name: str, groups: list[str]) -> m.NodeView:
     )
 
 
-def _gpus(s: Snapshot) -> list[m.GpuView]:
-    return [gpu_view(gpu) for gpu in every_gpu(s)]
+def _gpu_views(snapshot: Snapshot) -> list[m.GpuView]:
+    return [gpu_view(gpu) for gpu in every_gpu(snapshot)]
 
 
 def gpu_view(gpu: Gpu) -> m.GpuView:
@@ -126,14 +129,16 @@ def gpu_view(gpu: Gpu) -> m.GpuView:
     )
 
 
-def _pools(s: Snapshot) -> list[m.PoolView]:
-    found = []
-    for name, pool in sorted(s.pools.items()):
-        ready = [e for e in s.endpoints.values() if e.pool == name and e.state == "ready"]
-        serving = count_serving(s, name)
-        groups = [group for group, spec in s.groups.items() if spec.pool == name]
-        roles = s.pool_status[name].roles if name in s.pool_status else {}
-        found.append(
+def _pool_views(snapshot: Snapshot) -> list[m.PoolView]:
+    views = []
+    for name, pool in sorted(snapshot.pools.items()):
+        ready = [
+            endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == name and endpoint.state == "ready"
+        ]
+        serving = count_serving(snapshot, name)
+        groups = [group for group, spec in snapshot.groups.items() if spec.pool == name]
+        roles = snapshot.pool_status[name].roles if name in snapshot.pool_status else {}
+        views.append(
             m.PoolView(
                 api_version=m.API_VERSION,
                 metadata=_meta(name),
@@ -142,17 +147,17 @@ def _pools(s: Snapshot) -> list[m.PoolView]:
                     phase="Ready" if serving >= max(1, pool.min_ready) else ("Degraded" if serving else "NotReady"),
                     groups=len(groups),
                     ready=len(ready),
-                    revisions=sorted({e.revision for e in ready}),
-                    outdated=sum(is_outdated(s, group) for group in groups),
-                    roles={role: _role(one) for role, one in roles.items()},
-                    rollout=_rollout(s, name),
+                    revisions=sorted({endpoint.revision for endpoint in ready}),
+                    outdated=sum(is_outdated(snapshot, group) for group in groups),
+                    roles={role: _role_view(counts) for role, counts in roles.items()},
+                    rollout=_rollout_view(snapshot, name),
                 ),
             )
         )
-    return found
+    return views
 
 
-def _role(role: RoleStatus) -> m.RoleStatusView:
+def _role_view(role: RoleStatus) -> m.RoleStatusView:
     return m.RoleStatusView(
         desired=role.desired,
         groups=role.groups,
@@ -164,15 +169,15 @@ def _role(role: RoleStatus) -> m.RoleStatusView:
     )
 
 
-def _rollout(s: Snapshot, name: str) -> m.RolloutStateView | None:
-    if name not in s.pool_status and not s.pools[name].roles:
+def _rollout_view(snapshot: Snapshot, name: str) -> m.RolloutStateView | None:
+    if name not in snapshot.pool_status and not snapshot.pools[name].roles:
         return None
-    status = s.pool_status.get(name) or PoolStatus(pool=name, state="pending")
+    status = snapshot.pool_status.get(name) or PoolStatus(pool=name, state="pending")
     return m.RolloutStateView(
         state=status.state,
         message=status.message or None,
         hint=status.hint or None,
-        observed_spec=not awaits_controller(s, name),
+        observed_spec=not awaits_controller(snapshot, name),
         target=status.target or None,
         stable=status.stable or None,
         evidence=status.evidence or None,
@@ -180,37 +185,43 @@ def _rollout(s: Snapshot, name: str) -> m.RolloutStateView | None:
     )
 
 
-def _groups(s: Snapshot) -> list[m.GroupView]:
-    return [_group(s, name) for name in sorted({*s.groups, *s.group_status}) if is_there(s, name)]
+def _group_views(snapshot: Snapshot) -> list[m.GroupView]:
+    return [
+        _group_view(snapshot, name)
+        for name in sorted({*snapshot.groups, *snapshot.group_status})
+        if is_there(snapshot, name)
+    ]
 
 
-def _group(s: Snapshot, name: str) -> m.GroupView:
-    spec = s.groups.get(name)
-    status = s.group_status.get(name)
-    generation = s.generations.get(name)
-    endpoint = s.endpoints.get(name)
-    faults = sorted((f for (g, _), f in s.faults.items() if g == name), key=lambda f: f.at_ms)
-    wanted = s.spec_revisions.get(name)
+def _group_view(snapshot: Snapshot, name: str) -> m.GroupView:
+    spec = snapshot.groups.get(name)
+    status = snapshot.group_status.get(name)
+    generation = snapshot.generations.get(name)
+    endpoint = snapshot.endpoints.get(name)
+    faults = sorted(
+        (fault for (group, _), fault in snapshot.faults.items() if group == name), key=lambda fault: fault.at_ms
+    )
+    spec_revision = snapshot.spec_revisions.get(name)
     return m.GroupView(
         api_version=m.API_VERSION,
-        metadata=_meta(name, group_created(s, name)),
+        metadata=_meta(name, group_created(snapshot, name)),
         spec=group_spec(spec) if spec else None,
         status=m.GroupStatusView(
-            phase=group_phase(s, name).capitalize() if status else None,
+            phase=group_phase(snapshot, name).capitalize() if status else None,
             reason=(status.reason or None) if status else None,
-            message=(status.message or why_held(s, name) or None) if status else None,
+            message=(status.message or why_held(snapshot, name) or None) if status else None,
             hint=(status.hint or None) if status else None,
-            owner_heard=status.node in s.node_leases if status else None,
+            owner_heard=status.node in snapshot.node_leases if status else None,
             ready=endpoint is not None and endpoint.state == "ready",
             conditions=[
                 ConditionView(
-                    type=c.type,
-                    status=c.status,
-                    reason=c.reason or None,
-                    message=c.message or None,
-                    since=c.since or None,
+                    type=condition.type,
+                    status=condition.status,
+                    reason=condition.reason or None,
+                    message=condition.message or None,
+                    since=condition.since or None,
                 )
-                for c in status.conditions
+                for condition in status.conditions
             ]
             if status
             else None,
@@ -218,17 +229,19 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             launch=generation.launch if generation else None,
             pid=(status.pid or None) if status else None,
             processes=status.processes if status else None,
-            restarts=group_restarts(s, name),
-            hosts=[_host_part(part) for part in host_parts(s, name)],
+            restarts=group_restarts(snapshot, name),
+            hosts=[_host_part_view(part) for part in host_parts(snapshot, name)],
             kill_at=(status.kill_at or None) if status else None,
-            standby=_standby(status.standby) if status and status.standby else None,
+            standby=_standby_view(status.standby) if status and status.standby else None,
             start_seconds=status.start_seconds if status else {},
             url=endpoint.url if endpoint else None,
-            observed_spec=status.spec_revision == wanted if status and wanted and status.spec_revision else None,
-            outdated=is_outdated(s, name),
-            managed=is_managed(s, name),
-            spare=is_spare(s, name),
-            slow=find_slowdown(s, name) is not None,
+            observed_spec=status.spec_revision == spec_revision
+            if status and spec_revision and status.spec_revision
+            else None,
+            outdated=is_outdated(snapshot, name),
+            managed=is_managed(snapshot, name),
+            spare=is_spare(snapshot, name),
+            slow=find_slowdown(snapshot, name) is not None,
             last_fault=FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at)
             if faults
             else None,
@@ -237,18 +250,18 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
     )
 
 
-def _standby(status: StandbyStatus) -> StandbyView:
+def _standby_view(status: StandbyStatus) -> StandbyView:
     return StandbyView(
         phase=status.phase, launch=status.launch or None, pid=status.pid or None, message=status.message or None
     )
 
 
-def _host_part(host: HostPart) -> HostPartView:
+def _host_part_view(host: HostPart) -> HostPartView:
     part = host.part
     return HostPartView(
         node=host.node,
         node_rank=host.node_rank,
-        heard=host.heard,
+        heard=host.is_node_live,
         state=part.state if part else None,
         message=(part.message or None) if part else None,
         ranks=part.ranks if part else None,
@@ -259,120 +272,120 @@ def _host_part(host: HostPart) -> HostPartView:
     )
 
 
-def _endpoints(s: Snapshot) -> list[m.EndpointView]:
+def _endpoint_views(snapshot: Snapshot) -> list[m.EndpointView]:
     return [
         m.EndpointView(
             api_version=m.API_VERSION,
-            metadata=_meta(name, e.published_at),
+            metadata=_meta(name, endpoint.published_at),
             spec=None,
             status=m.EndpointStatusView(
-                phase=e.state.capitalize(),
-                pool=e.pool,
-                node=e.node,
-                generation=e.generation,
-                launch=e.launch,
-                url=e.url,
-                model=e.model,
-                revision=e.revision or None,
-                tokenizer_digest=e.tokenizer_digest or None,
-                context_length=e.context_length,
-                vocab_size=e.vocab_size,
-                max_running=e.max_running,
-                max_queued=e.max_queued,
-                deterministic=e.deterministic,
-                capabilities=list(e.capabilities),
+                phase=endpoint.state.capitalize(),
+                pool=endpoint.pool,
+                node=endpoint.node,
+                generation=endpoint.generation,
+                launch=endpoint.launch,
+                url=endpoint.url,
+                model=endpoint.model,
+                revision=endpoint.revision or None,
+                tokenizer_digest=endpoint.tokenizer_digest or None,
+                context_length=endpoint.context_length,
+                vocab_size=endpoint.vocab_size,
+                max_running=endpoint.max_running,
+                max_queued=endpoint.max_queued,
+                deterministic=endpoint.deterministic,
+                capabilities=list(endpoint.capabilities),
             ),
         )
-        for name, e in sorted(s.endpoints.items())
+        for name, endpoint in sorted(snapshot.endpoints.items())
     ]
 
 
-def _streams(s: Snapshot) -> Iterator[m.StreamView]:
+def _stream_views(snapshot: Snapshot) -> Iterator[m.StreamView]:
     """Yield streams lazily; there may be many thousands."""
-    for name, r in sorted(s.streams.items()):
-        yield stream_view(name, r)
+    for name, stream in sorted(snapshot.streams.items()):
+        yield stream_view(name, stream)
 
 
-def stream_view(name: str, r: StreamRecord) -> m.StreamView:
+def stream_view(name: str, stream: StreamRecord) -> m.StreamView:
     return m.StreamView(
         api_version=m.API_VERSION,
-        metadata=_meta(name, r.started_at),
+        metadata=_meta(name, stream.started_at),
         spec=None,
         status=m.StreamStatusView(
-            phase=r.state,
-            owner=r.owner,
-            term=r.term,
-            attempt=r.attempt,
-            model=r.model or None,
-            client=r.principal or None,
-            contract=r.contract or None,
-            contract_reason=r.contract_reason or None,
-            group=r.group or None,
-            launch=r.launch or None,
-            prompt_tokens=r.prompt_tokens,
-            committed_tokens=r.committed,
-            migrations=r.migrations,
-            replayed_tokens=r.replayed_tokens,
-            finish_reason=r.finish_reason or None,
-            error=r.error or None,
-            detached=r.detached,
-            deadline_at=r.deadline or None,
-            updated_at=r.updated_at or None,
+            phase=stream.state,
+            owner=stream.owner,
+            term=stream.term,
+            attempt=stream.attempt,
+            model=stream.model or None,
+            client=stream.principal or None,
+            contract=stream.contract or None,
+            contract_reason=stream.contract_reason or None,
+            group=stream.group or None,
+            launch=stream.launch or None,
+            prompt_tokens=stream.prompt_tokens,
+            committed_tokens=stream.committed,
+            migrations=stream.migrations,
+            replayed_tokens=stream.replayed_tokens,
+            finish_reason=stream.finish_reason or None,
+            error=stream.error or None,
+            detached=stream.detached,
+            deadline_at=stream.deadline or None,
+            updated_at=stream.updated_at or None,
         ),
     )
 
 
-def _gateways(s: Snapshot) -> list[m.GatewayView]:
+def _gateway_views(snapshot: Snapshot) -> list[m.GatewayView]:
     return [
         m.GatewayView(
             api_version=m.API_VERSION,
-            metadata=_meta(name, g.started_at),
+            metadata=_meta(name, gateway.started_at),
             spec=None,
             status=m.GatewayStatusView(
-                phase=gateway_phase(s, name),
-                incarnation=g.incarnation,
-                url=g.url,
-                peer=g.peer or None,
-                admin=g.stats.get("admin", "") or None,
-                version=g.version or None,
-                streams=g.streams,
-                queued=g.queued,
-                snapshot_revision=g.snapshot_revision or None,
-                snapshot_age_seconds=round(g.snapshot_age_ms / 1000.0, 3),
-                updated_at=g.updated_at or None,
+                phase=gateway_phase(snapshot, name),
+                incarnation=gateway.incarnation,
+                url=gateway.url,
+                peer=gateway.peer or None,
+                admin=gateway.stats.get("admin", "") or None,
+                version=gateway.version or None,
+                streams=gateway.streams,
+                queued=gateway.queued,
+                snapshot_revision=gateway.snapshot_revision or None,
+                snapshot_age_seconds=round(gateway.snapshot_age_ms / 1000.0, 3),
+                updated_at=gateway.updated_at or None,
             ),
         )
-        for name, g in sorted(merge_workers(s.gateways).items())
+        for name, gateway in sorted(merge_workers(snapshot.gateways).items())
     ]
 
 
-def _events(s: Snapshot) -> list[m.EventView]:
+def _event_views(snapshot: Snapshot) -> list[m.EventView]:
     return [
         m.EventView(
             api_version=m.API_VERSION,
-            metadata=_meta(name, e.at),
+            metadata=_meta(name, event.at),
             spec=None,
             status=m.EventStatusView(
-                type=e.kind,
-                subject=e.subject,
-                actor=e.actor,
-                reason=e.reason or None,
-                fault_id=e.fault_id or None,
-                message=e.message or None,
-                fields=e.fields,
+                type=event.kind,
+                subject=event.subject,
+                actor=event.actor,
+                reason=event.reason or None,
+                fault_id=event.fault_id or None,
+                message=event.message or None,
+                fields=event.fields,
             ),
         )
-        for name, e in sorted(s.events.items(), key=lambda item: (item[1].at, item[0]))
+        for name, event in sorted(snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
     ]
 
 
-_MAKERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
-    Kind.NODE: _nodes,
-    Kind.GPU: _gpus,
-    Kind.POOL: _pools,
-    Kind.GROUP: _groups,
-    Kind.ENDPOINT: _endpoints,
-    Kind.STREAM: _streams,
-    Kind.GATEWAY: _gateways,
-    Kind.EVENT: _events,
+_BUILDERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
+    Kind.NODE: _node_views,
+    Kind.GPU: _gpu_views,
+    Kind.POOL: _pool_views,
+    Kind.GROUP: _group_views,
+    Kind.ENDPOINT: _endpoint_views,
+    Kind.STREAM: _stream_views,
+    Kind.GATEWAY: _gateway_views,
+    Kind.EVENT: _event_views,
 }

@@ -33,7 +33,7 @@ NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.EVENT: ("events",),
 }
 # the snapshot fields that enumerate each kind
-_LISTED: dict[Kind, tuple[str, ...]] = {
+_LISTING_FIELDS: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("node_leases", "node_status", "node_specs"),
     Kind.GPU: ("node_status",),
     Kind.POOL: ("pools",),
@@ -69,7 +69,7 @@ class DocumentTracker:
         self._keep = keep
         self._hosts: dict[str, tuple[str, ...]] = {}  # by group; used for node documents only
         self._reported = self._build(snapshot)
-        self._place(snapshot)
+        self._record_hosts(snapshot)
 
     @property
     def told(self) -> list[Doc]:
@@ -77,92 +77,99 @@ class DocumentTracker:
 
     def take(self, snapshot: Snapshot, changed: Iterable[Parts]) -> list[Change]:
         """Return the changes since the last call."""
-        return next(self.taking(snapshot, changed), [])
+        return next(self.take_in_batches(snapshot, changed), [])
 
-    def taking(self, snapshot: Snapshot, changed: Iterable[Parts], most: int = 0) -> Iterator[list[Change]]:
-        """Like `take`, in batches of `most` names. Changes made between batches are reported by the next call."""
-        names = self._touched(snapshot, changed)
+    def take_in_batches(
+        self, snapshot: Snapshot, changed: Iterable[Parts], batch_size: int = 0
+    ) -> Iterator[list[Change]]:
+        """Like `take`, in batches of `batch_size` names. Changes made between batches are reported by the next call."""
+        names = self._find_affected(snapshot, changed)
         if names is None:
-            names = {name for field in _LISTED[self.kind] for name in getattr(snapshot, field)}
+            names = {name for field in _LISTING_FIELDS[self.kind] for name in getattr(snapshot, field)}
             if self.kind is Kind.GATEWAY:
                 names = set(group_workers(snapshot.gateways))
             names.update(name for name, _ in self._reported)
-            self._place(snapshot)
-        waiting = sorted(names)
-        most = most or max(1, len(names))
-        keys = self._keys()
-        for first in range(0, len(waiting), most):
-            some = waiting[first : first + most]
-            old = {key: told for name in some for key in keys(name) if (told := self._reported.get(key)) is not None}
-            yield self._diff(self._build(self._narrowed(snapshot, some)), old)
+            self._record_hosts(snapshot)
+        pending = sorted(names)
+        batch_size = batch_size or max(1, len(names))
+        keys = self._make_key_lookup()
+        for first in range(0, len(pending), batch_size):
+            batch = pending[first : first + batch_size]
+            old = {
+                key: document
+                for name in batch
+                for key in keys(name)
+                if (document := self._reported.get(key)) is not None
+            }
+            yield self._diff(self._build(self._narrow(snapshot, batch)), old)
 
-    def _place(self, s: Snapshot) -> None:
+    def _record_hosts(self, snapshot: Snapshot) -> None:
         if self.kind is Kind.NODE:
-            self._hosts = {name: _hosts(spec) for name, spec in s.groups.items()}
+            self._hosts = {name: _hosts_of(spec) for name, spec in snapshot.groups.items()}
 
-    def _narrowed(self, s: Snapshot, names: Collection[str]) -> Snapshot:
+    def _narrow(self, snapshot: Snapshot, names: Collection[str]) -> Snapshot:
         """Restrict the snapshot to these names and, for nodes, to the groups on them."""
-        only: dict[str, Any] = {
-            field: {name: record for name in names if (record := getattr(s, field).get(name)) is not None}
-            for field in _LISTED[self.kind]
+        fields: dict[str, Any] = {
+            field: {name: record for name in names if (record := getattr(snapshot, field).get(name)) is not None}
+            for field in _LISTING_FIELDS[self.kind]
         }
         if self.kind is Kind.NODE:
             nodes = frozenset(names)
-            found = {group for group, hosts in self._hosts.items() if not nodes.isdisjoint(hosts)}
-            found |= {part.group for hosts in s.parts.values() for node, part in hosts.items() if node in nodes}
-            only["groups"] = {group: s.groups[group] for group in found if group in s.groups}
+            groups = {group for group, hosts in self._hosts.items() if not nodes.isdisjoint(hosts)}
+            groups |= {part.group for hosts in snapshot.parts.values() for node, part in hosts.items() if node in nodes}
+            fields["groups"] = {group: snapshot.groups[group] for group in groups if group in snapshot.groups}
         if self.kind is Kind.GATEWAY:
-            only["gateways"] = {
-                name: record for name, record in s.gateways.items() if (record.worker_of or name) in names
+            fields["gateways"] = {
+                name: record for name, record in snapshot.gateways.items() if (record.worker_of or name) in names
             }
-        return replace(s, **only)
+        return replace(snapshot, **fields)
 
-    def _keys(self) -> Callable[[str], Iterable[Key]]:
+    def _make_key_lookup(self) -> Callable[[str], Iterable[Key]]:
         """Return a function that maps a listed name to its document keys."""
         if self.kind is not Kind.GPU:
             return lambda name: ((name, name),)
-        cards: dict[str, list[Key]] = {}
+        keys_by_node: dict[str, list[Key]] = {}
         for key in self._reported:
-            cards.setdefault(key[0], []).append(key)
-        return lambda node: cards.get(node, ())
+            keys_by_node.setdefault(key[0], []).append(key)
+        return lambda node: keys_by_node.get(node, ())
 
-    def _diff(self, now: dict[Key, Doc], old: dict[Key, Doc]) -> list[Change]:
-        found = [Change(ChangeType.DELETED, self.kind, d, d) for n, d in old.items() if n not in now]
-        for name, document in now.items():
+    def _diff(self, new: dict[Key, Doc], old: dict[Key, Doc]) -> list[Change]:
+        changes = [Change(ChangeType.DELETED, self.kind, d, d) for n, d in old.items() if n not in new]
+        for name, document in new.items():
             before = old.get(name)
             if before is None:
-                found.append(Change(ChangeType.ADDED, self.kind, document))
+                changes.append(Change(ChangeType.ADDED, self.kind, document))
             elif before != document:
-                found.append(Change(ChangeType.MODIFIED, self.kind, document, before))
-        for change in found:
+                changes.append(Change(ChangeType.MODIFIED, self.kind, document, before))
+        for change in changes:
             if change.type is ChangeType.DELETED:
-                del self._reported[self._key(change.document)]
+                del self._reported[self._key_of(change.document)]
             else:
-                self._reported[self._key(change.document)] = change.document
-        return found
+                self._reported[self._key_of(change.document)] = change.document
+        return changes
 
     def _build(self, snapshot: Snapshot) -> dict[Key, Doc]:
-        return {self._key(d): d for d in documents(snapshot, self.kind) if self._keep(d)}
+        return {self._key_of(d): d for d in documents(snapshot, self.kind) if self._keep(d)}
 
-    def _key(self, document: Doc) -> Key:
+    def _key_of(self, document: Doc) -> Key:
         """Return (listed name, own name); a moved GPU appears in two nodes' records."""
         name = str(document["metadata"]["name"])
         return str(document["status"]["node"]) if self.kind is Kind.GPU else name, name
 
-    def _touched(self, s: Snapshot, changed: Iterable[Parts]) -> set[str] | None:
+    def _find_affected(self, snapshot: Snapshot, changed: Iterable[Parts]) -> set[str] | None:
         """Return the listed names that the changes may affect, or None for all."""
         names: set[str] = set()
-        heard: set[str] = set()  # nodes whose lease appeared or expired
-        affected: set[str] = set()  # groups whose change affects their nodes
+        changed_leases: set[str] = set()  # nodes whose lease appeared or expired
+        changed_groups: set[str] = set()  # groups whose change affects their nodes
         has_gateway_report = False
         needed = NEEDS[self.kind]
-        own = f"{self.kind.value}s"
+        own_prefix = f"{self.kind.value}s"
         for parts in changed:
             if parts[0] not in needed:
                 continue
             if len(parts) == 1 or self.kind is Kind.GATEWAY:  # a worker's key does not name its gateway
                 return None
-            if parts[0] == own:
+            if parts[0] == own_prefix:
                 names.add(parts[1])
                 continue
             match self.kind, parts:
@@ -171,13 +178,13 @@ class DocumentTracker:
                 case Kind.GROUP, ("gateways", *_):
                     has_gateway_report = True
                 case Kind.GROUP, ("nodes", node, "lease"):
-                    heard.add(node)
+                    changed_leases.add(node)
                 case Kind.GROUP, ("pools", pool, "spec" | "status"):
-                    names.update(name for name, spec in s.groups.items() if spec.pool == pool)
-                case Kind.POOL, ("groups", group, "status") if group in s.groups:
-                    names.add(s.groups[group].pool)
+                    names.update(name for name, spec in snapshot.groups.items() if spec.pool == pool)
+                case Kind.POOL, ("groups", group, "status") if group in snapshot.groups:
+                    names.add(snapshot.groups[group].pool)
                 case Kind.NODE, ("endpoints", group) | ("groups", group, "spec" | "status" | "hold"):
-                    affected.add(group)
+                    changed_groups.add(group)
                 case Kind.NODE, ("groups", _, "ranks", _, node):
                     names.add(node)
                 case Kind.GPU, ("nodes", node, *_):
@@ -186,38 +193,38 @@ class DocumentTracker:
                     pass
                 case Kind.NODE, ("groups", _, "generation" | "launches", *_):
                     pass
-                case Kind.POOL, ("groups", _, what, *_) if what != "spec":
+                case Kind.POOL, ("groups", _, record, *_) if record != "spec":
                     pass
                 case _:
                     return None
         if has_gateway_report:  # those that are slow or were; rebuilding all at each report would be too costly
-            names.update(name for name in s.endpoints if find_slowdown(s, name))
+            names.update(name for name in snapshot.endpoints if find_slowdown(snapshot, name))
             names.update(name for (name, _), document in self._reported.items() if document["status"]["slow"])
-        if heard:
-            names |= _of_nodes(s, heard)
-        if affected:
-            names |= self._nodes_of(s, affected)
+        if changed_leases:
+            names |= _groups_of_nodes(snapshot, changed_leases)
+        if changed_groups:
+            names |= self._nodes_of(snapshot, changed_groups)
         return names
 
-    def _nodes_of(self, s: Snapshot, groups: set[str]) -> set[str]:
+    def _nodes_of(self, snapshot: Snapshot, groups: set[str]) -> set[str]:
         """Return the nodes on which these groups were placed, are placed or run."""
-        found = {node for hosts in s.parts.values() for node, part in hosts.items() if part.group in groups}
+        nodes = {node for hosts in snapshot.parts.values() for node, part in hosts.items() if part.group in groups}
         for group in groups:
-            found.update(self._hosts.pop(group, ()))
-            if (spec := s.groups.get(group)) is not None:
-                found.update(self._hosts.setdefault(group, _hosts(spec)))
-        return found
+            nodes.update(self._hosts.pop(group, ()))
+            if (spec := snapshot.groups.get(group)) is not None:
+                nodes.update(self._hosts.setdefault(group, _hosts_of(spec)))
+        return nodes
 
 
-def _hosts(spec: GroupSpec) -> tuple[str, ...]:
+def _hosts_of(spec: GroupSpec) -> tuple[str, ...]:
     return tuple(host.node for host in spec.placement)
 
 
-def _of_nodes(s: Snapshot, nodes: set[str]) -> set[str]:
+def _groups_of_nodes(snapshot: Snapshot, nodes: set[str]) -> set[str]:
     """Return the groups that these nodes own or host, by spec or by running launch."""
-    found = {name for name, status in s.group_status.items() if status.node in nodes}
-    for name in {*s.groups, *s.generations}:
-        spec = running_spec(s, name)
-        if spec is not None and not nodes.isdisjoint(_hosts(spec)):
-            found.add(name)
-    return found
+    groups = {name for name, status in snapshot.group_status.items() if status.node in nodes}
+    for name in {*snapshot.groups, *snapshot.generations}:
+        spec = running_spec(snapshot, name)
+        if spec is not None and not nodes.isdisjoint(_hosts_of(spec)):
+            groups.add(name)
+    return groups

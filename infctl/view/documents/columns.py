@@ -38,7 +38,7 @@ class Column:
     optional: bool = False
 
 
-def _text(value: object) -> str:
+def _format_cell(value: object) -> str:
     if value is None or value == "":
         return "-"
     if isinstance(value, bool):
@@ -51,24 +51,26 @@ def _name(title: str = "NAME") -> Column:
 
 
 def _status(title: str, key: str, *, wide: bool = False, right: bool = False) -> Column:
-    return Column(title, lambda d, _: _text(d["status"].get(key)), wide, right, sort_by=lambda d: d["status"].get(key))
+    return Column(
+        title, lambda d, _: _format_cell(d["status"].get(key)), wide, right, sort_by=lambda d: d["status"].get(key)
+    )
 
 
 def _spec(title: str, key: str, *, wide: bool = False, right: bool = False) -> Column:
-    return Column(title, lambda d, _: _text((d["spec"] or {}).get(key)), wide, right)
+    return Column(title, lambda d, _: _format_cell((d["spec"] or {}).get(key)), wide, right)
 
 
-def _message(title: str, key: str, most: int, *, wide: bool = False) -> Column:
-    return Column(title, lambda d, _: short(d["status"].get(key), most), wide)
+def _message(title: str, key: str, max_length: int, *, wide: bool = False) -> Column:
+    return Column(title, lambda d, _: short(d["status"].get(key), max_length), wide)
 
 
-def _sentence(document: Doc) -> str:
+def _format_event(document: Doc) -> str:
     reason = document["status"]["reason"] or ""
     message = document["status"]["message"] or ""
     return reason_and_message(reason, message) or "-"
 
 
-def _is_past(status: Doc) -> bool:
+def _is_stale(status: Doc) -> bool:
     return status["ownerHeard"] is False
 
 
@@ -77,20 +79,20 @@ def _gpus_ok(gpus: list[Doc]) -> str:
     return f"{sum(gpu['state'] == 'ok' for gpu in gpus)}/{len(gpus)}" if gpus else "-"
 
 
-def _hosts(parts: list[Doc]) -> str:
+def _format_hosts(parts: list[Doc]) -> str:
     """Format per-host states as `a loaded, b loading, c absent`."""
-    words = (f"{p['node']} {p['state'] or (ABSENT if p['heard'] else UNREACHABLE)}" for p in parts)
-    return ", ".join(words) or "-"
+    states = (f"{part['node']} {part['state'] or (ABSENT if part['heard'] else UNREACHABLE)}" for part in parts)
+    return ", ".join(states) or "-"
 
 
-def _of_roles(title: str, count: Callable[[Doc], int]) -> Column:
+def _role_total(title: str, count: Callable[[Doc], int]) -> Column:
     """Sum a count over the roles of a pool with templates."""
 
     def total(document: Doc) -> int | None:
         roles = document["status"]["roles"]
         return sum(map(count, roles.values())) if roles else None
 
-    return Column(title, lambda d, _: _text(total(d)), right=True, sort_by=total, optional=True)
+    return Column(title, lambda d, _: _format_cell(total(d)), right=True, sort_by=total, optional=True)
 
 
 def _pool_message(status: Doc) -> str:
@@ -99,7 +101,9 @@ def _pool_message(status: Doc) -> str:
     if rollout is None:
         return "-"
     parts = [rollout["message"] if rollout["observedSpec"] else "waiting for the controller"]
-    parts += [unplaced_text(role, one["unplaced"], one["whyUnplaced"]) for role, one in roles if one["unplaced"]]
+    parts += [
+        unplaced_text(role, counts["unplaced"], counts["whyUnplaced"]) for role, counts in roles if counts["unplaced"]
+    ]
     return "; ".join(filter(None, parts)) or "-"
 
 
@@ -144,7 +148,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("UUID", "uuid", wide=True),
         _status("DRIVER", "driver", wide=True),
         _status("DRIVER ACTION", "recoveryAction", wide=True),
-        Column("ACTION", lambda d, _: _text(d["status"]["action"]), wide=True, flex=True),
+        Column("ACTION", lambda d, _: _format_cell(d["status"]["action"]), wide=True, flex=True),
     ),
     Kind.POOL: (
         _name(),
@@ -152,18 +156,20 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _spec("MODEL", "model"),
         Column("READY", lambda d, _: f"{d['status']['ready']}/{d['status']['groups']}", right=True),
         _spec("MIN", "minReady", right=True),
-        _of_roles("DESIRED", lambda role: role["desired"]),
-        _of_roles("UPDATED", lambda role: role["updated"]),
-        _of_roles("SPARES", lambda role: len(role["spares"])),
-        Column("OUTDATED", lambda d, _: _text(d["status"]["outdated"] or None), right=True, optional=True),
-        Column("ROLLOUT", lambda d, _: _text((d["status"]["rollout"] or {}).get("state")), optional=True),
+        _role_total("DESIRED", lambda role: role["desired"]),
+        _role_total("UPDATED", lambda role: role["updated"]),
+        _role_total("SPARES", lambda role: len(role["spares"])),
+        Column("OUTDATED", lambda d, _: _format_cell(d["status"]["outdated"] or None), right=True, optional=True),
+        Column("ROLLOUT", lambda d, _: _format_cell((d["status"]["rollout"] or {}).get("state")), optional=True),
         Column("REVISIONS", lambda d, _: ",".join(short(r, 12) for r in d["status"]["revisions"]) or "-", wide=True),
         Column("MESSAGE", lambda d, _: _pool_message(d["status"]), flex=True, optional=True),
     ),
     Kind.GROUP: (
         _name(),
         GROUP_STATUS,
-        Column("REASON", lambda d, _: "OwnerNotHeard" if _is_past(d["status"]) else _text(d["status"]["reason"])),
+        Column(
+            "REASON", lambda d, _: "OwnerNotHeard" if _is_stale(d["status"]) else _format_cell(d["status"]["reason"])
+        ),
         _spec("POOL", "pool"),
         _spec("NODE", "node"),
         _spec("ENGINE", "engine"),
@@ -175,8 +181,8 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("LAUNCH", "launch", wide=True),
         _status("PID", "pid", wide=True, right=True),
         _status("URL", "url", wide=True),
-        Column("HOSTS", lambda d, _: _hosts(d["status"]["hosts"]), wide=True),
-        Column("MESSAGE", lambda d, _: _text(d["status"]["message"]), wide=True, flex=True),
+        Column("HOSTS", lambda d, _: _format_hosts(d["status"]["hosts"]), wide=True),
+        Column("MESSAGE", lambda d, _: _format_cell(d["status"]["message"]), wide=True, flex=True),
     ),
     Kind.ENDPOINT: (
         _name("GROUP"),
@@ -207,7 +213,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("PROMPT", "promptTokens", wide=True, right=True),
         _status("REPLAYED", "replayedTokens", wide=True, right=True),
         _status("FINISH", "finishReason", wide=True),
-        Column("ERROR", lambda d, _: _text(d["status"]["error"]), wide=True, flex=True),
+        Column("ERROR", lambda d, _: _format_cell(d["status"]["error"]), wide=True, flex=True),
     ),
     Kind.GATEWAY: (
         _name(),
@@ -219,7 +225,9 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         AGE,
         _status("VERSION", "version", wide=True),
         _status("ADMIN", "admin", wide=True),
-        Column("REVISION", lambda d, _: _text(d["status"]["snapshotRevision"]), wide=True, right=True, restless=True),
+        Column(
+            "REVISION", lambda d, _: _format_cell(d["status"]["snapshotRevision"]), wide=True, right=True, restless=True
+        ),
     ),
     Kind.EVENT: (
         Column("TIME", lambda d, now: clock(d["metadata"]["createdAt"], now), sort_by=AGE.sort_by),
@@ -229,13 +237,15 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("ACTOR", "actor", wide=True),
         _status("FAULT", "faultId", wide=True),
         Column("ID", lambda d, _: str(d["metadata"]["name"]), wide=True),
-        Column("MESSAGE", lambda d, _: _sentence(d), flex=True),
+        Column("MESSAGE", lambda d, _: _format_event(d), flex=True),
     ),
 }
 
 
 def rows(kind: Kind, documents: list[Doc], now: datetime, *, wide: bool) -> tuple[list[Column], list[list[str]]]:
     """Return the columns to show and the text of every cell."""
-    columns = [c for c in COLUMNS[kind] if wide or not c.wide]
-    columns = [c for c in columns if not c.optional or any(c.cell(d, now) != "-" for d in documents)]
-    return columns, [[c.cell(d, now) for c in columns] for d in documents]
+    columns = [column for column in COLUMNS[kind] if wide or not column.wide]
+    columns = [
+        column for column in columns if not column.optional or any(column.cell(d, now) != "-" for d in documents)
+    ]
+    return columns, [[column.cell(d, now) for column in columns] for d in documents]

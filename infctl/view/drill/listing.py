@@ -42,11 +42,11 @@ def as_documents(drills: Iterable[Drill], reports: Iterable[DrillReportView]) ->
     runs: dict[str, list[DrillReportView]] = {}
     for report in reports:
         runs.setdefault(report.spec.drill, []).append(report)
-    items = [as_document(_view(drill, runs.get(drill.name, []))) for drill in drills]
+    items = [as_document(_drill_view(drill, runs.get(drill.name, []))) for drill in drills]
     return as_list(None, items, None) | {"kind": "DrillList"}
 
 
-def _view(drill: Drill, runs: list[DrillReportView]) -> DrillKindView:
+def _drill_view(drill: Drill, runs: list[DrillReportView]) -> DrillKindView:
     last = runs[-1] if runs else None
     return DrillKindView(
         api_version=API_VERSION,

@@ -134,28 +134,30 @@ def report(outcome: Outcome) -> DrillReportView:
                 for check in outcome.checks
             ],
             marks=[DrillMarkView(at_seconds=round(mark.at, 3), what=mark.what) for mark in outcome.marks],
-            answers=[_answer(answer) for answer in _sample(answers)],
+            answers=[_answer_view(answer) for answer in _sample_answers(answers)],
             tokens=list(outcome.rate),
             every_seconds=outcome.every,
         ),
     )
 
 
-def _sample(answers: Sequence[RequestResult]) -> Sequence[RequestResult]:
+def _sample_answers(answers: Sequence[RequestResult]) -> Sequence[RequestResult]:
     """Keep at most `MAX_ANSWERS` requests, sampling the unaffected ones evenly."""
     if len(answers) <= MAX_ANSWERS:
         return answers
-    eventful = [answer for answer in answers if _eventful(answer)][:MAX_ANSWERS]
-    quiet = [answer for answer in answers if not _eventful(answer)]
-    room = min(MAX_ANSWERS - len(eventful), len(quiet))
-    return sorted([*eventful, *(quiet[n * len(quiet) // room] for n in range(room))], key=lambda answer: answer.number)
+    affected = [answer for answer in answers if _is_affected(answer)][:MAX_ANSWERS]
+    unaffected = [answer for answer in answers if not _is_affected(answer)]
+    room = min(MAX_ANSWERS - len(affected), len(unaffected))
+    return sorted(
+        [*affected, *(unaffected[n * len(unaffected) // room] for n in range(room))], key=lambda answer: answer.number
+    )
 
 
-def _eventful(answer: RequestResult) -> bool:
-    return answer.ended != "done" or answer.recomputed > 0 or answer.came_back > 0 or _wrong(answer)
+def _is_affected(answer: RequestResult) -> bool:
+    return answer.ended != "done" or answer.recomputed > 0 or answer.came_back > 0 or _is_wrong(answer)
 
 
-def _wrong(answer: RequestResult) -> bool:
+def _is_wrong(answer: RequestResult) -> bool:
     return bool(answer.lost or answer.repeated or answer.wrong or answer.differs >= 0)
 
 
@@ -164,7 +166,7 @@ def _longest_wait(answers: Sequence[RequestResult]) -> float | None:
     return round(max(waits), 3) if waits else None
 
 
-def _answer(answer: RequestResult) -> DrillAnswerView:
+def _answer_view(answer: RequestResult) -> DrillAnswerView:
     return DrillAnswerView(
         number=answer.number,
         stream=answer.stream or None,
@@ -174,7 +176,7 @@ def _answer(answer: RequestResult) -> DrillAnswerView:
         ended=answer.ended,
         type=answer.type or None,
         tokens=answer.tokens,
-        wrong=_wrong(answer),
+        wrong=_is_wrong(answer),
         moved=answer.recomputed > 0,
         came_back=answer.came_back,
         pauses=[(a, b) for a, b in answer.pauses],

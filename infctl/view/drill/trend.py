@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from infctl.view.drill.report import DrillReportView
 
-SHOWN = 20
+MAX_BARS = 20
 _BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -29,17 +29,17 @@ def trends(reports: Iterable[DrillReportView]) -> list[Trend]:
     runs: dict[str, list[DrillReportView]] = {}
     for report in reports:
         runs.setdefault(report.spec.drill, []).append(report)
-    return [_trend(drill, runs[drill]) for drill in sorted(runs)]
+    return [_build_trend(drill, runs[drill]) for drill in sorted(runs)]
 
 
-def _trend(drill: str, runs: Sequence[DrillReportView]) -> Trend:
+def _build_trend(drill: str, runs: Sequence[DrillReportView]) -> Trend:
     last = runs[-1].status
     ready = "-" if last.ready_seconds is None else f"{last.ready_seconds:.1f}s"
     passed = sum(run.status.verdict == "passed" for run in runs)
-    shown = runs[-SHOWN:]
-    most = max((run.status.pause_seconds for run in shown), default=0.0) or 1.0
-    course = "".join(
-        _BARS[min(7, int(run.status.pause_seconds / most * 8))] if run.status.verdict == "passed" else "x"
-        for run in shown
+    recent = runs[-MAX_BARS:]
+    max_pause = max((run.status.pause_seconds for run in recent), default=0.0) or 1.0
+    bars = "".join(
+        _BARS[min(7, int(run.status.pause_seconds / max_pause * 8))] if run.status.verdict == "passed" else "x"
+        for run in recent
     )
-    return Trend(drill, last.verdict, len(runs), passed, f"{last.pause_seconds:.2f}s", ready, course)
+    return Trend(drill, last.verdict, len(runs), passed, f"{last.pause_seconds:.2f}s", ready, bars)

@@ -74,14 +74,14 @@ class Explanation:
             why=self.page.why or None,
             signals=[
                 SignalView(
-                    name=one.name,
-                    says=one.says,
-                    since=one.since or None,
-                    clears=one.clears or None,
-                    by=one.by or None,
-                    partial=one.partial,
+                    name=signal.name,
+                    says=signal.detail,
+                    since=signal.since or None,
+                    clears=signal.clears or None,
+                    by=signal.by or None,
+                    partial=signal.partial,
                 )
-                for one in self.signals
+                for signal in self.signals
             ],
             moves=self.moves,
         )
@@ -96,8 +96,11 @@ def format_time(ctx: PageContext, text: str | None) -> str:
 
 def add_signals(ctx: PageContext, page: Page, signals: Sequence[Signal]) -> None:
     """Add the table of signals and one step per distinct suggested command."""
-    rows = [(one.name, format_time(ctx, one.since), one.by or "-", one.clears or "-", one.says) for one in signals]
+    rows = [
+        (signal.name, format_time(ctx, signal.since), signal.by or "-", signal.clears or "-", signal.detail)
+        for signal in signals
+    ]
     page.table("Blocking signals", ("SIGNAL", "SINCE", "RECORDED BY", "CLEARS WHEN", "DETAIL"), rows)
-    for command in dict.fromkeys(one.command for one in signals if one.command):
-        names = ", ".join(one.name for one in signals if one.command == command)
+    for command in dict.fromkeys(signal.command for signal in signals if signal.command):
+        names = ", ".join(signal.name for signal in signals if signal.command == command)
         page.step(f"{names}:", command)

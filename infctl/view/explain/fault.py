@@ -27,29 +27,29 @@ _RESUMED = "stream.resumed"
 _FAILED = "stream.failed"
 
 
-def is_known(s: Snapshot, name: str) -> bool:
+def is_known(snapshot: Snapshot, name: str) -> bool:
     """Return whether any stored notice or event mentions the fault."""
     return bool(name) and (
-        any(notice.fault_id == name for notice in s.faults.values())
-        or any(name in (event.fault_id, event.fields.get("caused_by")) for event in s.events.values())
+        any(notice.fault_id == name for notice in snapshot.faults.values())
+        or any(name in (event.fault_id, event.fields.get("caused_by")) for event in snapshot.events.values())
     )
 
 
 def fault(ctx: PageContext, name: str) -> Explanation:
     """Explain a fault or a GPU finding, given its id."""
-    s = ctx.snapshot
-    ids = related(s, name)
-    notices = sorted((n for n in s.faults.values() if n.fault_id in ids), key=lambda n: n.at_ms)
-    events = led_to(s, ids)
-    page = _head(name, notices, events)
+    snapshot = ctx.snapshot
+    ids = related(snapshot, name)
+    notices = sorted((n for n in snapshot.faults.values() if n.fault_id in ids), key=lambda n: n.at_ms)
+    events = led_to(snapshot, ids)
+    page = _start_page(name, notices, events)
     page.eventful = False  # the timeline already shows them
     if others := sorted(ids - {name}):
         page.fact("Also known as", *others)
     for notice in notices:
         page.fact(f"group/{notice.group}", f"launch {notice.launch}, generation {notice.generation}, ended",
                   ctx.ago(notice.at), f"reported by {notice.by}" if notice.by else "")  # fmt: skip
-    _streams(ctx, page, events, ids)
-    rows = [_row(event, events[0], ctx) for event in events]
+    _add_streams(ctx, page, events, ids)
+    rows = [_event_row(event, events[0], ctx) for event in events]
     title = "Timeline"
     if len(rows) > MAX_EVENTS:
         title += f" ({len(rows) - MAX_EVENTS} more: infctl events --fault {name})"
@@ -61,88 +61,108 @@ def fault(ctx: PageContext, name: str) -> Explanation:
     return Explanation(page)
 
 
-def related(s: Snapshot, name: str) -> frozenset[str]:
+def related(snapshot: Snapshot, name: str) -> frozenset[str]:
     """Return the ids linked to this fault through `caused_by`, in either direction, including its own."""
-    pairs = {(n.fault_id, n.caused_by) for n in s.faults.values() if n.caused_by}
+    pairs = {(n.fault_id, n.caused_by) for n in snapshot.faults.values() if n.caused_by}
     pairs |= {
-        (e.fault_id, str(cause)) for e in s.events.values() if e.fault_id and (cause := e.fields.get("caused_by"))
+        (event.fault_id, str(cause))
+        for event in snapshot.events.values()
+        if event.fault_id and (cause := event.fields.get("caused_by"))
     }
-    found = {name}
-    while more := {one for pair in pairs if found & set(pair) for one in pair} - found:
-        found |= more
-    return frozenset(found)
+    ids = {name}
+    while new_ids := {fault_id for pair in pairs if ids & set(pair) for fault_id in pair} - ids:
+        ids |= new_ids
+    return frozenset(ids)
 
 
-def _head(name: str, notices: list[FaultNotice], events: list[Doc]) -> Page:
+def _start_page(name: str, notices: list[FaultNotice], events: list[Doc]) -> Page:
     if notices:
         first = notices[0]
         return Page(f"fault/{name}", first.reason or "Fault", Tone.BAD, first.evidence or "a launch ended")
-    said = next((event["status"] for event in events if event["status"]["reason"] or event["status"]["message"]), None)
-    why = reason_and_message(said["reason"] or "", said["message"] or "") if said else ""
-    return Page(f"fault/{name}", "Fault", Tone.WARN, why or "its fault notice has expired")
+    status = next(
+        (event["status"] for event in events if event["status"]["reason"] or event["status"]["message"]), None
+    )
+    detail = reason_and_message(status["reason"] or "", status["message"] or "") if status else ""
+    return Page(f"fault/{name}", "Fault", Tone.WARN, detail or "its fault notice has expired")
 
 
-def _streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset[str]) -> None:
+def _add_streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset[str]) -> None:
     """Add the number of affected streams, their stall times and their clients."""
     by_type: dict[str, list[Doc]] = {}
     for event in events:
         by_type.setdefault(event["status"]["type"], []).append(event)
     resumed = by_type.get(_RESUMED, [])
     failed = by_type.get(_FAILED, [])
-    touched = {e["status"]["subject"].partition("/")[2] for e in events if e["status"]["subject"].startswith("stream/")}
-    costs = _costs(ctx.snapshot, ids)
-    if not touched:
-        ended = sum(one.ended + one.bound for one in costs)
-        went_on = sum(one.went_on for one in costs)
-        said = [f"{went_on + ended} affected", f"{went_on} resumed", _silence(costs),
-                f"{ended} failed" if ended else ""]  # fmt: skip
-        page.fact("Streams", *(said if went_on + ended else ["none known"]))
+    affected = {
+        event["status"]["subject"].partition("/")[2]
+        for event in events
+        if event["status"]["subject"].startswith("stream/")
+    }
+    impacts = _find_impacts(ctx.snapshot, ids)
+    if not affected:
+        ended = sum(impact.ended + impact.bound for impact in impacts)
+        resumed_count = sum(impact.went_on for impact in impacts)
+        facts = [
+            f"{resumed_count + ended} affected",
+            f"{resumed_count} resumed",
+            _format_pauses(impacts),
+            f"{ended} failed" if ended else "",
+        ]
+        page.fact("Streams", *(facts if resumed_count + ended else ["none known"]))
         return
-    still = sorted(ms for e in resumed if isinstance(ms := e["status"]["fields"].get("frozen_ms"), int | float))
-    gap = f"stalled {_at(still, 0.5):.0f}ms (p50), {_at(still, 0.99):.0f}ms (p99)" if still else ""
-    again = sum(n for e in resumed if isinstance(n := e["status"]["fields"].get("replayed_tokens"), int))
+    stalls_ms = sorted(
+        ms for event in resumed if isinstance(ms := event["status"]["fields"].get("frozen_ms"), int | float)
+    )
+    gap = (
+        f"stalled {_percentile(stalls_ms, 0.5):.0f}ms (p50), {_percentile(stalls_ms, 0.99):.0f}ms (p99)"
+        if stalls_ms
+        else ""
+    )
+    recomputed = sum(n for event in resumed if isinstance(n := event["status"]["fields"].get("replayed_tokens"), int))
     page.fact(
         "Streams",
-        f"{len(touched)} affected",
+        f"{len(affected)} affected",
         f"{len(resumed)} resumed",
-        _silence(costs) or gap,
-        f"{again} tokens recomputed" if again else "",
+        _format_pauses(impacts) or gap,
+        f"{recomputed} tokens recomputed" if recomputed else "",
         f"{len(failed)} failed" if failed else "",
     )
-    records = [r for name in touched if (r := ctx.snapshot.streams.get(name)) is not None]
+    records = [r for name in affected if (r := ctx.snapshot.streams.get(name)) is not None]
     clients = sorted({record.principal for record in records if record.principal})
     if clients:
         page.fact("Clients", count(len(clients), "key"), *clients[:8], "and others" if len(clients) > 8 else "")
 
 
-def _costs(s: Snapshot, ids: frozenset[str]) -> list[FaultImpact]:
+def _find_impacts(snapshot: Snapshot, ids: frozenset[str]) -> list[FaultImpact]:
     """Return the gateways' fault impact records, which outlive per-stream events by days."""
-    return merged(cost for event in s.events.values() if event.fault_id in ids and (cost := damage_of(event)))
-
-
-def _silence(costs: list[FaultImpact]) -> str:
-    gaps = sorted(ms for one in costs for ms, count in one.gaps.items() for _ in range(count))
-    return f"output paused {_at(gaps, 0.5)}ms (p50), {_at(gaps, 0.99)}ms (p99)" if gaps else ""
-
-
-def _at(values: Sequence[float], share: float) -> float:
-    return values[max(0, math.ceil(share * len(values)) - 1)]
-
-
-def _row(event: Doc, first: Doc, ctx: PageContext) -> tuple[str, ...]:
-    at = event["metadata"]["createdAt"] or ""
-    status = event["status"]
-    said = reason_and_message(status["reason"] or "", status["message"] or "")
-    return (
-        clock(at, ctx.now),
-        _after(first["metadata"]["createdAt"] or "", at),
-        status["subject"],
-        status["type"],
-        said or "-",
+    return merged(
+        impact for event in snapshot.events.values() if event.fault_id in ids and (impact := damage_of(event))
     )
 
 
-def _after(first: str, at: str) -> str:
+def _format_pauses(impacts: list[FaultImpact]) -> str:
+    gaps = sorted(ms for impact in impacts for ms, count in impact.gaps.items() for _ in range(count))
+    return f"output paused {_percentile(gaps, 0.5)}ms (p50), {_percentile(gaps, 0.99)}ms (p99)" if gaps else ""
+
+
+def _percentile(values: Sequence[float], share: float) -> float:
+    return values[max(0, math.ceil(share * len(values)) - 1)]
+
+
+def _event_row(event: Doc, first: Doc, ctx: PageContext) -> tuple[str, ...]:
+    at = event["metadata"]["createdAt"] or ""
+    status = event["status"]
+    detail = reason_and_message(status["reason"] or "", status["message"] or "")
+    return (
+        clock(at, ctx.now),
+        _format_offset(first["metadata"]["createdAt"] or "", at),
+        status["subject"],
+        status["type"],
+        detail or "-",
+    )
+
+
+def _format_offset(first: str, at: str) -> str:
     """Format the time since the first event; the two may come from different hosts' clocks."""
     try:
         ms = (datetime.fromisoformat(at) - datetime.fromisoformat(first)).total_seconds() * 1000.0

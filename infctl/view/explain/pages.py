@@ -17,69 +17,69 @@ from infctl.view.tones import Tone
 
 def endpoint(ctx: PageContext, group: str) -> Explanation:
     """Explain whether a group receives new requests."""
-    s = ctx.snapshot
-    found = signals(ctx.snapshot, group)
+    snapshot = ctx.snapshot
+    all_signals = signals(ctx.snapshot, group)
     page = Page(f"endpoint/{group}", "Routable", Tone.GOOD, "nothing recorded in etcd blocks routing")
-    against = [one for one in found if not one.partial]
-    if against:
+    blocking = [signal for signal in all_signals if not signal.partial]
+    if blocking:
         page.state = "NotRoutable"
         page.tone = Tone.BAD
-        page.why = f"{against[0].name}: {against[0].says}"
-    elif found:
+        page.why = f"{blocking[0].name}: {blocking[0].detail}"
+    elif all_signals:
         page.tone = Tone.WARN
-        page.why = f"but not for every request: {found[0].name}: {found[0].says}"
-    registered = s.generations.get(group)
-    there = s.endpoints.get(group)
+        page.why = f"but not for every request: {all_signals[0].name}: {all_signals[0].detail}"
+    registered = snapshot.generations.get(group)
+    record = snapshot.endpoints.get(group)
     page.fact("Registered", *(f"generation {registered.generation}", f"launch {registered.launch}",
                               ctx.ago(registered.at)) if registered else ())  # fmt: skip
-    page.fact("Endpoint", *(f"generation {there.generation}", f"launch {there.launch}", there.state, there.url)
-              if there else ("none",))  # fmt: skip
-    add_signals(ctx, page, found)
+    page.fact("Endpoint", *(f"generation {record.generation}", f"launch {record.launch}", record.state, record.url)
+              if record else ("none",))  # fmt: skip
+    add_signals(ctx, page, all_signals)
     ctx.add_events(page, f"group/{group}", f"endpoint/{group}")
-    return Explanation(page, found)
+    return Explanation(page, all_signals)
 
 
 def node(ctx: PageContext, name: str) -> Explanation:
     """Explain whether a node accepts launches, and which of its groups receive no requests."""
-    s = ctx.snapshot
-    found = list(_of_node(ctx, name))
-    phase = node_phase(s, name) if name in s.node_leases else "NotResponding"
+    snapshot = ctx.snapshot
+    all_signals = list(_node_signals(ctx, name))
+    phase = node_phase(snapshot, name) if name in snapshot.node_leases else "NotResponding"
     page = Page(f"node/{name}", phase, Tone.GOOD, "nothing recorded in etcd blocks launches")
-    if found:
-        page.tone = Tone.WARN if name in s.node_leases else Tone.BAD
-        page.why = f"{found[0].name}: {found[0].says}"
-    add_signals(ctx, page, found)
+    if all_signals:
+        page.tone = Tone.WARN if name in snapshot.node_leases else Tone.BAD
+        page.why = f"{all_signals[0].name}: {all_signals[0].detail}"
+    add_signals(ctx, page, all_signals)
     rows = []
-    for group in groups_on(s, name):
-        against = [one for one in signals(s, group) if not one.partial]
-        if against:
-            rows.append((group, against[0].name, against[0].says))
+    for group in groups_on(snapshot, name):
+        blocking = [signal for signal in signals(snapshot, group) if not signal.partial]
+        if blocking:
+            rows.append((group, blocking[0].name, blocking[0].detail))
             page.step(f"group/{group}:", "infctl explain", f"endpoint/{group}")
     page.table("Groups on this node that receive no requests", ("GROUP", "SIGNAL", "DETAIL"), rows)
     ctx.add_events(page, f"node/{name}", actor=f"node/{name}")
-    return Explanation(page, found)
+    return Explanation(page, all_signals)
 
 
-def _of_node(ctx: PageContext, name: str) -> Iterator[Signal]:
-    s = ctx.snapshot
+def _node_signals(ctx: PageContext, name: str) -> Iterator[Signal]:
+    snapshot = ctx.snapshot
     address = f"node/{name}"
-    spec = s.node_specs.get(name)
-    status = s.node_status.get(name)
-    if name not in s.node_leases:
+    spec = snapshot.node_specs.get(name)
+    status = snapshot.node_status.get(name)
+    if name not in snapshot.node_leases:
         yield Signal("NotHeard", "the daemon's lease has expired; engines may still be running",
                      clears="infctl-noded runs there and reaches etcd",
                      command=f"infctl describe {address}")  # fmt: skip
     if spec is not None and spec.cordoned:
         kinds = ("drain",) if spec.drain else ("cordon", "drain")
-        intents = [one for one in s.intents.values() if one.target == address and one.kind in kinds]
-        since = max((one.at for one in intents), default="")
-        back = "undrain" if spec.drain else "uncordon"
+        intents = [intent for intent in snapshot.intents.values() if intent.target == address and intent.kind in kinds]
+        since = max((intent.at for intent in intents), default="")
+        undo = "undrain" if spec.drain else "uncordon"
         yield Signal("Drained" if spec.drain else "Cordoned", spec.reason or "no reason was given", since,
-                     f"it is {back}ed", spec.actor, command=f"infctl {back} {address}")  # fmt: skip
-    for gpu in gpus_of(s, name):
-        if gpu.record.held and gpu.heard:
-            why = reason_and_message(gpu.reason, gpu.record.message)
-            yield Signal("GpuHeld", f"GPU {gpu.record.index} is {gpu.state}: {why}", gpu.record.since,
+                     f"it is {undo}ed", spec.actor, command=f"infctl {undo} {address}")  # fmt: skip
+    for gpu in gpus_of(snapshot, name):
+        if gpu.record.held and gpu.is_node_live:
+            detail = reason_and_message(gpu.reason, gpu.record.message)
+            yield Signal("GpuHeld", f"GPU {gpu.record.index} is {gpu.state}: {detail}", gpu.record.since,
                          gpu.record.action or "its findings are cleared", address, partial=True,
                          command=f"infctl gpu show {short_name(gpu.name)}")  # fmt: skip
     for finding in status.gpu_findings if status else ():

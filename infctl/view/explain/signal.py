@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """`name` is a stable identifier and `says` the detail. `since` is an RFC 3339 time or empty, and `by` is who
+    """`name` is a stable identifier. `since` is an RFC 3339 time or empty, and `by` is who
     recorded it. A `partial` signal blocks only some requests. `command` fixes it or shows more.
     """
 
     name: str
-    says: str
+    detail: str
     since: str = ""
     clears: str = ""
     by: str = ""

@@ -46,17 +46,17 @@ class IncidentInfo(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int = 0
 
 
-def as_documents(found: Sequence[IncidentInfo]) -> dict[str, Any]:
+def as_documents(incidents: Sequence[IncidentInfo]) -> dict[str, Any]:
     """Return the list document. It has no revision, because incidents are not stored in etcd."""
     return {
         "apiVersion": API_VERSION,
         "kind": "IncidentList",
         "metadata": {"revision": None},
-        "items": [_document(info) for info in found],
+        "items": [_build_document(info) for info in incidents],
     }
 
 
-def _document(info: IncidentInfo) -> dict[str, Any]:
+def _build_document(info: IncidentInfo) -> dict[str, Any]:
     finding = info.finding
     return {
         "apiVersion": API_VERSION,
@@ -73,8 +73,8 @@ def _document(info: IncidentInfo) -> dict[str, Any]:
             "evidence": finding.evidence or None,
             "count": finding.count,
             "cause": finding.cause or None,
-            "firstAt": _text(finding.first_at),
-            "lastAt": _text(finding.last_at),
+            "firstAt": _format_time(finding.first_at),
+            "lastAt": _format_time(finding.last_at),
             "driver": info.driver or None,
             "bootId": info.boot_id or None,
             "groups": info.groups,
@@ -96,8 +96,8 @@ def describe(info: IncidentInfo, now: datetime) -> Page:
     page.fact("Driver", info.driver)
     page.fact("Class", finding.fault_class, f"from {finding.source}" if finding.source else "")
     page.fact("Seen", f"{finding.count} times" if finding.count > 1 else "once",
-              f"first {age(_text(finding.first_at), now)} ago" if finding.first_at else "",
-              f"last {age(_text(finding.last_at), now)} ago" if finding.last_at else "")  # fmt: skip
+              f"first {age(_format_time(finding.first_at), now)} ago" if finding.first_at else "",
+              f"last {age(_format_time(finding.last_at), now)} ago" if finding.last_at else "")  # fmt: skip
     if finding.cause:
         page.fact("Caused by", finding.cause)
     page.fact("Groups", *info.groups)
@@ -111,10 +111,10 @@ def describe(info: IncidentInfo, now: datetime) -> Page:
     return page
 
 
-def _text(moment: float) -> str | None:
+def _format_time(moment: float) -> str | None:
     """Format epoch seconds as RFC 3339 UTC; None if zero or invalid."""
     try:
-        then = datetime.fromtimestamp(moment, UTC)
+        time = datetime.fromtimestamp(moment, UTC)
     except (OverflowError, OSError, ValueError):
         return None
-    return then.isoformat(timespec="milliseconds").replace("+00:00", "Z") if moment else None
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z") if moment else None

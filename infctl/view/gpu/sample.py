@@ -61,12 +61,14 @@ class LiveGpus:
 
 def add_sample(page: Page, live: LiveGpus, gpu: LiveGpu) -> None:
     """Add the sample to the GPU's page."""
-    old = f"{duration(live.age_s)} old" if live.age_s is not None else "of unknown age"
-    page.table(f"Sample, {old}", ("METRIC", "VALUE"), live_rows(gpu))
-    ours = {worker.pid: worker for worker in gpu.workers}
-    rows = [(str(o.pid), size(o.memory), _owner(ours.get(o.pid))) for o in (gpu.owners or ())]
-    seen = {owner.pid for owner in gpu.owners or ()}
-    rows += [(str(pid), "-", _owner(worker)) for pid, worker in sorted(ours.items()) if pid not in seen]
+    age = f"{duration(live.age_s)} old" if live.age_s is not None else "of unknown age"
+    page.table(f"Sample, {age}", ("METRIC", "VALUE"), live_rows(gpu))
+    workers = {worker.pid: worker for worker in gpu.workers}
+    rows = [(str(owner.pid), size(owner.memory), _format_owner(workers.get(owner.pid))) for owner in (gpu.owners or ())]
+    listed_pids = {owner.pid for owner in gpu.owners or ()}
+    rows += [
+        (str(pid), "-", _format_owner(worker)) for pid, worker in sorted(workers.items()) if pid not in listed_pids
+    ]
     page.table("Processes", ("PID", "MEMORY", "OWNER"), rows[:MAX_PROCESSES], right="PID MEMORY")
 
 
@@ -74,66 +76,66 @@ def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
     """Return one row per value that the driver reports."""
     rows = [
         ("Driver error", f"error {gpu.error}" if gpu.error else ""),
-        ("Memory", _of(size(gpu.memory_used), size(gpu.memory_total)) if gpu.memory_used is not None else ""),
-        ("Temperature", _with(gpu.temperature, "°C", f"throttles at {gpu.temperature_slowdown} °C"
+        ("Memory", _format_usage(size(gpu.memory_used), size(gpu.memory_total)) if gpu.memory_used is not None else ""),
+        ("Temperature", _format_reading(gpu.temperature, "°C", f"throttles at {gpu.temperature_slowdown} °C"
                               if gpu.temperature_slowdown is not None else "")),
         ("Power", f"{gpu.power / 1000:.0f} W" + (f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else "")
          if gpu.power is not None else ""),
         ("Throttled by", format_clock_reasons(gpu.clock_reasons) if gpu.clock_reasons is not None else ""),
         ("Driver action", action_name(gpu.recovery_action) if gpu.recovery_action is not None else ""),
-        ("ECC", _ecc(gpu)),
-        ("Remapped rows", _rows(gpu)),
-        ("Retired pages", _pages(gpu)),
-        ("NVLink", _nvlink(gpu)),
-        ("PCIe", _pcie(gpu)),
-        ("Fabric", _fabric(gpu)),
-        ("Persistence", _switch(gpu.persistence)),
-        ("MIG", _switch(gpu.mig)),
-        ("Failed queries", _unanswered(gpu)),
+        ("ECC", _format_ecc(gpu)),
+        ("Remapped rows", _format_remapped_rows(gpu)),
+        ("Retired pages", _format_retired_pages(gpu)),
+        ("NVLink", _format_nvlink(gpu)),
+        ("PCIe", _format_pcie(gpu)),
+        ("Fabric", _format_fabric(gpu)),
+        ("Persistence", _format_switch(gpu.persistence)),
+        ("MIG", _format_switch(gpu.mig)),
+        ("Failed queries", _format_failed_queries(gpu)),
     ]  # fmt: skip
-    return [(what, text) for what, text in rows if text]
+    return [(label, text) for label, text in rows if text]
 
 
 def format_clock_reasons(reasons: int) -> str:
     """Format NVML's clock event reasons; unknown bits are shown in hex."""
-    words = [word for bit, word in CLOCK_REASONS.items() if reasons & bit]
+    names = [name for bit, name in CLOCK_REASONS.items() if reasons & bit]
     if rest := reasons & ~sum(CLOCK_REASONS):
-        words.append(f"{rest:#x}")
-    return ", ".join(words) or "nothing"
+        names.append(f"{rest:#x}")
+    return ", ".join(names) or "nothing"
 
 
-def _of(used: str, total: str) -> str:
+def _format_usage(used: str, total: str) -> str:
     return used if total == "-" else f"{used} of {total}"
 
 
-def _with(value: int | None, unit: str, more: str = "") -> str:
+def _format_reading(value: int | None, unit: str, more: str = "") -> str:
     return "" if value is None else ", ".join(part for part in (f"{value} {unit}", more) if part)
 
 
-def _counts(**counts: int | None) -> str:
-    return ", ".join(f"{n} {what.replace('_', ' ')}" for what, n in counts.items() if n is not None)
+def _format_counts(**counts: int | None) -> str:
+    return ", ".join(f"{n} {label.replace('_', ' ')}" for label, n in counts.items() if n is not None)
 
 
-def _ecc(gpu: LiveGpu) -> str:
+def _format_ecc(gpu: LiveGpu) -> str:
     if gpu.ecc_mode is False:
         return "off"
-    now = _counts(corrected=gpu.ecc_volatile_corrected, uncorrected=gpu.ecc_volatile_uncorrected)
-    ever = _counts(corrected=gpu.ecc_aggregate_corrected, uncorrected=gpu.ecc_aggregate_uncorrected)
-    parts = (f"{now} since the driver was loaded" if now else "", f"{ever} lifetime" if ever else "")
+    volatile = _format_counts(corrected=gpu.ecc_volatile_corrected, uncorrected=gpu.ecc_volatile_uncorrected)
+    lifetime = _format_counts(corrected=gpu.ecc_aggregate_corrected, uncorrected=gpu.ecc_aggregate_uncorrected)
+    parts = (f"{volatile} since the driver was loaded" if volatile else "", f"{lifetime} lifetime" if lifetime else "")
     return "; ".join(part for part in parts if part)
 
 
-def _rows(gpu: LiveGpu) -> str:
-    found = _counts(for_corrected_errors=gpu.rows_corrected, for_uncorrected_errors=gpu.rows_uncorrected)
-    marks = [word for word, on in (("pending", gpu.rows_pending), ("FAILED", gpu.rows_failed)) if on]
-    return ", ".join([found, *marks] if found else marks)
+def _format_remapped_rows(gpu: LiveGpu) -> str:
+    counts = _format_counts(for_corrected_errors=gpu.rows_corrected, for_uncorrected_errors=gpu.rows_uncorrected)
+    marks = [name for name, on in (("pending", gpu.rows_pending), ("FAILED", gpu.rows_failed)) if on]
+    return ", ".join([counts, *marks] if counts else marks)
 
 
-def _pages(gpu: LiveGpu) -> str:
-    return _counts(retired=gpu.retired_pages) + (", pending" if gpu.retired_pending else "")
+def _format_retired_pages(gpu: LiveGpu) -> str:
+    return _format_counts(retired=gpu.retired_pages) + (", pending" if gpu.retired_pending else "")
 
 
-def _nvlink(gpu: LiveGpu) -> str:
+def _format_nvlink(gpu: LiveGpu) -> str:
     if not gpu.nvlinks:
         return ""
     up = "?" if gpu.nvlinks_up is None else gpu.nvlinks_up
@@ -141,14 +143,14 @@ def _nvlink(gpu: LiveGpu) -> str:
     return f"{up} of {gpu.nvlinks} links up{errors}"
 
 
-def _pcie(gpu: LiveGpu) -> str:
+def _format_pcie(gpu: LiveGpu) -> str:
     width = f"x{gpu.pcie_width}" if gpu.pcie_width is not None else ""
     if width and gpu.pcie_width_max is not None:
         width += f" of x{gpu.pcie_width_max}"
-    return ", ".join(part for part in (width, _counts(replays=gpu.pcie_replays)) if part)
+    return ", ".join(part for part in (width, _format_counts(replays=gpu.pcie_replays)) if part)
 
 
-def _fabric(gpu: LiveGpu) -> str:
+def _format_fabric(gpu: LiveGpu) -> str:
     if not gpu.fabric_state:
         return ""
     state = FABRIC_STATES.get(gpu.fabric_state, f"state {gpu.fabric_state}")
@@ -156,17 +158,17 @@ def _fabric(gpu: LiveGpu) -> str:
     return f"{state}{status}" + (f", health mask {gpu.fabric_health:#x}" if gpu.fabric_health is not None else "")
 
 
-def _switch(on: bool | None) -> str:
+def _format_switch(on: bool | None) -> str:
     return "" if on is None else ("on" if on else "off")
 
 
-def _unanswered(gpu: LiveGpu) -> str:
+def _format_failed_queries(gpu: LiveGpu) -> str:
     """List the failed queries, except for features that the card does not support."""
-    failed = [f"{field} ({why})" for field, why in sorted(gpu.missing.items()) if why != NOT_SUPPORTED]
+    failed = [f"{field} ({reason})" for field, reason in sorted(gpu.missing.items()) if reason != NOT_SUPPORTED]
     return ", ".join(failed[:8]) + (", …" if len(failed) > 8 else "")
 
 
-def _owner(worker: LiveWorker | None) -> str:
+def _format_owner(worker: LiveWorker | None) -> str:
     if worker is None:
         return "not managed by infctl"
     rank = f", rank {worker.rank}" if worker.rank is not None else ""

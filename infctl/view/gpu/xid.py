@@ -87,7 +87,7 @@ class KernelLineView(View, frozen=True, kw_only=True, tag_field="kind", tag="Ker
 
 def xid_document(catalogue: Catalogue, meaning: XidMeaning) -> dict[str, Any]:
     events = [row for row in catalogue.nvlink5 if row.number == meaning.number and not meaning.switch]
-    return _plain(
+    return _as_document(
         XidView(
             api_version=API_VERSION,
             number=meaning.number,
@@ -99,7 +99,7 @@ def xid_document(catalogue: Catalogue, meaning: XidMeaning) -> dict[str, Any]:
             category=meaning.category.replace("_", " ") or None,
             advice=meaning.advice,
             origin=meaning.origin,
-            sources=[catalogue.sources.get(word, word) for word in meaning.source.split("+") if word],
+            sources=[catalogue.sources.get(source, source) for source in meaning.source.split("+") if source],
             catalogue_version=catalogue.version,
             nvlink_events=[
                 NvlinkEventView(
@@ -118,7 +118,7 @@ def xid_document(catalogue: Catalogue, meaning: XidMeaning) -> dict[str, Any]:
 
 
 def line_document(number: int, time: str, line: KernelLine, meaning: XidMeaning) -> dict[str, Any]:
-    return _plain(
+    return _as_document(
         KernelLineView(
             api_version=API_VERSION,
             line=number,
@@ -153,6 +153,6 @@ def line_document(number: int, time: str, line: KernelLine, meaning: XidMeaning)
     )
 
 
-def _plain(view: msgspec.Struct) -> dict[str, Any]:
-    plain: dict[str, Any] = msgspec.to_builtins(view)
-    return {"apiVersion": plain.pop("apiVersion"), **plain}
+def _as_document(view: msgspec.Struct) -> dict[str, Any]:
+    fields: dict[str, Any] = msgspec.to_builtins(view)
+    return {"apiVersion": fields.pop("apiVersion"), **fields}

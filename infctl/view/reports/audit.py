@@ -19,7 +19,7 @@ from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.snapshot import Snapshot
 
 HEADS = ("TIME", "ACTOR", "ACTION", "TARGET", "OUTCOME", "REASON")
-_MACHINES = frozenset({"node", "gateway", "controller"})
+_AUTOMATIC_ACTORS = frozenset({"node", "gateway", "controller"})
 
 
 class AuditStatusView(View, frozen=True, kw_only=True):
@@ -43,38 +43,38 @@ class AuditView(View, frozen=True, kw_only=True, tag_field="kind", tag="Audit"):
     status: AuditStatusView
 
 
-def deeds(s: Snapshot) -> list[AuditView]:
+def deeds(snapshot: Snapshot) -> list[AuditView]:
     """Return all operator actions, oldest first."""
-    found = [_intent(s, intent) for intent in s.intents.values() if intent.actor != CONTROLLER]
-    told = {(intent.at, intent.target) for intent in s.intents.values()}
-    for name, event in s.events.items():
-        if event.actor.partition("/")[0] not in _MACHINES and (event.at, event.subject) not in told:
-            found.append(_event(name, event))
-    return sorted(found, key=lambda one: (one.metadata.created_at or "", one.metadata.name))
+    actions = [_intent_view(snapshot, intent) for intent in snapshot.intents.values() if intent.actor != CONTROLLER]
+    intent_keys = {(intent.at, intent.target) for intent in snapshot.intents.values()}
+    for name, event in snapshot.events.items():
+        if event.actor.partition("/")[0] not in _AUTOMATIC_ACTORS and (event.at, event.subject) not in intent_keys:
+            actions.append(_event_view(name, event))
+    return sorted(actions, key=lambda action: (action.metadata.created_at or "", action.metadata.name))
 
 
-def _intent(s: Snapshot, intent: Intent) -> AuditView:
-    words = [status for (name, _), status in sorted(s.intent_status.items()) if name == intent.intent]
+def _intent_view(snapshot: Snapshot, intent: Intent) -> AuditView:
+    reports = [status for (name, _), status in sorted(snapshot.intent_status.items()) if name == intent.intent]
     status = AuditStatusView(
         actor=intent.actor,
         deed=intent.kind,
         target=intent.target,
         reason=intent.reason or None,
-        outcome=_outcome(words),
-        message="; ".join(word.message for word in words if word.message) or None,
+        outcome=_join_outcomes(reports),
+        message="; ".join(report.message for report in reports if report.message) or None,
         parameters=intent.parameters,
     )
-    return _view(intent.intent, intent.at, status)
+    return _audit_view(intent.intent, intent.at, status)
 
 
-def _outcome(words: list[IntentStatus]) -> str | None:
+def _join_outcomes(reports: list[IntentStatus]) -> str | None:
     """Join the executors' distinct outcomes; None until all have finished."""
-    if not words or any(word.state not in CLOSED for word in words):
+    if not reports or any(report.state not in CLOSED for report in reports):
         return None
-    return ", ".join(dict.fromkeys(word.outcome or word.state for word in words))
+    return ", ".join(dict.fromkeys(report.outcome or report.state for report in reports))
 
 
-def _event(name: str, event: EventRecord) -> AuditView:
+def _event_view(name: str, event: EventRecord) -> AuditView:
     status = AuditStatusView(
         actor=event.actor,
         deed=event.kind,
@@ -84,18 +84,18 @@ def _event(name: str, event: EventRecord) -> AuditView:
         message=event.message or None,
         parameters=event.fields,
     )
-    return _view(name, event.at, status)
+    return _audit_view(name, event.at, status)
 
 
-def _view(name: str, at: str, status: AuditStatusView) -> AuditView:
+def _audit_view(name: str, at: str, status: AuditStatusView) -> AuditView:
     return AuditView(
         api_version=API_VERSION, metadata=Metadata(name=name, created_at=at or None), spec=None, status=status
     )
 
 
-def row(deed: AuditView, now: datetime) -> tuple[str, ...]:
+def row(action: AuditView, now: datetime) -> tuple[str, ...]:
     """Return the cells for `HEADS`."""
-    said = deed.status
-    why = ": ".join(part for part in (said.reason, said.message) if part)
-    at = clock(deed.metadata.created_at or "-", now).partition(".")[0]
-    return at, said.actor, said.deed, said.target, said.outcome or "in progress", why or "-"
+    status = action.status
+    detail = ": ".join(part for part in (status.reason, status.message) if part)
+    at = clock(action.metadata.created_at or "-", now).partition(".")[0]
+    return at, status.actor, status.deed, status.target, status.outcome or "in progress", detail or "-"

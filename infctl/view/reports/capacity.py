@@ -75,51 +75,53 @@ class Loss:
     groups: frozenset[str]
 
 
-def each_loss(s: Snapshot, label: str = "") -> Iterator[Loss]:
+def each_loss(snapshot: Snapshot, label: str = "") -> Iterator[Loss]:
     """Yield a scenario for each serving group, each node with several of them, and each value of `label`.
 
     Raises NotFound if no node has the label.
     """
-    for group in sorted(s.endpoints):
+    for group in sorted(snapshot.endpoints):
         yield Loss(f"group/{group}", frozenset((group,)))
-    on = placed(s)
-    for node in sorted(s.node_leases):
-        groups = frozenset(on.get(node, ())) & s.endpoints.keys()
+    groups_by_node = placed(snapshot)
+    for node in sorted(snapshot.node_leases):
+        groups = frozenset(groups_by_node.get(node, ())) & snapshot.endpoints.keys()
         if len(groups) > 1:
             yield Loss(f"node/{node}", groups)
-    values = sorted({value for status in s.node_status.values() if (value := status.labels.get(label))})
+    values = sorted({value for status in snapshot.node_status.values() if (value := status.labels.get(label))})
     if label and not values:
         raise NotFound(f"no node has the label {label}", hint="infctl get nodes -o wide")
     for value in values:
-        groups = frozenset(group for node in nodes_with(s, {label: value}) for group in on.get(node, ()))
-        yield Loss(f"{label}={value}", groups & s.endpoints.keys())
+        groups = frozenset(
+            group for node in nodes_with(snapshot, {label: value}) for group in groups_by_node.get(node, ())
+        )
+        yield Loss(f"{label}={value}", groups & snapshot.endpoints.keys())
 
 
-def plan(s: Snapshot, losses: Iterable[Loss], within: float = WITHIN) -> list[Doc]:
+def plan(snapshot: Snapshot, losses: Iterable[Loss], within: float = WITHIN) -> list[Doc]:
     """Return one document per scenario, in order."""
-    return [as_document(_plan(s, loss, within)) for loss in losses]
+    return [as_document(_plan_loss(snapshot, loss, within)) for loss in losses]
 
 
-def _plan(s: Snapshot, loss: Loss, within: float) -> LossView:
-    lost = {e.launch for e in s.endpoints.values() if e.group in loss.groups}
-    running = [r for r in s.streams.values() if r.launch in lost and r.state not in TERMINAL]
-    after = absorb(_displaced(s, running, loss.groups), _survivors(s, loss.groups))
-    survives, why = _verdict(s, loss.groups, after, within)
+def _plan_loss(snapshot: Snapshot, loss: Loss, within: float) -> LossView:
+    lost = {endpoint.launch for endpoint in snapshot.endpoints.values() if endpoint.group in loss.groups}
+    running = [stream for stream in snapshot.streams.values() if stream.launch in lost and stream.state not in TERMINAL]
+    estimate = absorb(_list_lost_streams(snapshot, running, loss.groups), _list_survivors(snapshot, loss.groups))
+    survives, reason = _judge_survival(snapshot, loss.groups, estimate, within)
     status = LossStatusView(
         groups=sorted(loss.groups),
         survives=survives,
-        why=why or None,
+        why=reason or None,
         streams=len(running),
-        moving=after.streams,
-        tokens=after.tokens,
-        seconds=round(after.seconds, 3) if after.seconds is not None else None,
+        moving=estimate.streams,
+        tokens=estimate.tokens,
+        seconds=round(estimate.seconds, 3) if estimate.seconds is not None else None,
         within_seconds=within,
-        bound=after.bound,
-        left=after.left,
+        bound=estimate.bound,
+        left=estimate.left,
         shares=[
-            ShareView(group=x.group, streams=x.streams, tokens=x.tokens,
-                      seconds=round(x.seconds, 3) if x.seconds is not None else None)
-            for x in after.shares
+            ShareView(group=share.group, streams=share.streams, tokens=share.tokens,
+                      seconds=round(share.seconds, 3) if share.seconds is not None else None)
+            for share in estimate.shares
         ],
     )  # fmt: skip
     return LossView(
@@ -127,82 +129,92 @@ def _plan(s: Snapshot, loss: Loss, within: float) -> LossView:
     )
 
 
-def _verdict(s: Snapshot, lost: frozenset[str], after: FailoverEstimate, within: float) -> tuple[bool | None, str]:
-    served = Counter(e.model for e in s.endpoints.values() if e.state == "ready" and e.role != Role.PREFILL)
-    without = Counter(
-        e.model for e in s.endpoints.values() if e.state == "ready" and e.role != Role.PREFILL and e.group not in lost
+def _judge_survival(
+    snapshot: Snapshot, lost: frozenset[str], estimate: FailoverEstimate, within: float
+) -> tuple[bool | None, str]:
+    served = Counter(
+        endpoint.model
+        for endpoint in snapshot.endpoints.values()
+        if endpoint.state == "ready" and endpoint.role != Role.PREFILL
     )
-    if gone := sorted(served.keys() - without.keys()):
-        return False, f"no other group serves {', '.join(gone)}"
-    if after.left:
-        count = sum(after.left.values())
-        return False, f"{count} stream{'' if count == 1 else 's'} would fail: {next(iter(after.left))}"
-    if after.seconds is None:
+    still_served = Counter(
+        endpoint.model
+        for endpoint in snapshot.endpoints.values()
+        if endpoint.state == "ready" and endpoint.role != Role.PREFILL and endpoint.group not in lost
+    )
+    if unserved := sorted(served.keys() - still_served.keys()):
+        return False, f"no other group serves {', '.join(unserved)}"
+    if estimate.left:
+        count = sum(estimate.left.values())
+        return False, f"{count} stream{'' if count == 1 else 's'} would fail: {next(iter(estimate.left))}"
+    if estimate.seconds is None:
         return None, "the prefill rate of the remaining groups has not been measured"
-    if after.seconds > within:
-        return False, f"recomputation would take {after.seconds:.1f} s; the limit is {within:g} s"
+    if estimate.seconds > within:
+        return False, f"recomputation would take {estimate.seconds:.1f} s; the limit is {within:g} s"
     return True, ""
 
 
-def _displaced(s: Snapshot, running: list[StreamRecord], lost: frozenset[str]) -> Iterator[LostStream]:
-    on = Counter(r.launch for r in running)
-    told = {launch: sum(load.tokens for load in _loads(s, launch)) for launch in on}
-    groups = {e.launch: e.group for e in s.endpoints.values()}
-    for seat in seats(s, running, fault=True):
-        record = seat.stream
-        tokens = record.prompt_tokens + max(record.committed, told[record.launch] // on[record.launch])
-        bound = seat.stays if not seat.groups and record.contract == "none" else ""
+def _list_lost_streams(snapshot: Snapshot, running: list[StreamRecord], lost: frozenset[str]) -> Iterator[LostStream]:
+    stream_counts = Counter(stream.launch for stream in running)
+    reported_tokens = {launch: sum(load.tokens for load in _loads_of(snapshot, launch)) for launch in stream_counts}
+    groups = {endpoint.launch: endpoint.group for endpoint in snapshot.endpoints.values()}
+    for options in seats(snapshot, running, fault=True):
+        record = options.stream
+        tokens = record.prompt_tokens + max(
+            record.committed, reported_tokens[record.launch] // stream_counts[record.launch]
+        )
+        bound = options.stays if not options.groups and record.contract == "none" else ""
         elsewhere = record.routing.elsewhere if record.routing else {}
         cached = {groups[launch]: count for launch, count in elsewhere.items() if launch in groups}
-        yield LostStream(record.stream, tokens, frozenset(seat.groups) - lost, bound, cached)
+        yield LostStream(record.stream, tokens, frozenset(options.groups) - lost, bound, cached)
 
 
-def _survivors(s: Snapshot, lost: frozenset[str]) -> Iterator[Survivor]:
+def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Survivor]:
     rates: dict[str, list[float]] = {}
     caches: dict[str, list[int]] = {}
-    held: Counter[str] = Counter()
-    for record in s.streams.values():
+    used_tokens: Counter[str] = Counter()
+    for record in snapshot.streams.values():
         if record.state not in TERMINAL:
-            held[record.launch] += record.prompt_tokens
-    for one in s.endpoints.values():
-        for load in _loads(s, one.launch):
-            held[one.launch] += load.tokens
-            rates.setdefault(one.pool, []).extend([load.prefill_tokens_per_s] if load.prefill_tokens_per_s else [])
-            caches.setdefault(one.pool, []).extend([load.kv_tokens] if load.kv_tokens else [])
-    for one in s.endpoints.values():
-        if one.group in lost or one.state != "ready" or one.role == Role.PREFILL:
+            used_tokens[record.launch] += record.prompt_tokens
+    for endpoint in snapshot.endpoints.values():
+        for load in _loads_of(snapshot, endpoint.launch):
+            used_tokens[endpoint.launch] += load.tokens
+            rates.setdefault(endpoint.pool, []).extend([load.prefill_tokens_per_s] if load.prefill_tokens_per_s else [])
+            caches.setdefault(endpoint.pool, []).extend([load.kv_tokens] if load.kv_tokens else [])
+    for endpoint in snapshot.endpoints.values():
+        if endpoint.group in lost or endpoint.state != "ready" or endpoint.role == Role.PREFILL:
             continue
-        own = _loads(s, one.launch)
-        rate = min((x.prefill_tokens_per_s for x in own if x.prefill_tokens_per_s), default=None)
-        cache = max((load.kv_tokens for load in own), default=0) or min(caches.get(one.pool, ()), default=0)
+        loads = _loads_of(snapshot, endpoint.launch)
+        rate = min((load.prefill_tokens_per_s for load in loads if load.prefill_tokens_per_s), default=None)
+        cache = max((load.kv_tokens for load in loads), default=0) or min(caches.get(endpoint.pool, ()), default=0)
         yield Survivor(
-            one.group,
-            places=max(0, one.max_running - sum(load.streams for load in own)),
-            room=max(0, cache - held[one.launch]) if cache else None,
-            rate=rate or min(rates.get(one.pool, ()), default=None),
+            endpoint.group,
+            places=max(0, endpoint.max_running - sum(load.streams for load in loads)),
+            room=max(0, cache - used_tokens[endpoint.launch]) if cache else None,
+            rate=rate or min(rates.get(endpoint.pool, ()), default=None),
         )
 
 
-def _loads(s: Snapshot, launch: str) -> list[LaunchLoad]:
-    return [load for g in s.gateways.values() if (load := g.launches.get(launch)) is not None]
+def _loads_of(snapshot: Snapshot, launch: str) -> list[LaunchLoad]:
+    return [load for gateway in snapshot.gateways.values() if (load := gateway.launches.get(launch)) is not None]
 
 
-def _seconds(document: Doc) -> str:
+def _format_seconds(document: Doc) -> str:
     value = document["status"]["seconds"]
     return "-" if value is None else f"{value:.1f}s"
 
 
-def _survives(document: Doc) -> str:
+def _format_survival(document: Doc) -> str:
     return {True: "yes", False: "NO", None: "unknown"}[document["status"]["survives"]]
 
 
 COLUMNS = (
     Column("LOSS OF", lambda d, _: str(d["metadata"]["name"])),
-    Column("SURVIVES", lambda d, _: _survives(d)),
+    Column("SURVIVES", lambda d, _: _format_survival(d)),
     Column("STREAMS", lambda d, _: str(d["status"]["streams"]), right=True),
     Column("MIGRATE", lambda d, _: str(d["status"]["moving"]), right=True),
     Column("RECOMPUTE", lambda d, _: str(d["status"]["tokens"]), right=True),
-    Column("TIME", lambda d, _: _seconds(d), right=True),
+    Column("TIME", lambda d, _: _format_seconds(d), right=True),
     Column("UNRECOVERABLE", lambda d, _: str(sum(d["status"]["bound"].values())), right=True),
     Column("REASON", lambda d, _: d["status"]["why"] or "-", flex=True),
 )

@@ -34,9 +34,9 @@ class ControllerView(View, frozen=True, kw_only=True, tag_field="kind", tag="Con
     pools: list[str]
 
 
-def controller_view(s: Snapshot) -> ControllerView:
-    leader = s.leader
-    pause = s.pause
+def controller_view(snapshot: Snapshot) -> ControllerView:
+    leader = snapshot.leader
+    pause = snapshot.pause
     return ControllerView(
         api_version=API_VERSION,
         state="paused" if pause else "no-leader" if leader is None else "blocked" if leader.blocked else "running",
@@ -44,7 +44,7 @@ def controller_view(s: Snapshot) -> ControllerView:
         since=(leader.since or None) if leader else None,
         blocked=(leader.blocked or None) if leader else None,
         pause=PauseView(actor=pause.actor, reason=pause.reason or None, at=pause.at) if pause else None,
-        pools=sorted(name for name, pool in s.pools.items() if pool.roles),
+        pools=sorted(name for name, pool in snapshot.pools.items() if pool.roles),
     )
 
 

@@ -46,13 +46,13 @@ class BundleRedactor:
         return self._people.setdefault(name, f"<person-{len(self._people) + 1}>")
 
     def documents(self, value: Any) -> Any:
-        return self._plain(redacted(value))
+        return self._redact_values(redacted(value))
 
-    def _plain(self, value: Any, key: str = "") -> Any:
+    def _redact_values(self, value: Any, key: str = "") -> Any:
         if isinstance(value, dict):
-            return {name: self._plain(inner, name) for name, inner in value.items()}
+            return {name: self._redact_values(inner, name) for name, inner in value.items()}
         if isinstance(value, list):
-            return [self._plain(one) for one in value]
+            return [self._redact_values(element) for element in value]
         if not isinstance(value, str):
             return value
         # actors with a "/" are gateways and daemons, not people
@@ -68,39 +68,43 @@ class FaultFiles:
     files: Files
 
 
-def fault_files(s: Snapshot, name: str, now: datetime, hide: BundleRedactor) -> FaultFiles:
+def fault_files(snapshot: Snapshot, name: str, now: datetime, redactor: BundleRedactor) -> FaultFiles:
     """Build the files for a fault id that `explain.fault.is_known` accepts."""
-    ids = related(s, name)
-    events = led_to(s, ids)
-    notices = sorted((one for one in s.faults.values() if one.fault_id in ids), key=lambda one: one.at_ms)
-    launches = {one.launch: one.group for one in notices} | _ended(events)
+    ids = related(snapshot, name)
+    events = led_to(snapshot, ids)
+    notices = sorted(
+        (notice for notice in snapshot.faults.values() if notice.fault_id in ids), key=lambda notice: notice.at_ms
+    )
+    launches = {notice.launch: notice.group for notice in notices} | _find_ended_launches(events)
     groups = set(launches.values())
-    streams = _streams(s, events, launches)
-    s = replace(s, streams={
-        name: with_fields(one, principal=hide.person(one.principal)) if one.principal else one
-        for name, one in sorted(s.streams.items()) if name in streams
+    streams = _find_streams(snapshot, events, launches)
+    snapshot = replace(snapshot, streams={
+        name: with_fields(stream, principal=redactor.person(stream.principal)) if stream.principal else stream
+        for name, stream in sorted(snapshot.streams.items()) if name in streams
     })  # fmt: skip
-    lines = page_lines(fault(PageContext(s, now), name).page, 0)
+    lines = page_lines(fault(PageContext(snapshot, now), name).page, 0)
     page = "\n".join("".join(text for text, _ in line) for line in lines)
-    gpus = [one for one in documents(s, Kind.GPU) if groups & set(one["status"].get("groups") or ())]
-    of_groups = [one for one in documents(s, Kind.GROUP) if one["metadata"]["name"] in groups]
+    gpus = [gpu for gpu in documents(snapshot, Kind.GPU) if groups & set(gpu["status"].get("groups") or ())]
+    group_documents = [group for group in documents(snapshot, Kind.GROUP) if group["metadata"]["name"] in groups]
     return FaultFiles(ids, launches, {
-        "explanation.txt": hide.text(page) + "\n",
-        "events.json": hide.documents(events),
-        "notices.json": hide.documents(msgspec.to_builtins(notices)),
-        "streams.json": hide.documents(documents(s, Kind.STREAM)),
-        "groups.json": hide.documents(of_groups),
-        "gpus.json": hide.documents(gpus),
+        "explanation.txt": redactor.text(page) + "\n",
+        "events.json": redactor.documents(events),
+        "notices.json": redactor.documents(msgspec.to_builtins(notices)),
+        "streams.json": redactor.documents(documents(snapshot, Kind.STREAM)),
+        "groups.json": redactor.documents(group_documents),
+        "gpus.json": redactor.documents(gpus),
     })  # fmt: skip
 
 
-def _ended(events: Iterable[Doc]) -> dict[str, str]:
+def _find_ended_launches(events: Iterable[Doc]) -> dict[str, str]:
     """Return the launches named in group events, for when the fault notice has expired."""
-    said = [event["status"] for event in events if event["status"]["subject"].startswith("group/")]
-    return {str(one["fields"]["launch"]): one["subject"][6:] for one in said if one["fields"].get("launch")}
+    statuses = [event["status"] for event in events if event["status"]["subject"].startswith("group/")]
+    return {
+        str(status["fields"]["launch"]): status["subject"][6:] for status in statuses if status["fields"].get("launch")
+    }
 
 
-def _streams(s: Snapshot, events: Iterable[Doc], launches: dict[str, str]) -> set[str]:
+def _find_streams(snapshot: Snapshot, events: Iterable[Doc], launches: dict[str, str]) -> set[str]:
     """Return the streams that the events name or that are still recorded on these launches."""
-    told = {subject[7:] for event in events if (subject := event["status"]["subject"]).startswith("stream/")}
-    return told | {one.stream for one in s.streams.values() if one.launch in launches}
+    mentioned = {subject[7:] for event in events if (subject := event["status"]["subject"]).startswith("stream/")}
+    return mentioned | {stream.stream for stream in snapshot.streams.values() if stream.launch in launches}

@@ -63,24 +63,26 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
     pool = report.metadata.name
     spec = report.spec
     status = report.status
-    held = report.status.contents
+    contents = report.status.contents
     page = Page(f"pool/{pool}", "unreadable", Tone.BAD, status.problem or "", eventful=False)
     page.fact("Folder", status.folder)
     page.fact("Limits", size(spec.size_mib * 2**20), f"unused for {duration(spec.max_age_seconds)}")
-    if held is None:
+    if contents is None:
         page.step("Run this on a host of the pool, as root or the engines' user, with the path mounted.")
     else:
-        page.state, page.tone = ("corrupt", Tone.BAD) if held.corrupt else ("ok", Tone.GOOD)
-        page.why = f"{count(held.blocks, 'block')}, {size(held.bytes)}"
-        page.fact("Unpublished", f"{held.writing} being written", count(held.orphans, "orphan"))
+        page.state, page.tone = ("corrupt", Tone.BAD) if contents.corrupt else ("ok", Tone.GOOD)
+        page.why = f"{count(contents.blocks, 'block')}, {size(contents.bytes)}"
+        page.fact("Unpublished", f"{contents.writing} being written", count(contents.orphans, "orphan"))
         if verified:
-            page.fact("Checksums", f"{held.blocks - len(held.corrupt)} match", f"{len(held.corrupt)} do not")
+            page.fact(
+                "Checksums", f"{contents.blocks - len(contents.corrupt)} match", f"{len(contents.corrupt)} do not"
+            )
         if cleaned:
-            removed = [f"{number} {reason}" for reason, number in sorted(held.removed.items())]
-            page.fact("Removed", *([*removed, size(held.freed)] if removed else ["nothing"]))
-        if held.corrupt:
+            removed = [f"{number} {reason}" for reason, number in sorted(contents.removed.items())]
+            page.fact("Removed", *([*removed, size(contents.freed)] if removed else ["nothing"]))
+        if contents.corrupt:
             page.step("Engines refuse these blocks. To delete them:", "infctl kv gc", pool, "--verify")
-        elif held.orphans:
+        elif contents.orphans:
             page.step("Daemons sweep orphans. To do it now:", "infctl kv gc", pool)
     if status.reused is not None:
         page.fact("Reused", "yes" if status.reused else "nothing since the groups started")
@@ -90,9 +92,11 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
         if page.tone is Tone.GOOD:
             page.state = "ineffective"
             page.tone = Tone.WARN
-    blocks = held.by_identity if held else {}
+    blocks = contents.by_identity if contents else {}
     rows = [
-        (group, identity[:12], str(blocks.get(identity, 0)) if held else "-") if identity else (group, "not used", "-")
+        (group, identity[:12], str(blocks.get(identity, 0)) if contents else "-")
+        if identity
+        else (group, "not used", "-")
         for group, identity in status.groups.items()
     ]
     page.table("Groups (those of one identity share blocks)", ("GROUP", "IDENTITY", "BLOCKS"), rows, right="BLOCKS")

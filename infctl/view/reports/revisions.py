@@ -31,12 +31,12 @@ class RevisionView(View, frozen=True, kw_only=True, tag_field="kind", tag="Revis
 
 def row(revision: RevisionView, now: datetime) -> tuple[str, ...]:
     """Return the cells for `HEADS`."""
-    why = f" ({revision.message})" if revision.message and revision.state != "complete" else ""
+    message = f" ({revision.message})" if revision.message and revision.state != "complete" else ""
     number = f"{revision.number}{' (current)' if revision.current else ''}"
     return (
         number,
         revision.state,
         revision.template_hash,
         age(revision.at, now),
-        f"{some_of(revision.changed) or '-'}{why}",
+        f"{some_of(revision.changed) or '-'}{message}",
     )

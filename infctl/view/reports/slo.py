@@ -64,51 +64,53 @@ class ObjectiveView(View, frozen=True, kw_only=True, tag_field="kind", tag="Obje
     status: ObjectiveStatusView
 
 
-def objectives(standings: Sequence[ObjectiveResult], since_ms: float | None, now_ms: float) -> list[Doc]:
+def objectives(results: Sequence[ObjectiveResult], since_ms: float | None, now_ms: float) -> list[Doc]:
     """Build the documents; `since_ms` is None if there is no data."""
-    return [as_document(_view(one, since_ms, now_ms)) for one in standings]
+    return [as_document(_objective_view(result, since_ms, now_ms)) for result in results]
 
 
-def _view(one: ObjectiveResult, since_ms: float | None, now_ms: float) -> ObjectiveView:
-    wanted = one.objective
-    budget = one.total * (1.0 - wanted.target)
-    since = None if since_ms is None else text_of(max(since_ms, now_ms - wanted.window * 1000.0))
+def _objective_view(result: ObjectiveResult, since_ms: float | None, now_ms: float) -> ObjectiveView:
+    objective = result.objective
+    budget = result.total * (1.0 - objective.target)
+    since = None if since_ms is None else text_of(max(since_ms, now_ms - objective.window * 1000.0))
     spent = [
         SpentView(
-            fault=by.damage.fault,
-            group=by.damage.group or None,
-            cause=by.damage.cause or None,
-            at=text_of(by.damage.at_ms),
-            bad=by.bad,
-            share=round(by.bad / budget, 4),
+            fault=spender.damage.fault,
+            group=spender.damage.group or None,
+            cause=spender.damage.cause or None,
+            at=text_of(spender.damage.at_ms),
+            bad=spender.bad,
+            share=round(spender.bad / budget, 4),
         )
-        for by in one.spent
+        for spender in result.spent
     ]
     return ObjectiveView(
         api_version=API_VERSION,
-        metadata=Metadata(name=wanted.aim.value, created_at=None),
-        spec=ObjectiveSpecView(target=wanted.target, within_seconds=wanted.limit, window_seconds=wanted.window),
+        metadata=Metadata(name=objective.aim.value, created_at=None),
+        spec=ObjectiveSpecView(
+            target=objective.target, within_seconds=objective.limit, window_seconds=objective.window
+        ),
         status=ObjectiveStatusView(
-            kept=None if since_ms is None else one.kept,
-            good=None if one.good is None else round(one.good, 6),
-            unit=UNITS[wanted.aim],
-            total=one.total,
-            bad=one.bad,
-            burn=round(one.burn, 4),
-            budget_left=round(max(0.0, 1.0 - one.burn), 4),
+            kept=None if since_ms is None else result.kept,
+            good=None if result.good is None else round(result.good, 6),
+            unit=UNITS[objective.aim],
+            total=result.total,
+            bad=result.bad,
+            burn=round(result.burn, 4),
+            budget_left=round(max(0.0, 1.0 - result.burn), 4),
             since=since,
             spent_by=spent,
         ),
     )
 
 
-def _wanted(document: Doc) -> str:
+def _format_target(document: Doc) -> str:
     spec = document["spec"]
     within = spec["withinSeconds"]
-    return _percent(spec["target"]) + (f" within {within:g}s" if within is not None else "")
+    return _format_percent(spec["target"]) + (f" within {within:g}s" if within is not None else "")
 
 
-def _percent(share: float | None) -> str:
+def _format_percent(share: float | None) -> str:
     """Format a share as a percentage, never rounding up to 100%."""
     if share is None:
         return "-"
@@ -117,13 +119,13 @@ def _percent(share: float | None) -> str:
     return "99.999%" if text == "100" and share < 1.0 else f"{text}%"
 
 
-def _of(document: Doc) -> str:
+def _format_total(document: Doc) -> str:
     status = document["status"]
     count = status["total"]
     return f"{count} {status['unit'][:-1] if count == 1 else status['unit']}"
 
 
-def _left(document: Doc) -> str:
+def _format_budget(document: Doc) -> str:
     status = document["status"]
     if status["kept"] is None:
         return "unknown"
@@ -132,41 +134,43 @@ def _left(document: Doc) -> str:
 
 COLUMNS = (
     Column("OBJECTIVE", lambda d, _: str(d["metadata"]["name"])),
-    Column("TARGET", lambda d, _: _wanted(d)),
-    Column("MEASURED", lambda d, _: _percent(d["status"]["good"]), right=True),
-    Column("OF", lambda d, _: _of(d)),
+    Column("TARGET", lambda d, _: _format_target(d)),
+    Column("MEASURED", lambda d, _: _format_percent(d["status"]["good"]), right=True),
+    Column("OF", lambda d, _: _format_total(d)),
     Column("BURN", lambda d, _: f"{d['status']['burn']:.2f}", right=True),
-    Column("BUDGET LEFT", lambda d, _: _left(d), right=True),
+    Column("BUDGET LEFT", lambda d, _: _format_budget(d), right=True),
 )
 SPENDERS = ("FAULT", "AGE", "GROUP", "CAUSE", "SPENT")
 
 
 def spenders(documents: Sequence[Doc], now: datetime) -> list[tuple[str, ...]]:
     """Return a row for each of the costliest faults, listing every budget it consumed."""
-    found: dict[str, tuple[float, SpentView, list[str]]] = {}
+    by_fault: dict[str, tuple[float, SpentView, list[str]]] = {}
     for document in documents:
         for raw in document["status"]["spentBy"]:
-            one = msgspec.convert(raw, SpentView)
-            said = f"{one.share:.0%} of {document['metadata']['name']}"
-            most, _, words = found.setdefault(one.fault, (0.0, one, []))
-            found[one.fault] = (max(most, one.share), one, [*words, said])
-    worst = sorted(found.values(), key=lambda item: (-item[0], item[1].fault))
+            spender = msgspec.convert(raw, SpentView)
+            cost = f"{spender.share:.0%} of {document['metadata']['name']}"
+            max_share, _, costs = by_fault.setdefault(spender.fault, (0.0, spender, []))
+            by_fault[spender.fault] = (max(max_share, spender.share), spender, [*costs, cost])
+    worst = sorted(by_fault.values(), key=lambda item: (-item[0], item[1].fault))
     return [
-        (one.fault, age(one.at, now), one.group or "-", one.cause or "-", ", ".join(words))
-        for _, one, words in worst[:MAX_FAULTS]
+        (spender.fault, age(spender.at, now), spender.group or "-", spender.cause or "-", ", ".join(costs))
+        for _, spender, costs in worst[:MAX_FAULTS]
     ]
 
 
 def explained(documents: Sequence[Doc]) -> str:
     """Return a fault id that `infctl explain` may know, or ""."""
-    spent = [one for document in documents for one in document["status"]["spentBy"]]
-    named = (one["fault"] for one in spent if not is_launch_id(one["fault"], one["group"] or ""))
-    return next((name for name in named if "/" not in name), "")
+    spent = [spender for document in documents for spender in document["status"]["spentBy"]]
+    fault_ids = (spender["fault"] for spender in spent if not is_launch_id(spender["fault"], spender["group"] or ""))
+    return next((name for name in fault_ids if "/" not in name), "")
 
 
 def covered(since_ms: float | None, now_ms: float, longest: float) -> str:
     """Return a note if the data covers less than the `longest` window (seconds), else ""."""
     if since_ms is None:
         return "no data: no gateway is running and no fault is recorded"
-    known = (now_ms - since_ms) / 1000.0
-    return "" if known >= longest else f"covers the last {duration(known)}; there is no earlier data"
+    covered_seconds = (now_ms - since_ms) / 1000.0
+    return (
+        "" if covered_seconds >= longest else f"covers the last {duration(covered_seconds)}; there is no earlier data"
+    )

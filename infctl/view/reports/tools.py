@@ -55,7 +55,7 @@ class ToolExecutionView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def as_documents(entries: Iterable[ToolEntry], revision: int | None, data: ToolData | None = None) -> dict[str, Any]:
-    items = [msgspec.to_builtins(_view(entry, data or ToolData())) for entry in entries]
+    items = [msgspec.to_builtins(_execution_view(entry, data or ToolData())) for entry in entries]
     return {
         "apiVersion": API_VERSION,
         "kind": "ToolExecutionList",
@@ -64,7 +64,7 @@ def as_documents(entries: Iterable[ToolEntry], revision: int | None, data: ToolD
     }
 
 
-def _view(entry: ToolEntry, data: ToolData) -> ToolExecutionView:
+def _execution_view(entry: ToolEntry, data: ToolData) -> ToolExecutionView:
     record = entry.record
     execution = entry.record.execution
     return ToolExecutionView(

@@ -20,12 +20,12 @@ LEASE_GONE = "LeaseGone"
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """A GPU on a node. `heard`: the daemon that wrote `record` still holds its lease."""
+    """A GPU on a node. `is_node_live`: the daemon that wrote `record` still holds its lease."""
 
     node: str
     record: GpuRecord
     driver: str
-    heard: bool
+    is_node_live: bool
 
     @property
     def name(self) -> str:
@@ -33,11 +33,11 @@ class Gpu:
 
     @property
     def state(self) -> str:
-        return self.record.state if self.heard else str(GpuState.UNKNOWN)
+        return self.record.state if self.is_node_live else str(GpuState.UNKNOWN)
 
     @property
     def reason(self) -> str:
-        return self.record.reason if self.heard else LEASE_GONE
+        return self.record.reason if self.is_node_live else LEASE_GONE
 
     @property
     def index(self) -> int | None:
@@ -48,59 +48,59 @@ class Gpu:
         return ",".join(self.record.groups)
 
 
-def gpus_of(s: Snapshot, node: str) -> list[Gpu]:
+def gpus_of(snapshot: Snapshot, node: str) -> list[Gpu]:
     """Return a node's GPUs by index; those without an index come last."""
-    status = s.node_status.get(node)
+    status = snapshot.node_status.get(node)
     if status is None:
         return []
-    found = [Gpu(node, record, status.gpu_driver, node in s.node_leases) for record in status.gpus]
-    return sorted(found, key=lambda gpu: (gpu.record.index < 0, gpu.record.index, gpu.record.pci))
+    gpus = [Gpu(node, record, status.gpu_driver, node in snapshot.node_leases) for record in status.gpus]
+    return sorted(gpus, key=lambda gpu: (gpu.record.index < 0, gpu.record.index, gpu.record.pci))
 
 
-def every_gpu(s: Snapshot) -> list[Gpu]:
-    return [gpu for node in sorted(s.node_status) for gpu in gpus_of(s, node)]
+def every_gpu(snapshot: Snapshot) -> list[Gpu]:
+    return [gpu for node in sorted(snapshot.node_status) for gpu in gpus_of(snapshot, node)]
 
 
-def find_gpu(s: Snapshot, word: str) -> Gpu:
+def find_gpu(snapshot: Snapshot, query: str) -> Gpu:
     """Find a GPU by name, UUID, UUID prefix, `node/index` or PCI address.
 
     Raises NotFound, or UsageError if several match.
     """
-    every = every_gpu(s)
-    text = word.removeprefix("gpu/").lower()
-    exact = [gpu for gpu in every if text and text in (gpu.name, gpu.record.uuid.lower())]
+    gpus = every_gpu(snapshot)
+    text = query.removeprefix("gpu/").lower()
+    exact = [gpu for gpu in gpus if text and text in (gpu.name, gpu.record.uuid.lower())]
     node, slash, index = text.rpartition("/")
     if slash:
-        found = [gpu for gpu in every if gpu.node == node and _is_at(gpu, index)]
+        matches = [gpu for gpu in gpus if gpu.node == node and _is_at(gpu, index)]
     elif pci := normal_pci(text):
-        found = [gpu for gpu in every if gpu.record.pci == pci]
+        matches = [gpu for gpu in gpus if gpu.record.pci == pci]
     else:
-        found = [gpu for gpu in every if text and text != "gpu-" and gpu.name.startswith((text, f"gpu-{text}"))]
-    found = exact or found
+        matches = [gpu for gpu in gpus if text and text != "gpu-" and gpu.name.startswith((text, f"gpu-{text}"))]
+    matches = exact or matches
     # a moved card is also listed in its old node's record
-    if len({gpu.name for gpu in found}) == 1 and sum(gpu.heard for gpu in found) == 1:
-        found = [gpu for gpu in found if gpu.heard]
-    if len(found) == 1:
-        return found[0]
-    if found:
+    if len({gpu.name for gpu in matches}) == 1 and sum(gpu.is_node_live for gpu in matches) == 1:
+        matches = [gpu for gpu in matches if gpu.is_node_live]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
         raise UsageError(
-            f"{word!r} matches {len(found)} GPUs: {', '.join(_where(gpu) for gpu in found[:8])}"
-            + (", …" if len(found) > 8 else ""),
+            f"{query!r} matches {len(matches)} GPUs: {', '.join(_format_location(gpu) for gpu in matches[:8])}"
+            + (", …" if len(matches) > 8 else ""),
             reason="Ambiguous",
             hint="use a longer prefix, or NODE/INDEX",
         )
-    near = nearest(text, [gpu.name for gpu in every])
-    raise NotFound(f"no GPU {word!r}", hint=f"did you mean gpu/{near}?" if near else "infctl gpu ls")
+    suggestion = nearest(text, [gpu.name for gpu in gpus])
+    raise NotFound(f"no GPU {query!r}", hint=f"did you mean gpu/{suggestion}?" if suggestion else "infctl gpu ls")
 
 
-def _is_at(gpu: Gpu, where: str) -> bool:
+def _is_at(gpu: Gpu, position: str) -> bool:
     """Match an index or a PCI address."""
-    if where.isdecimal():
-        return str(gpu.record.index) == where
-    return gpu.record.pci == normal_pci(where) != ""
+    if position.isdecimal():
+        return str(gpu.record.index) == position
+    return gpu.record.pci == normal_pci(position) != ""
 
 
-def _where(gpu: Gpu) -> str:
+def _format_location(gpu: Gpu) -> str:
     return f"{gpu.name} ({gpu.node}/{gpu.record.index if gpu.record.index >= 0 else gpu.record.pci})"
 
 
@@ -120,9 +120,9 @@ def action_name(action: int) -> str:
 _ACTIONS = frozenset(int(action) for action in RecoveryAction)
 
 
-def class_weight(word: str) -> int:
+def class_weight(fault_class: str) -> int:
     """Return a fault class's severity; a class from a newer daemon counts as unknown."""
-    return FaultClass(word).weight if word in _CLASSES else FaultClass.UNKNOWN.weight
+    return FaultClass(fault_class).weight if fault_class in _CLASSES else FaultClass.UNKNOWN.weight
 
 
 _CLASSES = frozenset(FaultClass)

@@ -11,12 +11,12 @@ from infctl.view.state.snapshot import Snapshot
 
 @dataclass(slots=True)
 class GroupTraffic:
-    """Counts are sums over the `told` gateways that report the launch.
+    """Counts are sums over the gateways that report the launch.
 
     Latencies are the slowest gateway's, in milliseconds, or None. `oldest_at_ms` is 0.0 for an idle group.
     """
 
-    told: int = 0
+    reporting_gateways: int = 0
     streams: int = 0
     tokens: int = 0
     tokens_per_s: float = 0.0
@@ -29,57 +29,59 @@ class GroupTraffic:
     cached_tokens: int = 0
 
 
-def group_traffic(s: Snapshot, group: str) -> GroupTraffic:
+def group_traffic(snapshot: Snapshot, group: str) -> GroupTraffic:
     """Aggregate the load of the group's registered launch in one pass; there may be thousands of groups."""
-    found = GroupTraffic()
-    generation = s.generations.get(group)
+    traffic = GroupTraffic()
+    generation = snapshot.generations.get(group)
     if generation is None:
-        return found
+        return traffic
     launch = generation.launch
-    for gateway in s.gateways.values():
+    for gateway in snapshot.gateways.values():
         load = gateway.launches.get(launch)
         if load is None:
             continue
-        found.told += 1
-        found.tokens += load.tokens
-        found.tokens_per_s += load.tokens_per_s
-        found.prompt_tokens += load.prompt_tokens
-        found.predicted_tokens += load.predicted_tokens
-        found.cached_tokens += load.cached_tokens
+        traffic.reporting_gateways += 1
+        traffic.tokens += load.tokens
+        traffic.tokens_per_s += load.tokens_per_s
+        traffic.prompt_tokens += load.prompt_tokens
+        traffic.predicted_tokens += load.predicted_tokens
+        traffic.cached_tokens += load.cached_tokens
         if load.streams:
-            found.streams += load.streams
-            if not found.oldest_at_ms or load.oldest_at_ms < found.oldest_at_ms:
-                found.oldest_at_ms = load.oldest_at_ms
-        if load.ttft_ms is not None and load.ttft_ms > (found.ttft_ms or -1.0):
-            found.ttft_ms = load.ttft_ms
-        if load.ttft_p95_ms is not None and load.ttft_p95_ms > (found.ttft_p95_ms or -1.0):
-            found.ttft_p95_ms = load.ttft_p95_ms
-        if load.itl_ms is not None and load.itl_ms > (found.itl_ms or -1.0):
-            found.itl_ms = load.itl_ms
-    return found
+            traffic.streams += load.streams
+            if not traffic.oldest_at_ms or load.oldest_at_ms < traffic.oldest_at_ms:
+                traffic.oldest_at_ms = load.oldest_at_ms
+        if load.ttft_ms is not None and load.ttft_ms > (traffic.ttft_ms or -1.0):
+            traffic.ttft_ms = load.ttft_ms
+        if load.ttft_p95_ms is not None and load.ttft_p95_ms > (traffic.ttft_p95_ms or -1.0):
+            traffic.ttft_p95_ms = load.ttft_p95_ms
+        if load.itl_ms is not None and load.itl_ms > (traffic.itl_ms or -1.0):
+            traffic.itl_ms = load.itl_ms
+    return traffic
 
 
-def find_slowdown(s: Snapshot, group: str) -> float | None:
+def find_slowdown(snapshot: Snapshot, group: str) -> float | None:
     """Return how many times slower than its peers the group decodes, if any gateway reports it as a straggler."""
-    if (endpoint := s.endpoints.get(group)) is None:
+    if (endpoint := snapshot.endpoints.get(group)) is None:
         return None
-    loads = (gateway.launches.get(endpoint.launch) for gateway in s.gateways.values())
+    loads = (gateway.launches.get(endpoint.launch) for gateway in snapshot.gateways.values())
     return max((load.slowdown for load in loads if load and load.slowdown), default=None)
 
 
-def failing_groups(s: Snapshot, pool: str) -> list[str]:
+def failing_groups(snapshot: Snapshot, pool: str) -> list[str]:
     """Return the pool's ready groups that have failed many of their requests in the last minute."""
     failing = []
-    for endpoint in s.endpoints.values():
+    for endpoint in snapshot.endpoints.values():
         if endpoint.pool == pool and endpoint.state == "ready":
-            loads = [load for gateway in s.gateways.values() if (load := gateway.launches.get(endpoint.launch))]
+            loads = [load for gateway in snapshot.gateways.values() if (load := gateway.launches.get(endpoint.launch))]
             if is_failing(sum(load.failures for load in loads), sum(load.attempts + load.streams for load in loads)):
                 failing.append(endpoint.group)
     return sorted(failing)
 
 
-def count_serving(s: Snapshot, pool: str) -> int:
+def count_serving(snapshot: Snapshot, pool: str) -> int:
     """Count the pool's workers that are ready and do not fail their requests, as `strength` counts them."""
-    failing = set(failing_groups(s, pool))
-    ready = (endpoint for endpoint in s.endpoints.values() if endpoint.pool == pool and endpoint.state == "ready")
+    failing = set(failing_groups(snapshot, pool))
+    ready = (
+        endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == pool and endpoint.state == "ready"
+    )
     return strength(endpoint.role for endpoint in ready if endpoint.group not in failing)

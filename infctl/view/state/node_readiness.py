@@ -5,11 +5,11 @@ from __future__ import annotations
 from infctl.view.state.snapshot import Snapshot
 
 
-def unfit(s: Snapshot, node: str) -> list[str]:
+def unfit(snapshot: Snapshot, node: str) -> list[str]:
     """Return the problems as sentences; empty for a healthy node."""
-    if node not in s.node_leases:
+    if node not in snapshot.node_leases:
         return ["its daemon is not responding"]
-    status = s.node_status.get(node)
+    status = snapshot.node_status.get(node)
     if status is None:
         return ["its daemon has not reported its status yet"]
     return [

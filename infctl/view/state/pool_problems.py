@@ -24,41 +24,41 @@ class Problem:
     since: str = ""
 
 
-def all_problems(s: Snapshot) -> Iterator[Problem]:
-    if uses_controller(s):
-        yield from controller_problems(s)
-    outdated = outdated_by_pool(s)
-    for name in sorted(s.pools):
-        yield from pool_problems(s, name, outdated.get(name, ()))
+def all_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    if uses_controller(snapshot):
+        yield from controller_problems(snapshot)
+    outdated = outdated_by_pool(snapshot)
+    for name in sorted(snapshot.pools):
+        yield from pool_problems(snapshot, name, outdated.get(name, ()))
 
 
-def uses_controller(s: Snapshot) -> bool:
-    return any(pool.roles for pool in s.pools.values()) or any(g.template_hash for g in s.groups.values())
+def uses_controller(snapshot: Snapshot) -> bool:
+    return any(pool.roles for pool in snapshot.pools.values()) or any(g.template_hash for g in snapshot.groups.values())
 
 
-def controller_problems(s: Snapshot) -> Iterator[Problem]:
+def controller_problems(snapshot: Snapshot) -> Iterator[Problem]:
     """Yield the reasons why the controller is not adding, replacing or removing groups."""
     status = "infctl controller status"
-    if s.leader is None:
+    if snapshot.leader is None:
         yield Problem("controller", "controller", "no node daemon leads it, so no group is placed or replaced", status,
                       "start or upgrade infctl-noded on at least one node", bad=True)  # fmt: skip
-    elif s.leader.blocked:
-        yield Problem("controller", "controller", f"blocked: {s.leader.blocked}", status, bad=True)
-    if (pause := s.pause) is not None:
+    elif snapshot.leader.blocked:
+        yield Problem("controller", "controller", f"blocked: {snapshot.leader.blocked}", status, bad=True)
+    if (pause := snapshot.pause) is not None:
         text = f"paused by {pause.actor or 'an operator'}{f': {pause.reason}' if pause.reason else ''}"
         yield Problem("controller", "controller", text, "infctl controller resume", since=pause.at)
 
 
-def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
+def pool_problems(snapshot: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
     """Yield the pool's failing, slow, unplaced and `outdated` groups, and a rollout that needs an operator."""
     pool = f"pool/{name}"
-    status = s.pool_status.get(name)
-    if failing := failing_groups(s, name):
+    status = snapshot.pool_status.get(name)
+    if failing := failing_groups(snapshot, name):
         yield Problem(
             "requests", pool, f"requests fail on {some_of(failing)}", f"infctl logs group/{failing[0]}", bad=True
         )
-    for group, endpoint in s.endpoints.items():
-        if endpoint.pool == name and (slowdown := find_slowdown(s, group)):
+    for group, endpoint in snapshot.endpoints.items():
+        if endpoint.pool == name and (slowdown := find_slowdown(snapshot, group)):
             text = f"{group} decodes {slowdown:g} times slower than its peers"
             hint = "check its GPUs and its host (docs/operate/runbooks/slow-group.md)"
             yield Problem("stragglers", pool, text, f"infctl describe node/{endpoint.node}", hint)
@@ -72,9 +72,9 @@ def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[P
                 f"infctl describe node/{failure.nodes[0]}",
                 "repair or cordon the node at fault",
             )
-    for role, one in status.roles.items() if status else ():
-        if one.unplaced:
-            text = unplaced_text(role, one.unplaced, one.why_unplaced)
+    for role, counts in status.roles.items() if status else ():
+        if counts.unplaced:
+            text = unplaced_text(role, counts.unplaced, counts.why_unplaced)
             hint = "add nodes, free GPUs, or change the replicas or placement"
             yield Problem("placement", pool, text, f"infctl describe {pool}", hint)
     if status is not None and (verb := _NEXT_VERB.get(status.state)):
@@ -82,7 +82,7 @@ def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[P
         yield Problem("rollouts", pool, text, f"infctl rollout {verb} {pool}", status.hint, status.state == "failed")
     by_verb: dict[str, list[str]] = {}
     for group in outdated:
-        by_verb.setdefault("status" if has_old_template(s, group) else "restart", []).append(group)
+        by_verb.setdefault("status" if has_old_template(snapshot, group) else "restart", []).append(group)
     for verb, groups in by_verb.items():
         runs = f"{some_of(groups)} {'runs' if len(groups) == 1 else 'run'}"
         text = f"outdated: {runs} an older {'template' if verb == 'status' else 'spec'}"
@@ -91,10 +91,10 @@ def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[P
         yield Problem("outdated", pool, text, command)
 
 
-def unplaced_text(role: str, count: int, why: Mapping[str, str]) -> str:
+def unplaced_text(role: str, count: int, reasons_by_node: Mapping[str, str]) -> str:
     """Say how many groups fit nowhere, with the reasons of the first few nodes."""
     groups = f"{count} {'' if role == 'unified' else f'{role} '}{'group' if count == 1 else 'groups'}"
-    reasons = some_of([f"{node}: {reason}" for node, reason in sorted(why.items())], "; ")
+    reasons = some_of([f"{node}: {reason}" for node, reason in sorted(reasons_by_node.items())], "; ")
     return f"{groups} cannot be placed{f' ({reasons})' if reasons else ''}"
 
 

@@ -29,19 +29,21 @@ class Progress:
     evidence: str = ""
 
 
-def pool_named(s: Snapshot, name: str) -> PoolSpec:
+def pool_named(snapshot: Snapshot, name: str) -> PoolSpec:
     """Raises NotFound or BadRecord."""
-    if name in s.pools:
-        return s.pools[name]
-    if any(key.endswith(f"/pools/{name}/spec") for key in s.unreadable):
+    if name in snapshot.pools:
+        return snapshot.pools[name]
+    if any(key.endswith(f"/pools/{name}/spec") for key in snapshot.unreadable):
         raise BadRecord(f"the spec of pool/{name} is unreadable")
-    near = nearest(name, list(s.pools))
-    raise NotFound(f"pool/{name} not found", hint=f"did you mean pool/{near}?" if near else "infctl get pools")
+    suggestion = nearest(name, list(snapshot.pools))
+    raise NotFound(
+        f"pool/{name} not found", hint=f"did you mean pool/{suggestion}?" if suggestion else "infctl get pools"
+    )
 
 
-def templated(s: Snapshot, name: str) -> PoolSpec:
+def templated(snapshot: Snapshot, name: str) -> PoolSpec:
     """Return the pool. Raises UsageError if it has no template, NotFound or BadRecord."""
-    if not (pool := pool_named(s, name)).roles:
+    if not (pool := pool_named(snapshot, name)).roles:
         raise UsageError(
             f"pool/{name} has no template, so the controller does not manage its groups",
             reason="NoTemplate",
@@ -50,20 +52,20 @@ def templated(s: Snapshot, name: str) -> PoolSpec:
     return pool
 
 
-def rollout_progress(s: Snapshot, name: str) -> Progress:
+def rollout_progress(snapshot: Snapshot, name: str) -> Progress:
     """Judge whether all replicas are ready with the template of the pool's spec."""
-    if (status := _current(s, name)) is None:
+    if (status := _current_status(snapshot, name)) is None:
         return _UNSEEN
-    done = status.state == "complete" and status.target == template_hash(s.pools[name])
+    done = status.state == "complete" and status.target == template_hash(snapshot.pools[name])
     over = done or status.state in ("failed", "reverted")
     return Progress(f"{status.state}: {status.message}", status.hint, status.state in FAILED, over, status.evidence)
 
 
-def scale_progress(s: Snapshot, name: str) -> Progress:
+def scale_progress(snapshot: Snapshot, name: str) -> Progress:
     """Judge whether the pool has its number of ready replicas, of any template."""
-    if (status := _current(s, name)) is None:
+    if (status := _current_status(snapshot, name)) is None:
         return _UNSEEN
-    if status.state == "complete" or _has_its_size(s.pools[name], status):
+    if status.state == "complete" or _has_desired_size(snapshot.pools[name], status):
         ready = sum(role.ready for role in status.roles.values())
         return Progress(f"has {ready} ready replica{'' if ready == 1 else 's'}", over=True)
     failed = status.state == "failed" and any(role.ready < role.desired for role in status.roles.values())
@@ -73,13 +75,13 @@ def scale_progress(s: Snapshot, name: str) -> Progress:
 _UNSEEN = Progress("waiting for the controller to see the latest change", "infctl controller status")
 
 
-def _current(s: Snapshot, name: str) -> PoolStatus | None:
-    status = s.pool_status.get(name)
-    if status is None or status.spec_revision < s.pool_revisions[name]:
+def _current_status(snapshot: Snapshot, name: str) -> PoolStatus | None:
+    status = snapshot.pool_status.get(name)
+    if status is None or status.spec_revision < snapshot.pool_revisions[name]:
         return None
-    return status if status.control_revision >= s.rollout_revisions.get(name, 0) else None
+    return status if status.control_revision >= snapshot.rollout_revisions.get(name, 0) else None
 
 
-def _has_its_size(pool: PoolSpec, status: PoolStatus) -> bool:
-    found = [(status.roles.get(name), role.spares) for name, role in pool.roles.items()]
-    return all(role and role.ready >= role.desired and role.groups <= role.desired + spares for role, spares in found)
+def _has_desired_size(pool: PoolSpec, status: PoolStatus) -> bool:
+    roles = [(status.roles.get(name), role.spares) for name, role in pool.roles.items()]
+    return all(role and role.ready >= role.desired and role.groups <= role.desired + spares for role, spares in roles)

@@ -27,7 +27,7 @@ from infctl.store.records import (
     Suspicion,
 )
 
-_NAME = "@controller"  # the only name in `leaders` and `pauses`
+_CONTROLLER_NAME = "@controller"  # the only name in `leaders` and `pauses`
 
 
 @dataclass(slots=True)
@@ -68,8 +68,8 @@ class Snapshot:
 
     @property
     def leader(self) -> Leader | None:
-        return self.leaders.get(_NAME)
+        return self.leaders.get(_CONTROLLER_NAME)
 
     @property
     def pause(self) -> ControllerPause | None:
-        return self.pauses.get(_NAME)
+        return self.pauses.get(_CONTROLLER_NAME)

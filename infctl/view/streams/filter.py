@@ -45,16 +45,19 @@ class StreamFilter:
         return not (self.names or self.groups or self.nodes or self.contracts or self.clients or self.older
                     or self.younger)  # fmt: skip
 
-    def chosen(self, s: Snapshot, now: datetime) -> list[StreamRecord]:
+    def chosen(self, snapshot: Snapshot, now: datetime) -> list[StreamRecord]:
         """Return the matching streams, oldest first."""
-        groups = self.places(s)
-        return sorted((r for r in s.streams.values() if self._fits(r, groups, now)), key=lambda r: r.stream)
+        groups = self.places(snapshot)
+        return sorted(
+            (stream for stream in snapshot.streams.values() if self._is_match(stream, groups, now)),
+            key=lambda stream: stream.stream,
+        )
 
-    def places(self, s: Snapshot) -> frozenset[str] | None:
+    def places(self, snapshot: Snapshot) -> frozenset[str] | None:
         """Return the selected groups, or None for all."""
         if not (self.groups or self.nodes):
             return None
-        return self.groups | {group for node in self.nodes for group in groups_on(s, node)}
+        return self.groups | {group for node in self.nodes for group in groups_on(snapshot, node)}
 
     def keeps(self, document: Doc, groups: frozenset[str] | None, now: datetime) -> bool:
         """Return whether a stream's document matches."""
@@ -65,36 +68,39 @@ class StreamFilter:
             group=status["group"] or "", contract=status["contract"] or "", principal=status["client"] or "",
             started_at=document["metadata"]["createdAt"] or "",
         )  # fmt: skip
-        return self._fits(record, groups, now)
+        return self._is_match(record, groups, now)
 
-    def _fits(self, r: StreamRecord, groups: frozenset[str] | None, now: datetime) -> bool:
-        if groups is not None and r.group not in groups:
+    def _is_match(self, stream: StreamRecord, groups: frozenset[str] | None, now: datetime) -> bool:
+        if groups is not None and stream.group not in groups:
             return False
-        if r.state not in self.states or (self.names and not self.names & {r.stream, r.parent}):
+        if stream.state not in self.states or (self.names and not self.names & {stream.stream, stream.parent}):
             return False
-        if (self.contracts and r.contract not in self.contracts) or (self.clients and r.principal not in self.clients):
+        if (self.contracts and stream.contract not in self.contracts) or (
+            self.clients and stream.principal not in self.clients
+        ):
             return False
         if not (self.older or self.younger):
             return True
-        age = seconds_since(r.started_at, now)
+        age = seconds_since(stream.started_at, now)
         return age is not None and age >= self.older and (not self.younger or age <= self.younger)
 
 
 def states_of(words: Iterable[str]) -> frozenset[str]:
     """Parse `running`, `ended`, `all` or state names. Raises UsageError."""
-    return frozenset().union(*(_STATES[_known(word.lower(), _STATES, "state")] for word in words))
+    return frozenset().union(*(_STATES[_check_choice(word.lower(), _STATES, "state")] for word in words))
 
 
 def contracts_of(words: Iterable[str]) -> frozenset[str]:
     """Raises UsageError."""
-    return frozenset(_known(word, tuple(Contract), "contract") for word in words)
+    return frozenset(_check_choice(word, tuple(Contract), "contract") for word in words)
 
 
-def _known(word: str, known: Iterable[str], what: str) -> str:
-    words = [str(one) for one in known]
-    if word in words:
+def _check_choice(word: str, known: Iterable[str], label: str) -> str:
+    choices = [str(choice) for choice in known]
+    if word in choices:
         return word
-    near = nearest(word, words)
+    suggestion = nearest(word, choices)
     raise UsageError(
-        f"unknown {what} {word!r}", hint=f"did you mean {near}?" if near else f"one of: {', '.join(words)}"
+        f"unknown {label} {word!r}",
+        hint=f"did you mean {suggestion}?" if suggestion else f"one of: {', '.join(choices)}",
     )

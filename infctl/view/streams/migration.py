@@ -20,32 +20,55 @@ class MigrationOptions:
     stays: str = ""
 
 
-def seats(s: Snapshot, streams: Sequence[StreamRecord], to: str = "", *, fault: bool = False) -> list[MigrationOptions]:
+def seats(
+    snapshot: Snapshot, streams: Sequence[StreamRecord], to: str = "", *, fault: bool = False
+) -> list[MigrationOptions]:
     """Return the options of each stream; `to` restricts them to one group. After a `fault`, some may restart."""
-    return [_options(s, record, to, fault and record.contract == Contract.RESTART_ONLY) for record in streams]
+    return [
+        _find_options(snapshot, record, to, fault and record.contract == Contract.RESTART_ONLY) for record in streams
+    ]
 
 
-def places(s: Snapshot, group: str) -> int:
+def places(snapshot: Snapshot, group: str) -> int:
     """Return the group's free request slots, according to the gateways' last reports."""
-    endpoint = s.endpoints[group]
-    loads = [gateway.launches.get(endpoint.launch) for gateway in s.gateways.values()]
+    endpoint = snapshot.endpoints[group]
+    loads = [gateway.launches.get(endpoint.launch) for gateway in snapshot.gateways.values()]
     return max(0, endpoint.max_running - sum(load.streams for load in loads if load))
 
 
-def _options(s: Snapshot, r: StreamRecord, to: str, restarts: bool) -> MigrationOptions:
-    if r.state in TERMINAL:
-        return MigrationOptions(r, (), f"it has ended: {r.state}")
-    if r.contract not in CONTINUED and not restarts:
-        return MigrationOptions(r, (), f"it cannot be continued elsewhere ({r.contract_reason or r.contract})")
-    able = tuple(name for name, e in sorted(s.endpoints.items()) if (not to or name == to) and _takes(e, r))
-    return MigrationOptions(r, able, "" if able else f"no other ready group{f' {to}' if to else ''} can take it")
+def _find_options(snapshot: Snapshot, stream: StreamRecord, to: str, restarts: bool) -> MigrationOptions:
+    if stream.state in TERMINAL:
+        return MigrationOptions(stream, (), f"it has ended: {stream.state}")
+    if stream.contract not in CONTINUED and not restarts:
+        return MigrationOptions(
+            stream, (), f"it cannot be continued elsewhere ({stream.contract_reason or stream.contract})"
+        )
+    groups = tuple(
+        name
+        for name, endpoint in sorted(snapshot.endpoints.items())
+        if (not to or name == to) and _can_take(endpoint, stream)
+    )
+    return MigrationOptions(
+        stream, groups, "" if groups else f"no other ready group{f' {to}' if to else ''} can take it"
+    )
 
 
-def _takes(e: EndpointRecord, r: StreamRecord) -> bool:
+def _can_take(endpoint: EndpointRecord, stream: StreamRecord) -> bool:
     """Apply routing's compatibility rule to records."""
-    same = (e.model, e.revision, e.tokenizer_digest) == (r.model, r.revision, r.tokenizer_digest)
-    if not same or e.launch == r.launch or e.state != EndpointState.READY or e.role == Role.PREFILL:
+    is_same_model = (endpoint.model, endpoint.revision, endpoint.tokenizer_digest) == (
+        stream.model,
+        stream.revision,
+        stream.tokenizer_digest,
+    )
+    if (
+        not is_same_model
+        or endpoint.launch == stream.launch
+        or endpoint.state != EndpointState.READY
+        or endpoint.role == Role.PREFILL
+    ):
         return False
-    if r.contract in CONTINUED and not set(r.capabilities) <= set(e.capabilities):
+    if stream.contract in CONTINUED and not set(stream.capabilities) <= set(endpoint.capabilities):
         return False
-    return r.contract != Contract.EXACT or (e.deterministic and r.engine_version in ("", e.engine_version))
+    return stream.contract != Contract.EXACT or (
+        endpoint.deterministic and stream.engine_version in ("", endpoint.engine_version)
+    )

@@ -29,7 +29,7 @@ class StreamOutcomeView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 def as_documents(outcomes: Iterable[Outcome]) -> dict[str, Any]:
-    items = [msgspec.to_builtins(_view(outcome)) for outcome in outcomes]
+    items = [msgspec.to_builtins(_outcome_view(outcome)) for outcome in outcomes]
     return {
         "apiVersion": API_VERSION,
         "kind": "StreamOutcomeList",
@@ -38,7 +38,7 @@ def as_documents(outcomes: Iterable[Outcome]) -> dict[str, Any]:
     }
 
 
-def _view(outcome: Outcome) -> StreamOutcomeView:
+def _outcome_view(outcome: Outcome) -> StreamOutcomeView:
     return StreamOutcomeView(
         api_version=API_VERSION,
         metadata=Metadata(name=outcome.stream, created_at=None),

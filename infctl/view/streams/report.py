@@ -96,8 +96,8 @@ class StreamReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="S
 
 
 def as_document(record: StreamRecord, info: StreamInfo | None) -> dict[str, Any]:
-    plain: dict[str, Any] = msgspec.to_builtins(report(record, info))
-    return {"apiVersion": plain.pop("apiVersion"), **plain}
+    fields: dict[str, Any] = msgspec.to_builtins(report(record, info))
+    return {"apiVersion": fields.pop("apiVersion"), **fields}
 
 
 def report(record: StreamRecord, info: StreamInfo | None) -> StreamReportView:
@@ -130,48 +130,48 @@ def _gateway_view(info: StreamInfo) -> GatewayWordView:
         migration_limit=info.migration_limit,
         recomputed_tokens=info.recomputed_tokens,
         dropped_tokens=info.dropped_tokens,
-        deadline_left_seconds=_seconds(info.deadline_left_ms),
-        grace_left_seconds=_seconds(info.grace_left_ms),
-        attempts=[_attempt(one) for one in info.attempts],
+        deadline_left_seconds=_to_seconds(info.deadline_left_ms),
+        grace_left_seconds=_to_seconds(info.grace_left_ms),
+        attempts=[_attempt_view(attempt) for attempt in info.attempts],
         attempts_forgotten=info.attempts_forgotten,
     )
 
 
-def _attempt(one: AttemptInfo) -> AttemptView:
+def _attempt_view(attempt: AttemptInfo) -> AttemptView:
     return AttemptView(
-        term=one.term,
-        attempt=one.attempt,
-        group=one.group,
-        launch=one.launch,
-        node=one.node or None,
-        began_at=one.began_at,
-        from_token=one.start,
-        tokens=one.tokens,
-        silence_seconds=_seconds(one.silence_ms),
-        left=one.left or None,
+        term=attempt.term,
+        attempt=attempt.attempt,
+        group=attempt.group,
+        launch=attempt.launch,
+        node=attempt.node or None,
+        began_at=attempt.began_at,
+        from_token=attempt.start,
+        tokens=attempt.tokens,
+        silence_seconds=_to_seconds(attempt.silence_ms),
+        left=attempt.left or None,
     )
 
 
-def _seconds(ms: float | None) -> float | None:
+def _to_seconds(ms: float | None) -> float | None:
     return None if ms is None else round(ms / 1000.0, 3)
 
 
-def page_of(ctx: PageContext, r: StreamRecord, info: StreamInfo | None) -> Page:
+def page_of(ctx: PageContext, record: StreamRecord, info: StreamInfo | None) -> Page:
     """Build a stream's page, preferring the gateway's view to the older record."""
-    state, error = (info.state, info.error) if info else (r.state, r.error)
+    state, error = (info.state, info.error) if info else (record.state, record.error)
     live = state not in TERMINAL
     tone = Tone.BAD if state == "FAILED" else Tone.WARN if state in ("MIGRATING", "CANCELLING") else Tone.GOOD
-    page = Page(f"stream/{r.stream}", state, tone, error or MEANS.get(state, ""))
-    page.fact("Model", r.model, f"weights {r.revision[:12]}" if r.revision else "")
-    page.fact("Client", f"key {r.principal}" if r.principal else "", f"priority {r.priority}")
-    page.fact("Contract", f"{r.contract}: {PROMISES.get(r.contract, '')}".rstrip(": "),
-              f"reason {r.contract_reason}" if r.contract_reason else "")  # fmt: skip
-    page.fact("Owner", f"gateway/{r.owner}", f"epoch {r.term}.{info.attempt if info else r.attempt}")
-    page.fact("Started", ctx.ago(r.started_at), _left(info))
+    page = Page(f"stream/{record.stream}", state, tone, error or MEANS.get(state, ""))
+    page.fact("Model", record.model, f"weights {record.revision[:12]}" if record.revision else "")
+    page.fact("Client", f"key {record.principal}" if record.principal else "", f"priority {record.priority}")
+    page.fact("Contract", f"{record.contract}: {PROMISES.get(record.contract, '')}".rstrip(": "),
+              f"reason {record.contract_reason}" if record.contract_reason else "")  # fmt: skip
+    page.fact("Owner", f"gateway/{record.owner}", f"epoch {record.term}.{info.attempt if info else record.attempt}")
+    page.fact("Started", ctx.ago(record.started_at), _format_deadlines(info))
     if info:
-        page.fact("Tokens", f"{r.prompt_tokens} in the prompt", f"{info.committed} of at most {info.most_tokens}")
+        page.fact("Tokens", f"{record.prompt_tokens} in the prompt", f"{info.committed} of at most {info.most_tokens}")
         page.fact("Positions", f"received {info.received}", f"committed {info.committed}",
-                  f"journalled {info.journalled}" if info.journalled is not None else f"journal {r.journal}",
+                  f"journalled {info.journalled}" if info.journalled is not None else f"journal {record.journal}",
                   f"shown {info.shown}")  # fmt: skip
         if live:
             page.fact("Readers", str(len(info.written)), *(f"written {count}" for count in info.written))
@@ -181,37 +181,45 @@ def page_of(ctx: PageContext, r: StreamRecord, info: StreamInfo | None) -> Page:
         if live and state == "MIGRATING":
             page.fact("Lost", info.lost)
     else:
-        page.fact("Tokens", f"{r.prompt_tokens} in the prompt", f"{r.committed} recorded")
-        page.fact("Migrations", str(r.migrations))
-    if r.finish_reason:
-        page.fact("Finish", r.finish_reason)
-    if len(r.chain) > 1:
-        page.table("Terms", ("TERM", "UP TO"), [(str(t), str(upto)) for t, upto in r.chain], right="TERM")
+        page.fact("Tokens", f"{record.prompt_tokens} in the prompt", f"{record.committed} recorded")
+        page.fact("Migrations", str(record.migrations))
+    if record.finish_reason:
+        page.fact("Finish", record.finish_reason)
+    if len(record.chain) > 1:
+        page.table("Terms", ("TERM", "UP TO"), [(str(t), str(upto)) for t, upto in record.chain], right="TERM")
     if info:
         page.table(
             f"Attempts ({info.attempts_forgotten} earlier ones not retained)"
             if info.attempts_forgotten
             else "Attempts",
             ("EPOCH", "STARTED", "GROUP", "LAUNCH", "FROM", "TOKENS", "PAUSE", "ENDED BY"),
-            [_row(one, ctx.now) for one in info.attempts],
+            [_attempt_row(attempt, ctx.now) for attempt in info.attempts],
             right="FROM TOKENS PAUSE",
         )
-    ctx.add_events(page, f"stream/{r.stream}")
+    ctx.add_events(page, f"stream/{record.stream}")
     if live:
-        page.step("Follow its progress:", "infctl streams tail", r.stream)
+        page.step("Follow its progress:", "infctl streams tail", record.stream)
     return page
 
 
-def _row(one: AttemptInfo, now: datetime) -> tuple[str, ...]:
-    silence = "-" if one.silence_ms is None else f"{one.silence_ms:.0f}ms"
-    return (f"{one.term}.{one.attempt}", clock(one.began_at, now), one.group, one.launch, str(one.start),
-            str(one.tokens), silence, one.left or "-")  # fmt: skip
+def _attempt_row(attempt: AttemptInfo, now: datetime) -> tuple[str, ...]:
+    silence = "-" if attempt.silence_ms is None else f"{attempt.silence_ms:.0f}ms"
+    return (
+        f"{attempt.term}.{attempt.attempt}",
+        clock(attempt.began_at, now),
+        attempt.group,
+        attempt.launch,
+        str(attempt.start),
+        str(attempt.tokens),
+        silence,
+        attempt.left or "-",
+    )
 
 
-def _left(info: StreamInfo | None) -> str:
-    left = []
+def _format_deadlines(info: StreamInfo | None) -> str:
+    deadlines = []
     if info is not None and info.deadline_left_ms is not None:
-        left.append(f"deadline in {duration(info.deadline_left_ms / 1000.0)}")
+        deadlines.append(f"deadline in {duration(info.deadline_left_ms / 1000.0)}")
     if info is not None and info.grace_left_ms is not None:
-        left.append(f"client has {info.grace_left_ms / 1000.0:.0f}s to reconnect")
-    return ", ".join(left)
+        deadlines.append(f"client has {info.grace_left_ms / 1000.0:.0f}s to reconnect")
+    return ", ".join(deadlines)

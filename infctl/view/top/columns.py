@@ -13,7 +13,7 @@ from infctl.view.state.gpus import short_name
 from infctl.view.top.loads import TopKind
 
 
-def _value(key: str) -> Callable[[Doc], Any]:
+def _status_getter(key: str) -> Callable[[Doc], Any]:
     return lambda document: document["status"][key]
 
 
@@ -22,7 +22,7 @@ def _plain(title: str, key: str, *, wide: bool = False, right: bool = True) -> C
         value = document["status"][key]
         return "-" if value is None else str(value)
 
-    return Column(title, cell, wide, right, sort_by=_value(key))
+    return Column(title, cell, wide, right, sort_by=_status_getter(key))
 
 
 def _seconds(title: str, key: str, *, wide: bool = False) -> Column:
@@ -34,20 +34,20 @@ def _seconds(title: str, key: str, *, wide: bool = False) -> Column:
             return "-"
         return f"{value * 1000.0:.0f}ms" if value < 1.0 else f"{value:.2f}s"
 
-    return Column(title, cell, wide, right=True, sort_by=_value(key))
+    return Column(title, cell, wide, right=True, sort_by=_status_getter(key))
 
 
-def _of(title: str, used: str, whole: str, *, memory: bool = False) -> Column:
+def _fraction(title: str, used_key: str, total_key: str, *, memory: bool = False) -> Column:
     """Make a column of fractions such as `3/12`; unknown values are dashes."""
 
     def cell(document: Doc, now: datetime) -> str:
-        first = document["status"][used]
-        second = document["status"][whole]
+        used = document["status"][used_key]
+        total = document["status"][total_key]
         if memory:
-            return f"{size(first)}/{size(second)}" if first is not None else f"-/{size(second)}"
-        return f"{'-' if first is None else first}/{'-' if second is None else second}"
+            return f"{size(used)}/{size(total)}" if used is not None else f"-/{size(total)}"
+        return f"{'-' if used is None else used}/{'-' if total is None else total}"
 
-    return Column(title, cell, right=True, sort_by=_value(used))
+    return Column(title, cell, right=True, sort_by=_status_getter(used_key))
 
 
 def _unit(title: str, key: str, unit: str) -> Column:
@@ -55,7 +55,7 @@ def _unit(title: str, key: str, unit: str) -> Column:
         value = document["status"][key]
         return "-" if value is None else f"{value:.0f}{unit}"
 
-    return Column(title, cell, right=True, sort_by=_value(key))
+    return Column(title, cell, right=True, sort_by=_status_getter(key))
 
 
 def _percent(title: str, key: str) -> Column:
@@ -63,7 +63,7 @@ def _percent(title: str, key: str) -> Column:
         value = document["status"][key]
         return "-" if value is None else f"{value:.0%}"
 
-    return Column(title, cell, right=True, sort_by=_value(key))
+    return Column(title, cell, right=True, sort_by=_status_getter(key))
 
 
 _NAME = Column("NAME", lambda d, _: str(d["metadata"]["name"]))
@@ -78,21 +78,23 @@ COLUMNS: dict[TopKind, tuple[Column, ...]] = {
         _STREAMS,
         _RATE,
         _plain("GPUS", "gpus"),
-        _of("GPU MEMORY", "gpuMemoryUsedBytes", "gpuMemoryBytes", memory=True),
+        _fraction("GPU MEMORY", "gpuMemoryUsedBytes", "gpuMemoryBytes", memory=True),
         _unit("MAX TEMP", "hottestGpuCelsius", "°C"),
         _unit("POWER", "gpuPowerWatts", "W"),
     ),
     TopKind.GROUPS: (
         _NAME,
         GROUP_STATUS,
-        _of("STREAMS", "streams", "capacity"),
+        _fraction("STREAMS", "streams", "capacity"),
         _RATE,
         _seconds("TTFT p50", "firstTokenSeconds"),
         _seconds("TTFT p95", "firstTokenP95Seconds"),
         _seconds("ITL p50", "betweenTokensSeconds"),
         _percent("CACHED", "cacheHitRatio"),
         _percent("PREDICTED", "predictedCacheHitRatio"),
-        Column("OLDEST", lambda d, now: age(d["status"]["oldestAt"], now), right=True, sort_by=_value("oldestAt")),
+        Column(
+            "OLDEST", lambda d, now: age(d["status"]["oldestAt"], now), right=True, sort_by=_status_getter("oldestAt")
+        ),
         _plain("POOL", "pool", wide=True, right=False),
         _plain("TOKENS", "tokensInFlight", wide=True),
     ),
@@ -101,7 +103,7 @@ COLUMNS: dict[TopKind, tuple[Column, ...]] = {
         _plain("INDEX", "index"),
         Column("NAME", lambda d, _: short_name(d["metadata"]["name"])),
         _plain("STATE", "state", right=False),
-        _of("MEMORY", "memoryUsedBytes", "memoryBytes", memory=True),
+        _fraction("MEMORY", "memoryUsedBytes", "memoryBytes", memory=True),
         _unit("TEMP", "celsius", "°C"),
         _unit("POWER", "powerWatts", "W"),
         _unit("LIMIT", "powerLimitWatts", "W"),

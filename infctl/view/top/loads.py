@@ -169,17 +169,17 @@ ASKS_DAEMONS = frozenset({TopKind.NODES, TopKind.GPUS})
 Live = Mapping[str, LiveGpus]  # by node
 
 
-def loads(s: Snapshot, what: TopKind, live: Live) -> list[Doc]:
+def loads(snapshot: Snapshot, kind: TopKind, live: Live) -> list[Doc]:
     """Return the documents by name; GPUs by node and index."""
-    made = _MAKERS[what](s, live)
-    return [as_document(one) for one in made]
+    views = _BUILDERS[kind](snapshot, live)
+    return [as_document(view) for view in views]
 
 
 def _meta(name: str) -> Metadata:
     return Metadata(name=name, created_at=None)
 
 
-def _seconds(ms: float | None) -> float | None:
+def _to_seconds(ms: float | None) -> float | None:
     return None if ms is None else round(ms / 1000.0, 4)
 
 
@@ -187,118 +187,120 @@ def _ratio(part: int, whole: int) -> float | None:
     return round(part / whole, 3) if whole else None
 
 
-def _groups(s: Snapshot, live: Live) -> list[View]:
-    return [_group(s, name) for name in sorted(s.groups)]
+def _group_views(snapshot: Snapshot, live: Live) -> list[View]:
+    return [_group_view(snapshot, name) for name in sorted(snapshot.groups)]
 
 
-def group_load(s: Snapshot, name: str) -> Doc:
+def group_load(snapshot: Snapshot, name: str) -> Doc:
     """Return one group's document, even if the group has just been deleted."""
-    return as_document(_group(s, name))
+    return as_document(_group_view(snapshot, name))
 
 
-def _group(s: Snapshot, name: str) -> GroupLoad:
-    has = group_traffic(s, name)
-    spec = s.groups.get(name)
-    endpoint = s.endpoints.get(name)
+def _group_view(snapshot: Snapshot, name: str) -> GroupLoad:
+    traffic = group_traffic(snapshot, name)
+    spec = snapshot.groups.get(name)
+    endpoint = snapshot.endpoints.get(name)
     status = GroupLoadStatus(
-        phase=group_phase(s, name).capitalize() or None,
-        owner_heard=reported.node in s.node_leases if (reported := s.group_status.get(name)) else None,
+        phase=group_phase(snapshot, name).capitalize() or None,
+        owner_heard=reported.node in snapshot.node_leases if (reported := snapshot.group_status.get(name)) else None,
         pool=spec.pool if spec else None,
-        streams=has.streams,
+        streams=traffic.streams,
         capacity=endpoint.max_running + endpoint.max_queued if endpoint else None,
-        tokens_per_second=round(has.tokens_per_s, 1),
-        tokens_in_flight=has.tokens,
-        first_token_seconds=_seconds(has.ttft_ms),
-        first_token_p95_seconds=_seconds(has.ttft_p95_ms),
-        between_tokens_seconds=_seconds(has.itl_ms),
-        oldest_at=text_of(has.oldest_at_ms) if has.oldest_at_ms else None,
-        cache_hit_ratio=_ratio(has.cached_tokens, has.prompt_tokens),
-        predicted_cache_hit_ratio=_ratio(has.predicted_tokens, has.prompt_tokens),
+        tokens_per_second=round(traffic.tokens_per_s, 1),
+        tokens_in_flight=traffic.tokens,
+        first_token_seconds=_to_seconds(traffic.ttft_ms),
+        first_token_p95_seconds=_to_seconds(traffic.ttft_p95_ms),
+        between_tokens_seconds=_to_seconds(traffic.itl_ms),
+        oldest_at=text_of(traffic.oldest_at_ms) if traffic.oldest_at_ms else None,
+        cache_hit_ratio=_ratio(traffic.cached_tokens, traffic.prompt_tokens),
+        predicted_cache_hit_ratio=_ratio(traffic.predicted_tokens, traffic.prompt_tokens),
     )
     return GroupLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status)
 
 
-def _nodes(s: Snapshot, live: Live) -> list[View]:
-    made: list[View] = []
-    on_node = placed(s)
+def _node_views(snapshot: Snapshot, live: Live) -> list[View]:
+    views: list[View] = []
+    on_node = placed(snapshot)
     owned: dict[str, list[GroupTraffic]] = {}
-    for group, spec in s.groups.items():
-        owned.setdefault(spec.node, []).append(group_traffic(s, group))
-    for name in sorted({*s.node_leases, *s.node_status, *s.node_specs}):
+    for group, spec in snapshot.groups.items():
+        owned.setdefault(spec.node, []).append(group_traffic(snapshot, group))
+    for name in sorted({*snapshot.node_leases, *snapshot.node_status, *snapshot.node_specs}):
         groups = on_node.get(name, [])
-        has = owned.get(name, [])
+        traffics = owned.get(name, [])
         gpus = live[name].gpus if name in live and live[name].gpus else None
         status = NodeLoadStatus(
-            phase=node_phase(s, name, groups) if name in s.node_leases else "NotResponding",
+            phase=node_phase(snapshot, name, groups) if name in snapshot.node_leases else "NotResponding",
             groups=len(groups),
-            streams=sum(one.streams for one in has),
-            tokens_per_second=round(sum(one.tokens_per_s for one in has), 1),
+            streams=sum(traffic.streams for traffic in traffics),
+            tokens_per_second=round(sum(traffic.tokens_per_s for traffic in traffics), 1),
             gpus=len(gpus) if gpus else None,
-            gpu_memory_used_bytes=_sum(gpu.memory_used for gpu in gpus or ()),
-            gpu_memory_bytes=_sum(gpu.memory_total for gpu in gpus or ()),
-            gpu_power_watts=_watts(_sum(gpu.power for gpu in gpus or ())),
+            gpu_memory_used_bytes=_sum_known(gpu.memory_used for gpu in gpus or ()),
+            gpu_memory_bytes=_sum_known(gpu.memory_total for gpu in gpus or ()),
+            gpu_power_watts=_to_watts(_sum_known(gpu.power for gpu in gpus or ())),
             hottest_gpu_celsius=max((g.temperature for g in gpus or () if g.temperature is not None), default=None),
         )
-        made.append(NodeLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status))
-    return made
+        views.append(NodeLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status))
+    return views
 
 
-def _sum(values: Iterable[int | None]) -> int | None:
+def _sum_known(values: Iterable[int | None]) -> int | None:
     known = [value for value in values if value is not None]
     return sum(known) if known else None
 
 
-def _watts(milliwatts: int | None) -> float | None:
+def _to_watts(milliwatts: int | None) -> float | None:
     return round(milliwatts / 1000.0, 1) if milliwatts is not None else None
 
 
-def _gpus(s: Snapshot, live: Live) -> list[View]:
-    made: list[View] = []
-    for gpu in every_gpu(s):
-        told = live.get(gpu.node)
-        now = told.of(gpu.record.pci, gpu.record.uuid) if told else None
+def _gpu_views(snapshot: Snapshot, live: Live) -> list[View]:
+    views: list[View] = []
+    for gpu in every_gpu(snapshot):
+        node_sample = live.get(gpu.node)
+        sample = node_sample.of(gpu.record.pci, gpu.record.uuid) if node_sample else None
         status = GpuLoadStatus(
             node=gpu.node,
             index=gpu.index,
             state=gpu.state,
             groups=gpu.record.groups,
-            memory_used_bytes=now.memory_used if now else None,
-            memory_bytes=(now.memory_total if now else None) or gpu.record.memory_total or None,
-            celsius=now.temperature if now else None,
-            power_watts=_watts(now.power) if now else None,
-            power_limit_watts=_watts(now.power_limit) if now else None,
-            clocks_held_by=format_clock_reasons(now.clock_reasons) if now and now.clock_reasons is not None else None,
-            sample_age_seconds=told.age_s if told and now else None,
+            memory_used_bytes=sample.memory_used if sample else None,
+            memory_bytes=(sample.memory_total if sample else None) or gpu.record.memory_total or None,
+            celsius=sample.temperature if sample else None,
+            power_watts=_to_watts(sample.power) if sample else None,
+            power_limit_watts=_to_watts(sample.power_limit) if sample else None,
+            clocks_held_by=format_clock_reasons(sample.clock_reasons)
+            if sample and sample.clock_reasons is not None
+            else None,
+            sample_age_seconds=node_sample.age_s if node_sample and sample else None,
         )
-        made.append(GpuLoad(api_version=API_VERSION, metadata=_meta(gpu.name), spec=None, status=status))
-    return made
+        views.append(GpuLoad(api_version=API_VERSION, metadata=_meta(gpu.name), spec=None, status=status))
+    return views
 
 
-def _gateways(s: Snapshot, live: Live) -> list[View]:
-    made: list[View] = []
-    workers = group_workers(s.gateways)
-    for name, g in sorted(merge_workers(s.gateways).items()):
+def _gateway_views(snapshot: Snapshot, live: Live) -> list[View]:
+    views: list[View] = []
+    workers = group_workers(snapshot.gateways)
+    for name, gateway in sorted(merge_workers(snapshot.gateways).items()):
         loads = [load for worker in workers[name] for load in worker.launches.values()]
-        admission = g.stats.get("admission")
-        kept_out = g.stats.get("quarantined")
-        counters = g.stats.get("counters")
+        admission = gateway.stats.get("admission")
+        quarantined = gateway.stats.get("quarantined")
+        counters = gateway.stats.get("counters")
         status = GatewayLoadStatus(
-            streams=g.streams,
-            queued=g.queued,
+            streams=gateway.streams,
+            queued=gateway.queued,
             tokens_per_second=round(sum(load.tokens_per_s for load in loads), 1),
-            retries_left=_number(admission.get("retries_left") if isinstance(admission, dict) else None),
-            journal_lag=lag if isinstance(lag := g.stats.get("journal_lag"), int) else None,
-            kept_out=len(kept_out) if isinstance(kept_out, dict) else None,
-            refused=int(_number(counters.get("refused", 0)) or 0) if isinstance(counters, dict) else None,
-            snapshot_age_seconds=round(g.snapshot_age_ms / 1000.0, 3),
+            retries_left=_to_number(admission.get("retries_left") if isinstance(admission, dict) else None),
+            journal_lag=lag if isinstance(lag := gateway.stats.get("journal_lag"), int) else None,
+            kept_out=len(quarantined) if isinstance(quarantined, dict) else None,
+            refused=int(_to_number(counters.get("refused", 0)) or 0) if isinstance(counters, dict) else None,
+            snapshot_age_seconds=round(gateway.snapshot_age_ms / 1000.0, 3),
         )
-        made.append(GatewayLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status))
-    return made
+        views.append(GatewayLoad(api_version=API_VERSION, metadata=_meta(name), spec=None, status=status))
+    return views
 
 
-def _keys(s: Snapshot, live: Live) -> list[View]:
+def _key_views(snapshot: Snapshot, live: Live) -> list[View]:
     reports: dict[tuple[str, str], list[KeyUsage]] = {}
-    for gateway in s.gateways.values():
+    for gateway in snapshot.gateways.values():
         for usage in gateway.usage:
             reports.setdefault((usage.key, usage.model), []).append(usage)
     documents: list[View] = []
@@ -317,14 +319,14 @@ def _keys(s: Snapshot, live: Live) -> list[View]:
     return documents
 
 
-def _number(value: Any) -> float | None:
+def _to_number(value: Any) -> float | None:
     return float(value) if isinstance(value, int | float) else None
 
 
-_MAKERS: dict[TopKind, Callable[[Snapshot, Live], list[View]]] = {
-    TopKind.NODES: _nodes,
-    TopKind.GROUPS: _groups,
-    TopKind.GPUS: _gpus,
-    TopKind.GATEWAYS: _gateways,
-    TopKind.KEYS: _keys,
+_BUILDERS: dict[TopKind, Callable[[Snapshot, Live], list[View]]] = {
+    TopKind.NODES: _node_views,
+    TopKind.GROUPS: _group_views,
+    TopKind.GPUS: _gpu_views,
+    TopKind.GATEWAYS: _gateway_views,
+    TopKind.KEYS: _key_views,
 }

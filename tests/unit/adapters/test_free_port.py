@@ -17,7 +17,7 @@ from infctl_daemon.proc import ports
 SCRIPT = "from infctl.adapters.free_port import free_port; print(free_port())"
 
 
-def test_a_port_is_given_once_though_nobody_listens_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unbound_port_stays_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
     first = free_port()
     monkeypatch.setattr(random, "sample", lambda *_: [first, first - 1 if first > module.FIRST else first + 1])
     assert free_port() != first
@@ -25,16 +25,16 @@ def test_a_port_is_given_once_though_nobody_listens_there(monkeypatch: pytest.Mo
 
 def test_another_process_is_given_other_ports() -> None:
     script = f"import random; random.sample = lambda *_: {list(range(32000, 32050))}; {SCRIPT}"
-    both = [subprocess.Popen([sys.executable, "-c", f"{script}; input()"], stdin=-1, stdout=-1) for _ in "ab"]
+    processes = [subprocess.Popen([sys.executable, "-c", f"{script}; input()"], stdin=-1, stdout=-1) for _ in "ab"]
     try:
-        found = {process.stdout.readline() for process in both if process.stdout}
+        outputs = {process.stdout.readline() for process in processes if process.stdout}
     finally:
-        for process in both:
+        for process in processes:
             process.communicate(b"\n", timeout=20)
-    assert len(found) == 2
+    assert len(outputs) == 2
 
 
-def test_the_port_that_a_server_had_is_given_again() -> None:
+def test_preferred_port_is_reused_if_free() -> None:
     port = free_port()
     assert free_port(port) == port
     with socket.socket() as taken:
@@ -45,14 +45,14 @@ def test_the_port_that_a_server_had_is_given_again() -> None:
 
 def test_many_ports_are_different_and_few_files_stay_open() -> None:
     assert len(set(free_ports(100))) == 100
-    assert len(module._held) <= module.HELD
+    assert len(module._reservations) <= module.MAX_RESERVATIONS
 
 
-def test_fixed_engine_ports_collide_neither_with_another_cluster_nor_with_a_daemons_choice(tmp_path, monkeypatch):
+def test_fixed_engine_ports_do_not_collide(tmp_path, monkeypatch):
     monkeypatch.setattr(random, "sample", lambda choices, _: list(choices))
-    given = []
+    assigned = []
     for _ in range(2):
         wires.lay(tmp_path, [], [], ["a"])
-        given += wires.ports_of(tmp_path).values()
-    assert abs(given[0] - given[1]) >= ports.STEP
-    assert all(ports.LAST < port <= module.FIRST - ports.STEP for port in given)
+        assigned += wires.ports_of(tmp_path).values()
+    assert abs(assigned[0] - assigned[1]) >= ports.STEP
+    assert all(ports.LAST < port <= module.FIRST - ports.STEP for port in assigned)

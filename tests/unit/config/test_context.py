@@ -26,16 +26,16 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_round_trip_keeps_the_others(home: Path) -> None:
     save_context(Context("dev", ("127.0.0.1:1",), "default"), make_current=True)
     save_context(Context('we"ird\\name\n', ("h:2", "h:3"), "c"), make_current=False)
-    found = load_contexts()
-    assert found.current == "dev"
-    assert found.contexts['we"ird\\name\n'] == Context('we"ird\\name\n', ("h:2", "h:3"), "c")
+    contexts = load_contexts()
+    assert contexts.current == "dev"
+    assert contexts.contexts['we"ird\\name\n'] == Context('we"ird\\name\n', ("h:2", "h:3"), "c")
     assert remove_context("dev")
     assert not remove_context("dev")
     assert load_contexts().current == ""
     assert list(load_contexts().contexts) == ['we"ird\\name\n']
 
 
-def test_the_token_for_daemons_is_the_environments_or_the_contexts(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_token_file_precedence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("INFCTL_READ_TOKEN_FILE", raising=False)
     home.parent.mkdir()
     home.write_text('current = "a"\n[contexts.a]\nendpoints = ["h:1"]\nread_token_file = "token"\n')
@@ -56,8 +56,13 @@ def test_every_problem_is_named(home: Path) -> None:
     home.write_text('current = "x"\ncolour = 1\n[contexts.a]\nendpoints = "h"\n[contexts.b]\nendpoint = []\n')
     with pytest.raises(ConfigError) as caught:
         load_contexts()
-    for words in ("colour: unknown key", "contexts.a.endpoints", "contexts.b.endpoint: unknown key", "no context 'x'"):
-        assert words in caught.value.message
+    for message in (
+        "colour: unknown key",
+        "contexts.a.endpoints",
+        "contexts.b.endpoint: unknown key",
+        "no context 'x'",
+    ):
+        assert message in caught.value.message
 
 
 def test_flags_beat_environment_beats_context(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +100,7 @@ endpoints = [
 """
 
 
-def test_another_current_context_leaves_the_rest_as_it_was_written(home: Path) -> None:
+def test_use_context_keeps_formatting(home: Path) -> None:
     home.parent.mkdir()
     home.write_text(HAND_WRITTEN)
     assert use_context("big.one")
@@ -106,7 +111,7 @@ def test_another_current_context_leaves_the_rest_as_it_was_written(home: Path) -
     assert caught.value.hint == "known contexts: big.one, dev"
 
 
-def test_a_context_is_replaced_where_it_stands_and_its_neighbours_keep_their_comments(home: Path) -> None:
+def test_save_context_keeps_comments(home: Path) -> None:
     home.parent.mkdir()
     home.write_text(HAND_WRITTEN)
     save_context(Context("dev", ("h:9",), "blue"), make_current=True)
@@ -134,21 +139,21 @@ CONTEXTS = st.dictionaries(NAMES, st.tuples(st.lists(NAMES, max_size=3), NAMES),
 
 @settings(deadline=None, max_examples=30)  # each change waits for the disk
 @given(CONTEXTS, st.lists(st.tuples(st.sampled_from(["use", "save", "drop"]), NAMES), max_size=6))
-def test_whatever_is_done_the_file_says_what_was_meant(
+def test_random_edits_round_trip(
     tmp_path_factory: pytest.TempPathFactory, start: dict[str, tuple[list[str], str]], changes: list[tuple[str, str]]
 ) -> None:
     path = tmp_path_factory.mktemp("contexts") / "config.toml"
-    have = Contexts(path, "", {n: Context(n, tuple(e), c) for n, (e, c) in start.items()})
-    path.write_text(text_of(have), encoding="utf-8")
-    assert load_contexts(path) == have
-    expected = dict(have.contexts)
+    initial = Contexts(path, "", {n: Context(n, tuple(e), c) for n, (e, c) in start.items()})
+    path.write_text(text_of(initial), encoding="utf-8")
+    assert load_contexts(path) == initial
+    expected = dict(initial.contexts)
     current = ""
-    for what, name in changes:
-        if what == "save":
+    for action, name in changes:
+        if action == "save":
             save_context(Context(name, ("h:1",), name), make_current=True, path=path)
             expected[name] = Context(name, ("h:1",), name)
             current = name
-        elif what == "drop":
+        elif action == "drop":
             assert remove_context(name, path) == (name in expected)
             expected.pop(name, None)
             current = "" if current == name else current
@@ -159,7 +164,7 @@ def test_whatever_is_done_the_file_says_what_was_meant(
     assert tomllib.loads(path.read_text(encoding="utf-8")).get("current", "") == current
 
 
-def test_the_file_behind_a_link_is_written_and_keeps_its_mode(home: Path, tmp_path: Path) -> None:
+def test_symlink_and_mode_survive_write(home: Path, tmp_path: Path) -> None:
     real = tmp_path / "dotfiles.toml"
     real.write_text(HAND_WRITTEN)
     real.chmod(0o600)
@@ -171,36 +176,34 @@ def test_the_file_behind_a_link_is_written_and_keeps_its_mode(home: Path, tmp_pa
     assert load_contexts().current == "big.one"
 
 
-def test_the_text_is_on_the_disk_before_it_takes_the_place_of_the_old(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    done: list[str] = []
+def test_file_is_synced_before_rename(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
     fsync = os.fsync
     replace = os.replace
 
-    def synced(number: int) -> None:
-        done.append("folder" if os.path.isdir(f"/proc/self/fd/{number}") else "file")
+    def record_fsync(number: int) -> None:
+        steps.append("folder" if os.path.isdir(f"/proc/self/fd/{number}") else "file")
         fsync(number)
 
-    def moved(old: os.PathLike[str], new: os.PathLike[str]) -> None:
-        done.append("moved")
+    def record_replace(old: os.PathLike[str], new: os.PathLike[str]) -> None:
+        steps.append("moved")
         replace(old, new)
 
-    monkeypatch.setattr(os, "fsync", synced)
-    monkeypatch.setattr(os, "replace", moved)
+    monkeypatch.setattr(os, "fsync", record_fsync)
+    monkeypatch.setattr(os, "replace", record_replace)
     save_context(Context("dev", ("h:1",)), make_current=True)
-    assert done == ["file", "moved", "folder"]
+    assert steps == ["file", "moved", "folder"]
     assert os.listdir(home.parent) == ["config.toml"]
 
 
-def test_a_write_that_fails_leaves_the_old_file_and_says_why(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_keeps_old_file(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home.parent.mkdir()
     home.write_text(HAND_WRITTEN)
 
-    def full(number: int) -> None:
+    def fail_fsync(number: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_fsync)
     with pytest.raises(ConfigError, match=r"config\.toml: cannot be written: No space left on device"):
         use_context("big.one")
     assert home.read_text() == HAND_WRITTEN

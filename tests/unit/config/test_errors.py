@@ -44,16 +44,16 @@ limits:
     )
     with pytest.raises(ConfigError) as caught:
         load_config(NodeConfig, path)
-    found = lines_of(caught.value)
-    assert found[0] == "6 problems in the configuration"
-    assert found[1] == f"{path}:2: nod: unknown key (did you mean node?)"
-    assert found[2].startswith(f"{path}:3: node: name 'BAD_' is not a valid name")
-    assert found[3] == f"{path}:4: endpoints: input should be a valid list, not 1"
-    assert found[4] == (
+    errors = lines_of(caught.value)
+    assert errors[0] == "6 problems in the configuration"
+    assert errors[1] == f"{path}:2: nod: unknown key (did you mean node?)"
+    assert errors[2].startswith(f"{path}:3: node: name 'BAD_' is not a valid name")
+    assert errors[3] == f"{path}:4: endpoints: input should be a valid list, not 1"
+    assert errors[4] == (
         f"{path}:6: limits.stallSeconds: stallSeconds (20 s) must be shorter than leaseTtlSeconds (10 s)"
     )
-    assert found[5] == f"{path}:7: limits.probeSecond: unknown key (did you mean probeSeconds?)"
-    assert found[6].startswith(f"{path}:8: limits.detachGraceSeconds: detachGraceSeconds (500 s) must not exceed")
+    assert errors[5] == f"{path}:7: limits.probeSecond: unknown key (did you mean probeSeconds?)"
+    assert errors[6].startswith(f"{path}:8: limits.detachGraceSeconds: detachGraceSeconds (500 s) must not exceed")
     assert caught.value.exit_code == 2
 
 
@@ -79,12 +79,12 @@ def test_defaults_fit_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("written", ["off", '"off"', "false"])
-def test_off_means_the_word_however_yaml_reads_it(tmp_path: Path, written: str) -> None:
+def test_yaml_off_is_accepted(tmp_path: Path, written: str) -> None:
     gpu = load_config(NodeConfig, write(tmp_path, f"gpu: {{watch: {written}, canary: {written}}}\n")).gpu
     assert (gpu.watch, gpu.canary) == ("off", "off")
 
 
-def test_canary_on_is_no_word(tmp_path: Path) -> None:
+def test_canary_on_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"gpu\.canary.*'auto' or 'off', not 'on'"):
         load_config(NodeConfig, write(tmp_path, "gpu: {watch: on, canary: on}\n"))
 
@@ -123,7 +123,7 @@ def test_caps_are_required() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "message"),
     [
         ("  maxRunning: 0", "g.yaml:10: spec.maxRunning: input should be greater than or equal to 1, not 0"),
         ('  maxRunning: "4"', "spec.maxRunning: input should be a valid integer, not '4'"),
@@ -137,8 +137,8 @@ def test_caps_are_required() -> None:
         ("  env: {A: [1]}", "spec.env.A: input should be a valid string (put it in quotes"),
     ],
 )
-def test_a_wrong_group_is_told_where(line: str, words: str) -> None:
-    assert any(words in found for found in problems(f"{GROUP}  maxQueued: 1\n{line}\n")), problems(
+def test_group_error_names_line_and_key(line: str, message: str) -> None:
+    assert any(message in error for error in problems(f"{GROUP}  maxQueued: 1\n{line}\n")), problems(
         f"{GROUP}  maxQueued: 1\n{line}\n"
     )
 
@@ -150,17 +150,17 @@ def test_sglang_needs_its_interpreter() -> None:
     ]
 
 
-def test_unknown_kinds_duplicates_and_broken_yaml_do_not_hide_each_other() -> None:
+def test_errors_of_all_files_are_reported() -> None:
     good = GROUP + "  maxRunning: 1\n  maxQueued: 1\n"
     with pytest.raises(ConfigError) as caught:
         load_documents(
             [("a.yaml", f"{good}---\nkind: Gruop\n"), ("b.yaml", good), ("c.yaml", "a: [\n"), ("d.yaml", "3")]
         )
-    found = lines_of(caught.value)
-    assert "a.yaml:12: kind: unknown kind 'Gruop' (did you mean Group?)" in found
-    assert "b.yaml:3: metadata.name: Group a is given twice (first at a.yaml:1)" in found
-    assert any(line.startswith("c.yaml:") and "not valid YAML" in line for line in found)
-    assert any(line.startswith("d.yaml:1: expected a mapping") for line in found)
+    errors = lines_of(caught.value)
+    assert "a.yaml:12: kind: unknown kind 'Gruop' (did you mean Group?)" in errors
+    assert "b.yaml:3: metadata.name: Group a is given twice (first at a.yaml:1)" in errors
+    assert any(line.startswith("c.yaml:") and "not valid YAML" in line for line in errors)
+    assert any(line.startswith("d.yaml:1: expected a mapping") for line in errors)
 
 
 def test_aliases_cannot_blow_up() -> None:
@@ -184,8 +184,8 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 
 def test_a_group_document_is_whole() -> None:
-    found = load_documents([("g.yaml", GROUP + "  maxRunning: 3\n  maxQueued: 0\n")])
-    document = found[0].document
+    documents = load_documents([("g.yaml", GROUP + "  maxRunning: 3\n  maxQueued: 0\n")])
+    document = documents[0].document
     assert isinstance(document, GroupDocument)
     assert (document.spec.max_running, document.spec.max_queued, document.spec.tensor_parallel) == (3, 0, 1)
-    assert (found[0].file, found[0].line) == ("g.yaml", 1)
+    assert (documents[0].file, documents[0].line) == ("g.yaml", 1)

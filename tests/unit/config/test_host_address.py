@@ -14,7 +14,7 @@ def test_an_address_is_kept_in_its_shortest_form(text: str, shortest: str) -> No
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", "::", "224.0.0.1", "gpu-01", "", "10.0.0.1:80", "10.0.0"])
-def test_what_others_cannot_reach_as_it_is_written_is_refused(text: str) -> None:
+def test_unreachable_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"IP address|cannot reach"):
         host_address(text)
 
@@ -28,16 +28,16 @@ def test_only_addresses_of_this_host_are_ours() -> None:
     assert not ports.is_ours("192.0.2.1")  # TEST-NET-1: nobody's
 
 
-def test_of_two_daemons_one_takes_a_port_until_it_lets_go() -> None:
-    one = ports.PortReservations()
-    two = ports.PortReservations()
-    port = ports.choose("seed", (), take=one.take)
-    assert one.take(port) and not two.take(port)
-    assert ports.choose("seed", (), take=two.take) not in (0, port)
-    one.release(port)
-    assert two.take(port)
-    one.close()
-    two.close()
+def test_port_reservation_is_exclusive() -> None:
+    first = ports.PortReservations()
+    second = ports.PortReservations()
+    port = ports.choose("seed", (), take=first.take)
+    assert first.take(port) and not second.take(port)
+    assert ports.choose("seed", (), take=second.take) not in (0, port)
+    first.release(port)
+    assert second.take(port)
+    first.close()
+    second.close()
 
 
 @pytest.mark.parametrize(
@@ -50,6 +50,6 @@ def test_of_two_daemons_one_takes_a_port_until_it_lets_go() -> None:
         ("http://[broken", "boot/1", False),
     ],
 )
-def test_a_loopback_is_reached_from_its_own_host_and_network_only(url: str, at: str, reached: bool) -> None:
+def test_loopback_needs_same_network_namespace(url: str, at: str, reached: bool) -> None:
     assert within_reach(url, at, "boot/1") is reached
     assert not within_reach("http://127.0.0.1:1", "", "")

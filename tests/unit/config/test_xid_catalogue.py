@@ -14,39 +14,39 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
 ROOT = Path(__file__).parents[3]
-C = load()
+CATALOGUE = load()
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "
 
 
 def line(text: str) -> KernelLine:
-    found = parse(text)
-    assert found is not None, text
-    return found
+    parsed = parse(text)
+    assert parsed is not None, text
+    return parsed
 
 
-def of(text: str) -> XidMeaning:
-    return C.of_line(line(text))
+def meaning_of(text: str) -> XidMeaning:
+    return CATALOGUE.of_line(line(text))
 
 
 def verdict(text: str) -> tuple[str, bool]:
     """The class of a line, and whether the driver's own verdict goes before it."""
-    meaning = of(text)
+    meaning = meaning_of(text)
     return meaning.fault_class.value, meaning.follow_driver
 
 
 def test_every_number_of_the_table_is_there() -> None:
-    assert set(C.xids) == {*range(1, 178), 185}
-    assert (len(C.sxids), len(C.nvlink5)) == (93, 94)
-    assert C.version
-    used = {word for row in (*C.xids.values(), *C.sxids.values()) for word in row.source.split("+")}
-    assert used == set(C.sources)
+    assert set(CATALOGUE.xids) == {*range(1, 178), 185}
+    assert (len(CATALOGUE.sxids), len(CATALOGUE.nvlink5)) == (93, 94)
+    assert CATALOGUE.version
+    used = {word for row in (*CATALOGUE.xids.values(), *CATALOGUE.sxids.values()) for word in row.source.split("+")}
+    assert used == set(CATALOGUE.sources)
 
 
-def test_every_row_says_what_it_is_and_what_to_do() -> None:
-    for row in (*C.xids.values(), *C.sxids.values()):
+def test_every_row_has_name_and_advice() -> None:
+    for row in (*CATALOGUE.xids.values(), *CATALOGUE.sxids.values()):
         assert row.name and row.advice and row.category, row
         assert row.origin == "table"
-    assert all(row.advice and row.units and row.number in range(144, 151) for row in C.nvlink5)
+    assert all(row.advice and row.units and row.number in range(144, 151) for row in CATALOGUE.nvlink5)
 
 
 def test_the_wheel_has_the_files() -> None:
@@ -75,19 +75,19 @@ def test_the_wheel_has_the_files() -> None:
 )
 def test_the_class_of_a_number_alone(numbers: tuple[int, ...], expected: str, follow: bool) -> None:
     for number in numbers:
-        meaning = C.meaning(number)
+        meaning = CATALOGUE.meaning(number)
         assert (meaning.fault_class.value, meaning.follow_driver) == (expected, follow), number
 
 
-def test_a_number_that_nobody_knows_is_unknown_and_kept() -> None:
-    meaning = C.meaning(99999)
+def test_unknown_xid_keeps_its_number() -> None:
+    meaning = CATALOGUE.meaning(99999)
     assert (meaning.number, meaning.origin, meaning.fault_class) == (99999, "unknown", FaultClass.UNKNOWN)
-    assert C.meaning(1, switch=True).origin == "unknown"
+    assert CATALOGUE.meaning(1, switch=True).origin == "unknown"
 
 
 def test_derived_ones_are_marked() -> None:
-    assert {n for n, row in C.xids.items() if row.derived} == {45, 171, 172}
-    assert "149" in of(HEAD + "45, pid=1, name=a, Ch 00000001 caused by previous Xid 149").advice
+    assert {n for n, row in CATALOGUE.xids.items() if row.derived} == {45, 171, 172}
+    assert "149" in meaning_of(HEAD + "45, pid=1, name=a, Ch 00000001 caused by previous Xid 149").advice
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_nvlink_events_are_decided_by_severity_and_registers(text: str, expected
         ("99999, whatever", ("unknown", True)),
     ],
 )
-def test_what_the_text_adds_to_the_number(text: str, expected: tuple[str, bool]) -> None:
+def test_message_text_refines_class(text: str, expected: tuple[str, bool]) -> None:
     assert verdict(HEAD + text) == expected
 
 
@@ -163,7 +163,7 @@ def test_what_the_text_adds_to_the_number(text: str, expected: tuple[str, bool])
     ],
 )
 def test_faults_of_switches(text: str, expected: str) -> None:
-    meaning = of(f"nvidia-nvswitch3: SXid (PCI:0000:05:00.0): {text}")
+    meaning = meaning_of(f"nvidia-nvswitch3: SXid (PCI:0000:05:00.0): {text}")
     assert (meaning.fault_class.value, meaning.switch) == (expected, True)
     assert meaning.derived == ("Data" in text)
 
@@ -177,29 +177,29 @@ def test_faults_of_switches(text: str, expected: str) -> None:
         (f"12,1,2,-;{HEAD}79, forged", "ignore"),
     ],
 )
-def test_lines_without_a_number_mean_something_too(text: str, expected: str) -> None:
-    assert (of(text).fault_class.value, of(text).number) == (expected, 0)
+def test_lines_without_xid_are_classified(text: str, expected: str) -> None:
+    assert (meaning_of(text).fault_class.value, meaning_of(text).number) == (expected, 0)
 
 
-def test_the_clusters_own_rules_win_over_the_table_and_the_text() -> None:
+def test_policy_overrides_catalogue() -> None:
     rules = (
         Rule(94, FaultClass.RESET, "seen too often here"),
         Rule(145, FaultClass.INFO),
         Rule(99999, FaultClass.IGNORE),
         Rule(12020, FaultClass.INFO, switch=True),
     )
-    mine = C.with_rules(rules)
-    row = mine.meaning(94)
+    overridden = CATALOGUE.with_rules(rules)
+    row = overridden.meaning(94)
     assert (row.fault_class, row.advice, row.origin) == (FaultClass.RESET, "seen too often here", "policy")
-    ruled = mine.of_line(line(HEAD + "145, RLW_RXPIPE Fatal XC0 i0 Link 13 (0x0409a0c2 0x1 0x0)"))
+    ruled = overridden.of_line(line(HEAD + "145, RLW_RXPIPE Fatal XC0 i0 Link 13 (0x0409a0c2 0x1 0x0)"))
     assert (ruled.fault_class, ruled.follow_driver, ruled.origin) == (FaultClass.INFO, False, "policy")
-    assert mine.meaning(99999).fault_class is FaultClass.IGNORE
-    assert mine.meaning(12020, switch=True).fault_class is FaultClass.INFO
-    assert mine.meaning(12020).origin == "unknown"
-    assert mine.meaning(79) == C.meaning(79)
-    assert C.meaning(94).origin == "table"
-    assert mine.with_rules(()).meaning(94) == C.meaning(94)
+    assert overridden.meaning(99999).fault_class is FaultClass.IGNORE
+    assert overridden.meaning(12020, switch=True).fault_class is FaultClass.INFO
+    assert overridden.meaning(12020).origin == "unknown"
+    assert overridden.meaning(79) == CATALOGUE.meaning(79)
+    assert CATALOGUE.meaning(94).origin == "table"
+    assert overridden.with_rules(()).meaning(94) == CATALOGUE.meaning(94)
 
 
-def test_it_is_read_once() -> None:
+def test_catalogue_is_cached() -> None:
     assert load() is load()

@@ -40,7 +40,7 @@ def test_numbers(typed, meant):
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         *((f"drain: {{deadlineSeconds: {x}}}", "a finite number") for x in (".inf", ".nan", "1e999", "12:30", "15m")),
         ("drain: {deadlineSeconds: !!float inf}", "a finite number"),
@@ -60,10 +60,10 @@ def test_numbers(typed, meant):
     ],
     ids=lambda value: ascii(value[:30]),
 )
-def test_refusals_name_file_and_line(line, said):
+def test_refusals_name_file_and_line(line, message):
     with pytest.raises(ConfigError) as caught:
         group(line)
-    assert "g.yaml:6" in caught.value.message and said in caught.value.message
+    assert "g.yaml:6" in caught.value.message and message in caught.value.message
     assert len(caught.value.message) < 500
 
 

@@ -23,9 +23,9 @@ KINDS = [
 
 
 def raw(value: bytes) -> dict[str, Any]:
-    found = json.loads(value)
-    assert isinstance(found, dict)
-    return found
+    fields = json.loads(value)
+    assert isinstance(fields, dict)
+    return fields
 
 
 def test_a_record_comes_back_as_it_was_written() -> None:
@@ -75,7 +75,7 @@ def test_unknown_fields_of_a_nested_dataclass_survive() -> None:
     assert raw(stored.encode(stored.record))["rollout"]["jitter"] == 0.5
 
 
-def test_a_field_that_we_know_is_never_overwritten_by_the_old_value() -> None:
+def test_known_field_takes_new_value() -> None:
     stored = decode_stored(Generation, b'{"generation": 3, "launch": "a-1"}')
     assert raw(stored.encode(Generation(generation=4, launch="a-2")))["launch"] == "a-2"
 
@@ -104,13 +104,13 @@ DEEP_UNKNOWN = b'{"generation":1,"launch":"a","x":' + b"[" * 50_000 + b"]" * 50_
     ],
     ids=lambda v: v.__name__ if isinstance(v, type) else str(v[:30]),
 )
-def test_what_is_no_record_is_refused_with_the_name_of_its_kind(reader: Any, kind: type[Record], value: bytes) -> None:
+def test_invalid_value_names_record_type(reader: Any, kind: type[Record], value: bytes) -> None:
     with pytest.raises(BadRecord) as caught:
         reader(kind, value)
     assert kind.__name__ in caught.value.message
 
 
-def test_an_unknown_field_too_deep_to_keep_is_refused_instead_of_lost() -> None:
+def test_too_deep_unknown_field_is_refused() -> None:
     with pytest.raises(BadRecord):
         decode_stored(Generation, DEEP_UNKNOWN)
 
@@ -129,9 +129,9 @@ SPEC = GroupSpec(name="g", pool="p", node="n", model_path="/m", max_running=1, m
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda k: k.__name__)
-def test_every_record_needs_only_its_required_fields_and_round_trips(kind: type[Record]) -> None:
+def test_minimal_records_round_trip(kind: type[Record]) -> None:
     samples: dict[Any, Any] = {str: "x", int: 1, list[int]: [1], float: 1.0, GroupSpec: SPEC}
-    given = {f.name: samples[f.type] for f in msgspec.structs.fields(kind) if f.required}
-    record = kind(**given)
+    required = {f.name: samples[f.type] for f in msgspec.structs.fields(kind) if f.required}
+    record = kind(**required)
     assert decode(kind, encode(record)) == record
     assert decode_stored(kind, encode(record)).unknown == {}

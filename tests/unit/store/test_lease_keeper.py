@@ -12,7 +12,7 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import InvariantBroken, LeaseLost, StoreError, StoreUnavailable
 from infctl.domain.lease import LeaseState
 from infctl.ports.store import Lease
-from infctl.store.lease_keeper import RETRY_S, TRY_S, LeaseKeeper
+from infctl.store.lease_keeper import RENEWAL_TIMEOUT_S, RETRY_S, LeaseKeeper
 
 UNAVAILABLE = StoreUnavailable("no answer")
 GONE = LeaseLost("gone")
@@ -71,7 +71,7 @@ class FakeStore:
         return Lease(7, ttl_s)
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
-        assert timeout == TRY_S
+        assert timeout == RENEWAL_TIMEOUT_S
         self.renewals.append(self.time.now)
         return await self._answer()
 
@@ -98,22 +98,20 @@ def store(time: FakeTime) -> FakeStore:
 
 
 @pytest.fixture
-async def make(store: Any, time: FakeTime) -> Any:
-    made: list[LeaseKeeper] = []
+async def make_keeper(store: Any, time: FakeTime) -> Any:
+    keepers: list[LeaseKeeper] = []
 
     def keeper(on_change: Callable[[LeaseState], None] | None = None) -> LeaseKeeper:
-        made.append(LeaseKeeper(store, 10, time, on_change=on_change, sleep=time.sleep))
-        return made[-1]
+        keepers.append(LeaseKeeper(store, 10, time, on_change=on_change, sleep=time.sleep))
+        return keepers[-1]
 
     yield keeper
-    for each in made:
-        await each.stop(revoke=False)
+    for started in keepers:
+        await started.stop(revoke=False)
 
 
-async def test_the_deadline_counts_from_sending_and_not_from_the_answer(
-    make: Any, store: FakeStore, time: FakeTime
-) -> None:
-    keeper = make()
+async def test_deadline_counts_from_sending(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    keeper = make_keeper()
     store.takes = 1.0
     starting = asyncio.create_task(keeper.start())
     await time.advance(1.0)
@@ -125,14 +123,14 @@ async def test_the_deadline_counts_from_sending_and_not_from_the_answer(
     assert keeper.deadline == 1015.5
 
 
-async def test_it_renews_at_half_of_what_remains(make: Any, store: FakeStore, time: FakeTime) -> None:
-    await make().start()
+async def test_it_renews_at_half_of_what_remains(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    await make_keeper().start()
     await time.advance(20.0)
     assert store.renewals == [1005.0, 1010.0, 1015.0, 1020.0]
 
 
-async def test_a_renewal_that_failed_is_tried_again_quickly(make: Any, store: FakeStore, time: FakeTime) -> None:
-    keeper = make()
+async def test_a_renewal_that_failed_is_tried_again_quickly(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    keeper = make_keeper()
     await keeper.start()
     store.answer = UNAVAILABLE
     await time.advance(6.0)
@@ -142,9 +140,9 @@ async def test_a_renewal_that_failed_is_tried_again_quickly(make: Any, store: Fa
     assert keeper.deadline > 1016.0 and keeper.holding is LeaseState.HELD
 
 
-async def test_an_unavailable_store_never_loses_the_lease(make: Any, store: FakeStore, time: FakeTime) -> None:
+async def test_an_unavailable_store_never_loses_the_lease(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
     changes: list[LeaseState] = []
-    keeper = make(changes.append)
+    keeper = make_keeper(changes.append)
     await keeper.start()
     store.answer = UNAVAILABLE
     await time.advance(9.9)
@@ -158,8 +156,10 @@ async def test_an_unavailable_store_never_loses_the_lease(make: Any, store: Fake
 
 
 @pytest.mark.parametrize("error", [StoreError("refused"), RuntimeError("a bug"), OSError("socket")])
-async def test_no_other_error_loses_it_either(make: Any, store: FakeStore, time: FakeTime, error: Exception) -> None:
-    keeper = make()
+async def test_other_errors_do_not_lose_lease(
+    make_keeper: Any, store: FakeStore, time: FakeTime, error: Exception
+) -> None:
+    keeper = make_keeper()
     await keeper.start()
     store.answer = error
     await time.advance(30.0)
@@ -169,11 +169,9 @@ async def test_no_other_error_loses_it_either(make: Any, store: FakeStore, time:
     assert keeper.holding is LeaseState.HELD
 
 
-async def test_only_a_definite_answer_loses_it_and_then_it_stays_lost(
-    make: Any, store: FakeStore, time: FakeTime
-) -> None:
+async def test_confirmed_loss_is_final(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
     changes: list[LeaseState] = []
-    keeper = make(changes.append)
+    keeper = make_keeper(changes.append)
     await keeper.start()
     store.answer = GONE
     await time.advance(5.0)
@@ -186,55 +184,55 @@ async def test_only_a_definite_answer_loses_it_and_then_it_stays_lost(
     assert store.revoked == []
 
 
-async def test_the_deadline_is_noticed_while_a_renewal_hangs(make: Any, store: FakeStore, time: FakeTime) -> None:
-    keeper = make()
+async def test_the_deadline_is_noticed_while_a_renewal_hangs(
+    make_keeper: Any, store: FakeStore, time: FakeTime
+) -> None:
+    keeper = make_keeper()
     await keeper.start()
     store.takes = 1e9
     await time.advance(10.1)
     assert keeper.uncertain.is_set() and not keeper.lost.is_set()
 
 
-async def test_the_deadline_is_noticed_at_its_moment_and_nothing_polls_behind_it(
-    make: Any, store: FakeStore, time: FakeTime
-) -> None:
-    told: list[tuple[float, LeaseState]] = []
-    keeper = make(lambda holding: told.append((time.now, holding)))
+async def test_deadline_is_reported_without_polling(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    changes: list[tuple[float, LeaseState]] = []
+    keeper = make_keeper(lambda holding: changes.append((time.now, holding)))
     await keeper.start()
     store.takes = 1e9  # the renewal at 1005 hangs
     await time.advance(5.0)
     slept = time.sleeps
     await time.advance(3600.0)
-    assert told == [(1010.0, LeaseState.UNCERTAIN)]
+    assert changes == [(1010.0, LeaseState.UNCERTAIN)]
     assert time.sleeps == slept, "nothing is left that wakes up"
 
 
-async def test_after_every_outage_the_next_deadline_is_noticed_as_well(
-    make: Any, store: FakeStore, time: FakeTime
-) -> None:
-    told: list[tuple[float, LeaseState]] = []
-    keeper = make(lambda holding: told.append((time.now, holding)))
+async def test_deadline_is_reported_after_each_outage(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    changes: list[tuple[float, LeaseState]] = []
+    keeper = make_keeper(lambda holding: changes.append((time.now, holding)))
     await keeper.start()
     for _ in range(3):
         store.answer = UNAVAILABLE
         await time.advance(12.0)
         store.answer = 10.0
         await time.advance(RETRY_S)
-    assert [holding for _, holding in told] == [LeaseState.UNCERTAIN, LeaseState.HELD] * 3
-    assert told[0][0] == 1010.0 and keeper.holding is LeaseState.HELD
+    assert [holding for _, holding in changes] == [LeaseState.UNCERTAIN, LeaseState.HELD] * 3
+    assert changes[0][0] == 1010.0 and keeper.holding is LeaseState.HELD
 
 
-async def test_a_holder_that_slept_through_its_deadline_sees_it_before_any_event(make: Any, time: FakeTime) -> None:
-    keeper = make()
+async def test_paused_holder_sees_expired_deadline(make_keeper: Any, time: FakeTime) -> None:
+    keeper = make_keeper()
     await keeper.start()
     time.now += 60  # the process was frozen: no timer has run yet
     assert keeper.holding is LeaseState.UNCERTAIN and not keeper.uncertain.is_set()
 
 
-async def test_a_listener_that_fails_does_not_stop_the_renewal(make: Any, store: FakeStore, time: FakeTime) -> None:
+async def test_a_listener_that_fails_does_not_stop_the_renewal(
+    make_keeper: Any, store: FakeStore, time: FakeTime
+) -> None:
     def broken(_: LeaseState) -> None:
         raise RuntimeError("listener")
 
-    keeper = make(broken)
+    keeper = make_keeper(broken)
     await keeper.start()
     store.answer = UNAVAILABLE
     await time.advance(11.0)
@@ -243,11 +241,9 @@ async def test_a_listener_that_fails_does_not_stop_the_renewal(make: Any, store:
     assert keeper.holding is LeaseState.HELD
 
 
-async def test_stopping_revokes_and_a_store_that_is_away_does_not_matter(
-    make: Any, store: FakeStore, time: FakeTime
-) -> None:
-    first = make()
-    second = make()
+async def test_stop_revokes_and_tolerates_outage(make_keeper: Any, store: FakeStore, time: FakeTime) -> None:
+    first = make_keeper()
+    second = make_keeper()
     await first.start()
     await first.stop()
     assert store.revoked == [7]
@@ -257,8 +253,8 @@ async def test_stopping_revokes_and_a_store_that_is_away_does_not_matter(
     assert store.revoked == [7]
 
 
-async def test_a_grant_that_fails_may_be_tried_again_but_a_lease_is_granted_once(make: Any, store: FakeStore) -> None:
-    keeper = make()
+async def test_start_can_be_retried_until_granted(make_keeper: Any, store: FakeStore) -> None:
+    keeper = make_keeper()
     store.answer = UNAVAILABLE
     with pytest.raises(StoreUnavailable):
         await keeper.start()
@@ -270,9 +266,7 @@ async def test_a_grant_that_fails_may_be_tried_again_but_a_lease_is_granted_once
         await keeper.start()
 
 
-async def test_on_a_store_in_memory_it_keeps_its_key_and_hears_of_the_loss(
-    time: FakeTime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_lease_on_memory_store(time: FakeTime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "time", time)  # the store's leases use the loop's clock
     store = MemoryStore()
     async with LeaseKeeper(store, 5, time, sleep=time.sleep) as keeper:

@@ -34,38 +34,38 @@ class Typed(TerminalDriver):
         self.fileno = fileno
         self.exit_event = Event()
         self._debug = False
-        self.heard: Queue[Message] = Queue()
+        self.messages: Queue[Message] = Queue()
 
     def process_message(self, message: Message) -> None:
-        self.heard.put(message)
+        self.messages.put(message)
 
     def next_key(self) -> str:
-        found = self.heard.get(timeout=30.0)
-        assert isinstance(found, Key)
-        return found.key
+        message = self.messages.get(timeout=30.0)
+        assert isinstance(message, Key)
+        return message.key
 
 
 @pytest.fixture
 def typed() -> Iterator[tuple[Typed, int]]:
-    ours, theirs = os.pipe()
-    terminal = Typed(ours)
+    read_fd, write_fd = os.pipe()
+    terminal = Typed(read_fd)
     thread = Thread(target=terminal.run_input_thread, daemon=True)
     thread.start()
-    yield terminal, theirs
+    yield terminal, write_fd
     terminal.exit_event.set()
     thread.join(30.0)
-    os.close(ours)
-    os.close(theirs)
+    os.close(read_fd)
+    os.close(write_fd)
 
 
 def test_escape_alone_and_in_sequences(typed: tuple[Typed, int]) -> None:
-    terminal, end = typed
-    os.write(end, b"\x1b[B")
+    terminal, write_fd = typed
+    os.write(write_fd, b"\x1b[B")
     assert terminal.next_key() == "down"
-    os.write(end, b"\x1b")
+    os.write(write_fd, b"\x1b")
     assert terminal.next_key() == "escape"
-    os.write(end, "é".encode()[:1])
-    os.write(end, "é".encode()[1:])
+    os.write(write_fd, "é".encode()[:1])
+    os.write(write_fd, "é".encode()[1:])
     assert terminal.next_key() == "é"
 
 
@@ -81,8 +81,8 @@ def test_painted_strips_are_freed_without_gc() -> None:
         line = Line([Segment("four"), Segment("five")])
         assert [part.text for part in line.divide([8])] == ["fourfive"]
         assert [part.text for part in line.divide([4, 8])] == ["four", "five"]
-        gone = ref(line)
+        reference = ref(line)
         del line
-        assert gone() is None
+        assert reference() is None
     finally:
         gc.enable()

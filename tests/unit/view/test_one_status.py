@@ -9,32 +9,34 @@ from infctl.view.documents.columns import GROUP_STATUS
 from infctl.view.explain.wait_condition import parse, standing
 from infctl.view.kinds import Kind
 from infctl.view.top.loads import TopKind, loads
-from tests.unit.view.describe.test_pages import NOW, page, snapshot, told
+from tests.unit.view.describe.test_pages import NOW, healthy_snapshot, page, page_text
 
 
 @pytest.mark.parametrize("state", ["Ready", "Suspect", "Unfit", "Draining", "Unpublished", "Ready?", "Unknown"])
 def test_status(state):
-    s = snapshot()
+    snapshot = healthy_snapshot()
     if state == "Ready?":
-        s.node_leases.clear()
+        snapshot.node_leases.clear()
     elif state == "Unknown":
-        s.group_status.clear()
-        s.endpoints.clear()
+        snapshot.group_status.clear()
+        snapshot.endpoints.clear()
     elif state == "Unpublished":
-        s.endpoints.clear()
+        snapshot.endpoints.clear()
     else:
-        s.endpoints["a"] = replace(s.endpoints["a"], state=state.lower())
-    tables = documents(s, Kind.GROUP)[0], loads(s, TopKind.GROUPS, {})[0], LoadRow(s, "a").document
-    assert {GROUP_STATUS.cell(document, NOW) for document in tables} == {page(s, Kind.GROUP, "a").state} == {state}
-    assert state in told(page(s, Kind.POOL, s.groups["a"].pool)).split()
-    assert standing(s, Kind.GROUP, "a", parse("ready", Kind.GROUP)).met == state.startswith("Ready")
+        snapshot.endpoints["a"] = replace(snapshot.endpoints["a"], state=state.lower())
+    tables = documents(snapshot, Kind.GROUP)[0], loads(snapshot, TopKind.GROUPS, {})[0], LoadRow(snapshot, "a").document
+    assert (
+        {GROUP_STATUS.cell(document, NOW) for document in tables} == {page(snapshot, Kind.GROUP, "a").state} == {state}
+    )
+    assert state in page_text(page(snapshot, Kind.POOL, snapshot.groups["a"].pool)).split()
+    assert standing(snapshot, Kind.GROUP, "a", parse("ready", Kind.GROUP)).met == state.startswith("Ready")
 
 
 @pytest.mark.parametrize(("created", "restarts"), [("2026-01-01T00:00:00Z", 7), ("2026-01-02T00:00:00Z", 0)])
-def test_restarts_belong_to_one_group_of_that_name_and_not_to_its_daemon(created, restarts):
-    s = snapshot()
-    s.groups["a"] = replace(s.groups["a"], created_at=created)
-    s.generations["a"] = replace(s.generations["a"], created_at="2026-01-01T00:00:00Z", restarts=7)
-    document = documents(s, Kind.GROUP)[0]
+def test_restarts_reset_when_group_is_recreated(created, restarts):
+    snapshot = healthy_snapshot()
+    snapshot.groups["a"] = replace(snapshot.groups["a"], created_at=created)
+    snapshot.generations["a"] = replace(snapshot.generations["a"], created_at="2026-01-01T00:00:00Z", restarts=7)
+    document = documents(snapshot, Kind.GROUP)[0]
     assert (document["metadata"]["createdAt"], document["status"]["restarts"]) == (created, restarts)
-    assert f"Restarts: {restarts}," in told(page(s, Kind.GROUP, "a"))
+    assert f"Restarts: {restarts}," in page_text(page(snapshot, Kind.GROUP, "a"))

@@ -28,9 +28,9 @@ async def members(tmp_path: Path) -> Any:
 
 @pytest.fixture
 async def store(members: Any) -> Any:
-    made = EtcdStore([member.endpoint for member in members])
-    yield made
-    await made.close()
+    client = EtcdStore([member.endpoint for member in members])
+    yield client
+    await client.close()
 
 
 UNCLEAR = [
@@ -43,9 +43,7 @@ UNCLEAR = [
 
 
 @pytest.mark.parametrize("failure", UNCLEAR)
-async def test_a_write_that_ended_unclear_is_sent_once_and_the_next_goes_elsewhere(
-    members: Any, store: EtcdStore, failure: tuple[str, str]
-) -> None:
+async def test_unclear_write_is_not_retried(members: Any, store: EtcdStore, failure: tuple[str, str]) -> None:
     a, b = members
     a.answer = lambda rpc, request: failure
     b.answer = a.answer
@@ -57,27 +55,27 @@ async def test_a_write_that_ended_unclear_is_sent_once_and_the_next_goes_elsewhe
     assert (sum(a.calls.values()), b.calls["Txn"]) == (1, 1)
 
 
-async def test_a_write_that_was_certainly_not_sent_goes_to_the_next_member(members: Any, tmp_path: Path) -> None:
+async def test_unsent_write_fails_over(members: Any, tmp_path: Path) -> None:
     store = EtcdStore([f"unix:{tmp_path}/nobody", members[0].endpoint])
     assert await store.put("k", b"v") == 5
     assert members[0].calls["Put"] == 1
     await store.close()
 
 
-async def test_a_read_is_asked_again_of_the_next_member_within_its_timeout(members: Any, store: EtcdStore) -> None:
+async def test_read_fails_over_within_timeout(members: Any, store: EtcdStore) -> None:
     a, b = members
 
-    async def never() -> Any:
+    async def hang() -> Any:
         await asyncio.sleep(30)
 
-    a.answer = lambda rpc, request: never()
+    a.answer = lambda rpc, request: hang()
     started = time.monotonic()
     assert await store.get("k", timeout=4.0) is None
     assert time.monotonic() - started < 4.0 and (a.calls["Range"], b.calls["Range"]) == (1, 1)
     assert store.endpoint == b.endpoint
 
 
-async def test_with_every_member_refusing_a_call_ends_after_a_second(tmp_path: Path) -> None:
+async def test_call_fails_early_if_all_members_refuse(tmp_path: Path) -> None:
     store = EtcdStore([f"unix:{tmp_path}/nobody", f"unix:{tmp_path}/nothing"])
     started = time.monotonic()
     with pytest.raises(StoreUnavailable):
@@ -93,7 +91,7 @@ async def test_members_are_kept_until_they_fail(members: Any, store: EtcdStore) 
     assert (a.calls["Range"], b.calls["Range"]) == (5, 0)
 
 
-async def test_calls_and_watches_ask_for_a_leader_and_the_status_does_not(members: Any, store: EtcdStore) -> None:
+async def test_all_calls_but_status_require_leader(members: Any, store: EtcdStore) -> None:
     watch = store.watch("p/", start_revision=0)
     async with asyncio.timeout(45):
         await anext(watch)
@@ -105,9 +103,7 @@ async def test_calls_and_watches_ask_for_a_leader_and_the_status_does_not(member
     await watch.aclose()
 
 
-async def test_a_keep_alive_without_an_answer_ends_in_time_and_leaves_the_member(
-    members: Any, store: EtcdStore
-) -> None:
+async def test_keep_alive_timeout_rotates_member(members: Any, store: EtcdStore) -> None:
     members[0].answer = lambda rpc, request: None
     started = time.monotonic()
     with pytest.raises(StoreUnavailable):
@@ -115,11 +111,11 @@ async def test_a_keep_alive_without_an_answer_ends_in_time_and_leaves_the_member
     assert time.monotonic() - started < 20.0 and store.endpoint == members[1].endpoint
 
 
-async def test_a_watch_hears_that_its_member_answered_nobody_and_moves_on(
+async def test_watch_leaves_member_after_keep_alive_timeout(
     members: Any, store: EtcdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member that hangs: the keep-alive finds out first, and the watch does not wait for its own next question."""
-    monkeypatch.setattr("infctl.adapters.etcd.watch.PATIENCE_S", 15.0)
+    monkeypatch.setattr("infctl.adapters.etcd.watch.RESPONSE_TIMEOUT_S", 15.0)
     a, b = members
     for member in members:
         member.answer = lambda rpc, request, m=member: (
@@ -131,10 +127,10 @@ async def test_a_watch_hears_that_its_member_answered_nobody_and_moves_on(
     async with asyncio.timeout(45):
         assert isinstance(await anext(watch), Alive)
 
-    async def never() -> Any:
+    async def hang() -> Any:
         await asyncio.sleep(30)
 
-    a.answer = lambda rpc, request: never()
+    a.answer = lambda rpc, request: hang()
     hung_at = time.monotonic()
     with pytest.raises(StoreUnavailable):
         await store.keep_alive(1, timeout=0.3)
@@ -153,7 +149,7 @@ async def test_a_keep_alive_that_fails_is_not_a_lost_lease(
         await store.keep_alive(1)
 
 
-async def test_a_refusal_by_role_is_asked_of_nobody_else(members: Any, store: EtcdStore) -> None:
+async def test_permission_denied_is_not_retried(members: Any, store: EtcdStore) -> None:
     members[0].answer = lambda rpc, request: ("PERMISSION_DENIED", "etcdserver: permission denied")
     for call in (store.get("k"), store.put("k", b"")):
         with pytest.raises(StoreUnavailable) as caught:
@@ -162,9 +158,7 @@ async def test_a_refusal_by_role_is_asked_of_nobody_else(members: Any, store: Et
     assert sum(members[1].calls.values()) == 0 and store.endpoint == members[0].endpoint
 
 
-async def test_a_transaction_that_only_reads_is_asked_again_and_one_that_writes_is_not(
-    members: Any, store: EtcdStore
-) -> None:
+async def test_only_read_transactions_are_retried(members: Any, store: EtcdStore) -> None:
     members[0].answer = lambda rpc, request: ("UNAVAILABLE", "etcdserver: no leader")
     assert (await store.txn((Compare.absent("k"),), (Get("k"),))).revision == 5
     members[1].answer = members[0].answer
@@ -176,22 +170,22 @@ async def test_a_transaction_that_only_reads_is_asked_again_and_one_that_writes_
 
 async def test_a_transaction_that_only_compares_carries_a_read(members: Any, store: EtcdStore) -> None:
     """etcd answers one without operations from the member's own state, which may be old."""
-    asked: list[Any] = []
+    requests: list[Any] = []
 
     def answer(rpc: str, request: Any) -> Any:
-        asked.append(request)
+        requests.append(request)
         return members[0].plain(rpc, request)
 
     members[0].answer = answer
     result = await store.txn((Compare.present("k"),), ())
-    assert [len(request.success) for request in asked] == [1] and result.gets == ()
+    assert [len(request.success) for request in requests] == [1] and result.gets == ()
 
 
 async def test_closing_ends_a_call_under_way(members: Any, store: EtcdStore) -> None:
-    async def never() -> Any:
+    async def hang() -> Any:
         await asyncio.sleep(30)
 
-    members[0].answer = lambda rpc, request: never()
+    members[0].answer = lambda rpc, request: hang()
     call = asyncio.create_task(store.put("k", b"", timeout=10))
     await asyncio.sleep(0.1)
     await store.close()
@@ -200,9 +194,7 @@ async def test_closing_ends_a_call_under_way(members: Any, store: EtcdStore) -> 
             await call
 
 
-async def test_events_sent_twice_are_delivered_once_and_the_asked_for_header_is_no_resume_point(
-    members: Any, store: EtcdStore
-) -> None:
+async def test_watch_drops_duplicates_and_ignores_early_progress(members: Any, store: EtcdStore) -> None:
     """What 3.4.23 does: a progress answer ahead of the backlog, and duplicates; then the stream breaks."""
     starts: list[int] = []
     event = message("Event")
@@ -234,19 +226,19 @@ async def test_events_sent_twice_are_delivered_once_and_the_asked_for_header_is_
         member.revision = 100
         member.answer = answer
     watch = store.watch("p/", start_revision=6)
-    got: list[int] = []
+    revisions: list[int] = []
     interrupted = 0
     async with asyncio.timeout(10):
-        while got[-1:] != [8]:
+        while revisions[-1:] != [8]:
             item = await anext(watch)
-            got += [e.mod_revision for e in item.events] if isinstance(item, Events) else []
+            revisions += [e.mod_revision for e in item.events] if isinstance(item, Events) else []
             interrupted += isinstance(item, Interrupted)
-    assert got == [6, 7, 8] and interrupted == 1 and starts == [6, 0, 8]
+    assert revisions == [6, 7, 8] and interrupted == 1 and starts == [6, 0, 8]
     await watch.aclose()
 
 
 @pytest.mark.parametrize("endpoint", ["", "http://", "ftp://x:1", "host-without-port", "https://h"])
-def test_an_endpoint_that_is_none_is_named(endpoint: str) -> None:
+def test_invalid_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ConfigError):
         EtcdStore([endpoint])
     with pytest.raises(ConfigError):

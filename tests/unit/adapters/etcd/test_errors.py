@@ -35,7 +35,7 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize(("code", "text", "expected"), ANSWERS, ids=lambda value: getattr(value, "__name__", value))
-def test_an_answer_means_what_it_says_and_no_more(code: str, text: str, expected: type[StoreError]) -> None:
+def test_error_classification(code: str, text: str, expected: type[StoreError]) -> None:
     assert type(classify(code, text)) is expected
 
 
@@ -55,14 +55,14 @@ def test_a_refused_request_is_a_bug_and_not_an_outage(code: str, text: str) -> N
 
 
 @given(st.sampled_from(CODES), st.text(max_size=60))
-def test_whatever_is_not_recognised_is_unavailable(code: str, text: str) -> None:
+def test_unknown_error_is_unavailable(code: str, text: str) -> None:
     known = ("lease not found", "compacted", "space exceeded", "invalid", "too", "key", "provided", "message larger")
     if not any(part in text.lower() for part in known):
         assert isinstance(classify(code, text), StoreUnavailable)
 
 
 @given(st.sampled_from(CODES), st.sampled_from([text for _, text, _ in ANSWERS]))
-def test_a_definite_text_with_another_code_is_not_definite(code: str, text: str) -> None:
+def test_code_and_text_must_both_match(code: str, text: str) -> None:
     definite = {(c, t): kind for c, t, kind in ANSWERS if kind is not StoreUnavailable}
     unknown = StoreDenied if code in ("PERMISSION_DENIED", "UNAUTHENTICATED") else StoreUnavailable
     assert type(classify(code, text)) is definite.get((code, text), unknown)
@@ -89,7 +89,7 @@ _VERIFY = "Tls handshake failed: SSL_ERROR_SSL: error:1000007d:SSL routines:OPEN
         ("Ssl handshake failed: something new", "StoreTlsFailed"),
     ],
 )
-def test_the_way_in_which_tls_fails_has_a_name_and_a_hint(text: str, reason: str) -> None:
+def test_tls_failure_has_reason_and_hint(text: str, reason: str) -> None:
     error = classify(
         "UNAVAILABLE", f"failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:1: {text}"
     )
@@ -97,7 +97,7 @@ def test_the_way_in_which_tls_fails_has_a_name_and_a_hint(text: str, reason: str
     assert text in error.message
 
 
-def test_a_watch_that_a_role_forbids_says_so() -> None:
+def test_denied_watch_has_permission_reason() -> None:
     denied = ended_watch("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
     assert denied.reason == "StorePermissionDenied"
     assert ended_watch("etcdserver: no leader").reason == "StoreUnavailable"
@@ -120,5 +120,5 @@ def test_the_reason_tells_permission_from_an_outage() -> None:
         ("UNKNOWN", "connection refused", False),
     ],
 )
-def test_only_a_connection_that_was_never_made_counts_as_not_sent(code: str, text: str, expected: bool) -> None:
+def test_only_connect_failures_count_as_not_sent(code: str, text: str, expected: bool) -> None:
     assert certainly_not_sent(code, text) is expected

@@ -17,7 +17,7 @@ class FakeLoop:
 
     def __init__(self) -> None:
         self.now = 100.0
-        self.made = 0
+        self.timer_count = 0
         self._heap: list[Any] = []
 
     def time(self) -> float:
@@ -25,8 +25,8 @@ class FakeLoop:
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Any:
         handle = FakeTimer(when, callback)
-        self.made += 1
-        heapq.heappush(self._heap, (when, self.made, handle))
+        self.timer_count += 1
+        heapq.heappush(self._heap, (when, self.timer_count, handle))
         return handle
 
     def advance(self, seconds: float) -> None:
@@ -54,9 +54,9 @@ class FakeTimer:
 
 @pytest.fixture
 def loop(monkeypatch: pytest.MonkeyPatch) -> FakeLoop:
-    made = FakeLoop()
-    monkeypatch.setattr(asyncio, "get_running_loop", lambda: made)
-    return made
+    fake = FakeLoop()
+    monkeypatch.setattr(asyncio, "get_running_loop", lambda: fake)
+    return fake
 
 
 @pytest.fixture
@@ -67,67 +67,65 @@ def log() -> list[tuple[str, float]]:
 @pytest.fixture
 def liveness(loop: FakeLoop, log: list[tuple[str, float]]) -> Liveness:
     return Liveness(
-        2.0, ask=lambda: log.append(("ask", loop.now - 100)), end=lambda _: log.append(("end", loop.now - 100))
+        2.0, ping=lambda: log.append(("ask", loop.now - 100)), on_timeout=lambda _: log.append(("end", loop.now - 100))
     )
 
 
-def heard(liveness: Liveness, quiet: float = 1.5) -> None:
-    liveness.received()
-    liveness.waiting(quiet)
+def receive(liveness: Liveness, quiet: float = 1.5) -> None:
+    liveness.mark_received()
+    liveness.start_waiting(quiet)
 
 
-def test_a_stream_that_is_never_created_is_given_up(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+def test_stream_creation_times_out(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     loop.advance(60)
     assert log == [("end", 2.0)]
 
 
-def test_silence_is_asked_once_and_then_given_up(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
-    heard(liveness)
+def test_silent_stream_is_pinged_then_times_out(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    receive(liveness)
     loop.advance(60)
     assert log == [("ask", 1.5), ("end", 3.5)]
 
 
-def test_a_postponed_ping_follows_one_beat_later(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
-    liveness.postponed = lambda: min(loop.now, 130.0) + 1.5  # another stream gets responses for 30 s
-    heard(liveness)
+def test_postponed_ping_waits_one_tick(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    liveness.postponed_until = lambda: min(loop.now, 130.0) + 1.5  # another stream gets responses for 30 s
+    receive(liveness)
     loop.advance(60)
     assert log == [("ask", 32.0), ("end", 34.0)]
 
 
-def test_an_answer_begins_anew_and_events_cost_no_timer(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+def test_responses_postpone_ping_without_new_timers(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     for _ in range(1000):
-        heard(liveness)
+        receive(liveness)
         loop.advance(0.01)
-    assert log == [] and loop.made < 20
+    assert log == [] and loop.timer_count < 20
     loop.advance(1.5)
-    assert [what for what, _ in log] == ["ask"]
-    heard(liveness)
+    assert [action for action, _ in log] == ["ask"]
+    receive(liveness)
     loop.advance(1.4)
-    assert [what for what, _ in log] == ["ask"]
+    assert [action for action, _ in log] == ["ask"]
 
 
-def test_a_shorter_wait_is_kept_although_a_longer_one_was_set(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
-    heard(liveness, 10.0)
-    heard(liveness, 0.3)
+def test_shorter_quiet_period_wins(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    receive(liveness, 10.0)
+    receive(liveness, 0.3)
     loop.advance(0.3)
     assert log == [("ask", pytest.approx(0.3))]
 
 
-def test_the_time_that_its_reader_takes_is_not_held_against_the_member(
-    liveness: Liveness, loop: FakeLoop, log: Any
-) -> None:
-    liveness.received()
+def test_slow_reader_causes_no_timeout(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    liveness.mark_received()
     loop.advance(500)
     liveness.ping_now()
     loop.advance(500)
     assert log == []
-    liveness.waiting(1.5)
+    liveness.start_waiting(1.5)
     loop.advance(1.5)
     assert log == [("ask", pytest.approx(1001.5))]
 
 
-def test_a_doubt_asks_at_once_and_waits_less(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
-    heard(liveness)
+def test_ping_now_has_short_timeout(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    receive(liveness)
     loop.advance(0.1)
     liveness.ping_now()
     assert log == [("ask", pytest.approx(0.1))]
@@ -137,10 +135,8 @@ def test_a_doubt_asks_at_once_and_waits_less(liveness: Liveness, loop: FakeLoop,
     assert len(log) == 2
 
 
-def test_a_doubt_shortens_a_question_under_way_and_never_prolongs_one(
-    liveness: Liveness, loop: FakeLoop, log: Any
-) -> None:
-    heard(liveness)
+def test_ping_now_only_shortens_pending_ping(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    receive(liveness)
     loop.advance(1.6)
     liveness.ping_now()
     loop.advance(0.5)
@@ -149,17 +145,17 @@ def test_a_doubt_shortens_a_question_under_way_and_never_prolongs_one(
     assert log == [("ask", 1.5), ("end", pytest.approx(1.6 + DOUBT_S))]
 
 
-def test_a_doubt_that_was_answered_is_forgotten(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
-    heard(liveness)
+def test_response_clears_ping_now(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    receive(liveness)
     liveness.ping_now()
-    heard(liveness)
+    receive(liveness)
     loop.advance(1.4)
-    assert [what for what, _ in log] == ["ask"]
+    assert [action for action, _ in log] == ["ask"]
 
 
-def test_nothing_comes_after_the_end(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+def test_no_callback_after_stop(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     liveness.stop()
     liveness.ping_now()
-    heard(liveness)
+    receive(liveness)
     loop.advance(60)
     assert log == []

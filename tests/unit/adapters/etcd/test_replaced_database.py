@@ -27,9 +27,9 @@ async def members(tmp_path: Any) -> Any:
 
 @pytest.fixture
 async def store(members: Any) -> Any:
-    made = EtcdStore([member.endpoint for member in members])
-    yield made
-    await made.close()
+    client = EtcdStore([member.endpoint for member in members])
+    yield client
+    await client.close()
 
 
 async def reason(call: Any) -> str:
@@ -43,52 +43,50 @@ def calls(member: FakeMember) -> int:
     return sum(member.calls.values())
 
 
-async def test_a_member_of_another_cluster_is_left_for_ever(members: Any, store: EtcdStore) -> None:
+async def test_foreign_member_is_dropped(members: Any, store: EtcdStore) -> None:
     a, b = members
     await store.get("k")
     a.cluster_id = 78
     assert await reason(store.get("k")) == "StoreReplaced"
-    asked = calls(a)
+    calls_before = calls(a)
     b.answer = lambda rpc, request: ("UNAVAILABLE", "etcdserver: no leader")
     assert await reason(store.put("k", b"")) == "StoreUnavailable"
     b.answer = b.plain
     await store.put("k", b"")
-    assert calls(a) == asked and store.endpoint == b.endpoint and not store.held
+    assert calls(a) == calls_before and store.endpoint == b.endpoint and not store.held
 
 
-async def test_when_every_member_is_of_another_cluster_nothing_is_served_any_more(
+async def test_all_members_foreign_fails_every_call(
     members: Any, store: EtcdStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     await store.get("k")
     for member in members:
         member.cluster_id = 78
     assert [await reason(store.get("k")) for _ in members] == ["StoreReplaced"] * 2
-    asked = [calls(member) for member in members]
+    calls_before = [calls(member) for member in members]
     for member in members:
         member.cluster_id = 77  # too late: somebody has to look first
     for call in (store.get("k"), store.put("k", b""), store.grant(5), store.keep_alive(1), store.revoke(1)):
         assert await reason(call) == "StoreReplaced"
-    assert [calls(member) for member in members] == asked
+    assert [calls(member) for member in members] == calls_before
     assert [r.levelno for r in caplog.records if "serves cluster" in r.message] == [logging.ERROR] * 3
 
 
 @pytest.mark.parametrize("write", [False, True])
-async def test_a_fallen_revision_holds_also_when_the_new_database_has_overtaken_the_old(
-    members: Any, store: EtcdStore, write: bool
-) -> None:
+async def test_lower_revision_blocks_store_permanently(members: Any, store: EtcdStore, write: bool) -> None:
     await store.get("k")
     for member in members:
         member.revision = 4
     assert await reason(store.put("k", b"") if write else store.get("k")) == "StoreReplaced"
     for member in members:
         member.revision = 1000
-    asked = [calls(member) for member in members]
+    calls_before = [calls(member) for member in members]
     for call in (store.get("k"), store.range("k"), store.txn((), (Put("k", b""),)), store.grant(5), store.status()):
         assert await reason(call) == "StoreReplaced"
-    assert [calls(member) for member in members] == asked and store.held
+    assert [calls(member) for member in members] == calls_before and store.held
 
 
-async def test_one_member_that_reads_old_state_is_left_and_holds_nothing(members: Any, store: EtcdStore) -> None:
+async def test_stale_read_fails_over(members: Any, store: EtcdStore) -> None:
     """Old servers do that after a pause; the others are at the revision that was seen."""
     await store.get("k")
     members[0].revision = 4
@@ -113,7 +111,7 @@ async def test_a_revision_seen_by_a_watch_counts_too(members: Any, store: EtcdSt
     await watch.aclose()
 
 
-async def test_a_lease_that_a_replaced_database_does_not_know_is_not_lost(members: Any, store: EtcdStore) -> None:
+async def test_replaced_database_cannot_lose_lease(members: Any, store: EtcdStore) -> None:
     await store.get("k")
     for member in members:
         member.answer = lambda rpc, request, m=member: GONE if rpc == "Put" else m.plain(rpc, request)
@@ -139,13 +137,13 @@ async def test_a_watch_does_not_resume_in_another_history(members: Any, store: E
     a, b = members
     kv = message("KeyValue")
     event = message("Event")
-    there = [kv(key=b"p/k", mod_revision=6)]
+    stored_kvs = [kv(key=b"p/k", mod_revision=6)]
     streams = 0
 
     def answer(rpc: str, request: Any) -> Any:
         nonlocal streams
         if rpc == "Range":
-            return message("RangeResponse")(header=a.header(), kvs=there)
+            return message("RangeResponse")(header=a.header(), kvs=stored_kvs)
         if not request.HasField("create"):
             return ("UNAVAILABLE", "gone")
         streams += 1
@@ -163,7 +161,7 @@ async def test_a_watch_does_not_resume_in_another_history(members: Any, store: E
         assert isinstance(await anext(watch), Interrupted)
     await until(lambda: store.held, 10, "the store notices the other history")
     assert streams == 2, "revision 7 was another change there"
-    asked = calls(a) + calls(b)
+    calls_before = calls(a) + calls(b)
     await asyncio.sleep(0.6)  # longer than the watch's longest backoff
-    assert calls(a) + calls(b) == asked, "nothing polls what is held"
+    assert calls(a) + calls(b) == calls_before, "nothing polls what is held"
     await watch.aclose()

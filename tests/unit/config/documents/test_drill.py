@@ -11,7 +11,7 @@ from infctl.domain.errors import ConfigError, NotFound
 HEAD = "apiVersion: infctl/v1\nkind: Drill\nmetadata: {name: x}\nspec:\n  title: t\n  about: a\n"
 
 
-def test_every_shipped_drill_can_be_read_and_has_a_name_of_its_own() -> None:
+def test_shipped_drills_are_valid_and_distinct() -> None:
     drills = shipped()
     assert next(iter(drills)) == "kill-rank"
     assert len({drill.title for drill in drills.values()}) == len(drills)
@@ -28,7 +28,7 @@ def test_a_document_becomes_a_drill() -> None:
 
 
 @pytest.mark.parametrize(
-    ("faults", "said"),
+    ("faults", "message"),
     [
         ("[{act: kill, part: rnk}]", "did you mean rank?"),
         ("[{act: burst, part: etcd}]", "burst applies to clients, not etcd"),
@@ -37,14 +37,14 @@ def test_a_document_becomes_a_drill() -> None:
         ("[]", "at least 1 item"),
     ],
 )
-def test_what_is_wrong_is_named(faults: str, said: str) -> None:
+def test_invalid_fault_names_its_line(faults: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_drills(f"{HEAD}  faults: {faults}\n", "x.yaml")
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert "x.yaml:7" in str(caught.value)
 
 
-def test_a_name_that_is_almost_right_is_helped() -> None:
+def test_misspelt_drill_gets_suggestion() -> None:
     with pytest.raises(NotFound) as caught:
         find("kil-rank")
     assert caught.value.hint == "did you mean kill-rank?"

@@ -32,27 +32,27 @@ def read(*texts: str) -> list[Any]:
     return list(to_specs(load_documents([("g.yaml", "---\n".join(texts))])))
 
 
-def wrong(*texts: str) -> list[str]:
+def errors_of(*texts: str) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         read(*texts)
     lines = [line.strip() for line in caught.value.message.splitlines()]
-    found = lines[1:] if len(lines) > 1 else lines
-    return [line.split(": ", 1)[1] for line in found]
+    errors = lines[1:] if len(lines) > 1 else lines
+    return [line.split(": ", 1)[1] for line in errors]
 
 
 def group(**spec: Any) -> GroupSpec:
-    (found,) = read(text(**spec))
-    assert isinstance(found, GroupSpec)
-    return found
+    (record,) = read(text(**spec))
+    assert isinstance(record, GroupSpec)
+    return record
 
 
 def pool(**spec: Any) -> PoolSpec:
-    (found,) = read(text("Pool", **spec))
-    assert isinstance(found, PoolSpec)
-    return found
+    (record,) = read(text("Pool", **spec))
+    assert isinstance(record, PoolSpec)
+    return record
 
 
-def test_every_broken_rule_of_a_group_comes_at_once_and_with_its_line() -> None:
+def test_all_group_errors_are_reported_with_lines() -> None:
     broken = """\
 apiVersion: infctl/v1
 kind: Group
@@ -82,7 +82,7 @@ spec:
 """
     with pytest.raises(ConfigError) as caught:
         load_documents([("g.yaml", broken)])
-    found = [line.strip().removeprefix("g.yaml:") for line in caught.value.message.splitlines()]
+    errors = [line.strip().removeprefix("g.yaml:") for line in caught.value.message.splitlines()]
     starts = [
         "4: spec.maxQueued: required, but missing",
         "4: spec.python: required with engine sglang (the interpreter of SGLang's own environment, or set image)",
@@ -108,13 +108,13 @@ spec:
         "25: spec.drain.handOverSeconds: handOverSeconds (870) must come before SIGTERM at 870 s",
     ]
     for start in starts:
-        assert any(line.startswith(start) for line in found), (start, found)
+        assert any(line.startswith(start) for line in errors), (start, errors)
     # two more: no GPUs on the other hosts, where they are named on the first
-    assert len(found) == len(starts) + 2 + 1, found
+    assert len(errors) == len(starts) + 2 + 1, errors
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "message"),
     [
         ({"node": None}, "spec.node: required, but missing (or hosts, a list of nodes with their GPUs)"),
         ({"node": None, "hosts": []}, "spec.node: required, but missing (or hosts, a list of nodes with their GPUs)"),
@@ -142,12 +142,12 @@ spec:
         ({"tensorParallel": 0}, "spec.tensorParallel: input should be greater than or equal to 1, not 0"),
     ],
 )  # fmt: skip
-def test_a_group_that_cannot_hold_is_refused(spec: dict[str, Any], says: str) -> None:
-    assert wrong(text(**spec)) == [says]
+def test_invalid_group_is_refused(spec: dict[str, Any], message: str) -> None:
+    assert errors_of(text(**spec)) == [message]
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "message"),
     [
         ({"model": "a:b"}, "spec.model: 'a:b' must not contain ':', which the engine reads as base:adapter"),
         ({"budgets": {"disruptions": -1}},
@@ -160,8 +160,8 @@ def test_a_group_that_cannot_hold_is_refused(spec: dict[str, Any], says: str) ->
         ({"canary": {"answer": [-1]}}, "spec.canary.answer[0]: input should be greater than or equal to 0, not -1"),
     ],
 )  # fmt: skip
-def test_a_pool_that_cannot_hold_is_refused(spec: dict[str, Any], says: str) -> None:
-    assert wrong(text("Pool", **spec)) == [says]
+def test_invalid_pool_is_refused(spec: dict[str, Any], message: str) -> None:
+    assert errors_of(text("Pool", **spec)) == [message]
 
 
 def test_defaults_of_documents_are_those_of_the_records() -> None:
@@ -170,7 +170,7 @@ def test_defaults_of_documents_are_those_of_the_records() -> None:
     assert pool() == PoolSpec(name="a", model="m", canary_prompt="")
 
 
-def test_one_host_has_one_form_however_it_is_written() -> None:
+def test_single_host_is_normalised() -> None:
     assert group() == group(node=None, hosts=[{"node": "n"}])
     assert group().placement == (Host(node="n"),)
     pinned = group(node=None, hosts=[{"node": "n", "gpus": [3]}])
@@ -181,21 +181,21 @@ def test_a_group_in_full() -> None:
     hosts = [{"node": "n1", "gpus": UUIDS[:2]}, {"node": "n2", "gpus": UUIDS[2:]}]
     drain = {"handOverSeconds": 5, "deadlineSeconds": 60, "killGraceSeconds": 10}
     sizes = {"tensorParallel": 2, "pipelineParallel": 2, "expertParallel": 2}
-    found = group(node=None, hosts=hosts, revision="r1", drain=drain, **sizes)
-    assert (found.node, found.ranks, found.ep, group(role="decode").role) == ("n1", 4, 2, "decode")
-    assert [h.gpus for h in found.hosts] == [UUIDS[:2], UUIDS[2:]]
-    assert (found.drain.hand_over, found.drain.sigterm, found.drain.deadline) == (5.0, 50.0, 60.0)
+    record = group(node=None, hosts=hosts, revision="r1", drain=drain, **sizes)
+    assert (record.node, record.ranks, record.ep, group(role="decode").role) == ("n1", 4, 2, "decode")
+    assert [h.gpus for h in record.hosts] == [UUIDS[:2], UUIDS[2:]]
+    assert (record.drain.hand_over, record.drain.sigterm, record.drain.deadline) == (5.0, 50.0, 60.0)
 
 
 def test_a_pool_in_full() -> None:
     canary = {"answer": [5, 6], "revision": "r"}
-    found = pool(minReady=2, budgets={"disruptions": 0, "recoveryTokens": 9}, canary=canary)
-    assert (found.disruptions, found.recovery_tokens, found.min_ready) == (0, 9, 2)
-    assert (found.canary_tokens, found.canary_answer, found.canary_revision) == (2, [5, 6], "r")
+    record = pool(minReady=2, budgets={"disruptions": 0, "recoveryTokens": 9}, canary=canary)
+    assert (record.disruptions, record.recovery_tokens, record.min_ready) == (0, 9, 2)
+    assert (record.canary_tokens, record.canary_answer, record.canary_revision) == (2, [5, 6], "r")
 
 
 def test_fixed_ports_of_one_node_keep_their_distance() -> None:
-    assert wrong(text(port=12000), text(name="b", port=12299)) == [
+    assert errors_of(text(port=12000), text(name="b", port=12299)) == [
         "spec.port: 12299 is less than 300 from 12000 of group a on the same node "
         "(or set port 0 to let the daemon choose)"
     ]
@@ -226,21 +226,21 @@ FULL = [
 
 
 @pytest.mark.parametrize("spec", FULL)
-def test_the_canonical_document_gives_the_same_spec_again(spec: dict[str, Any]) -> None:
-    made = group(**spec)
-    assert read(yaml.safe_dump(canonical(made))) == [made]
-    assert changes(made, made) == ()
-    assert unified(made, made) == []
+def test_canonical_group_round_trips(spec: dict[str, Any]) -> None:
+    record = group(**spec)
+    assert read(yaml.safe_dump(canonical(record))) == [record]
+    assert changes(record, record) == ()
+    assert unified(record, record) == []
 
 
-def test_the_canonical_document_of_a_pool_gives_the_same_pool_again() -> None:
-    made = pool(canary={"prompt": "Grüße", "answer": [1]}, budgets={"recoveryTokens": 7})
-    assert read(yaml.safe_dump(canonical(made))) == [made]
+def test_canonical_pool_round_trips() -> None:
+    record = pool(canary={"prompt": "Grüße", "answer": [1]}, budgets={"recoveryTokens": 7})
+    assert read(yaml.safe_dump(canonical(record))) == [record]
 
 
-def test_a_host_that_is_pinned_is_a_change_of_hosts_and_no_move() -> None:
-    found = changes(group(), group(node=None, hosts=[{"node": "n", "gpus": [0]}]))
-    assert [(c.field, c.before, str(c.takes_effect)) for c in found] == [
+def test_pinning_gpus_is_not_a_move() -> None:
+    field_changes = changes(group(), group(node=None, hosts=[{"node": "n", "gpus": [0]}]))
+    assert [(c.field, c.before, str(c.takes_effect)) for c in field_changes] == [
         ("hosts", None, "next-launch"),
         ("node", "n", "next-launch"),
     ]
@@ -256,13 +256,13 @@ ANY = st.recursive(PLAIN, lambda inner: st.lists(inner, max_size=3) | st.diction
 
 
 @given(kind=st.sampled_from(["Group", "Pool"]), spec=st.dictionaries(st.sampled_from(KEYS), ANY, max_size=12) | ANY)
-def test_whatever_is_written_is_refused_or_survives_its_canonical_form(kind: str, spec: Any) -> None:
+def test_any_document_is_refused_or_round_trips(kind: str, spec: Any) -> None:
     base = GROUP if kind == "Group" else {"model": "m"}
     full = {**base, **spec} if isinstance(spec, dict) else spec
     body = {"apiVersion": "infctl/v1", "kind": kind, "metadata": {"name": "a"}, "spec": full}
     try:
-        (made,) = read(yaml.safe_dump(body))
+        (record,) = read(yaml.safe_dump(body))
     except ConfigError as error:
         assert "spec" in error.message
         return
-    assert read(yaml.safe_dump(canonical(made))) == [made]
+    assert read(yaml.safe_dump(canonical(record))) == [record]

@@ -35,13 +35,13 @@ def read(text: str) -> Spec:
     return spec
 
 
-def wrong(text: str) -> str:
+def error_of(text: str) -> str:
     with pytest.raises(ConfigError) as caught:
         read(text)
     return caught.value.message
 
 
-def test_a_policy_is_read_whole_and_its_rules_have_one_order() -> None:
+def test_policy_is_stored_with_sorted_rules() -> None:
     assert read(FULL) == Policy(
         xids=[
             XidRule(number=94, fault_class="app", reason="our model survives it"),
@@ -54,14 +54,14 @@ def test_a_policy_is_read_whole_and_its_rules_have_one_order() -> None:
 
 
 @pytest.mark.parametrize("word", list(FaultClass))
-def test_every_class_there_is_may_be_given(word: FaultClass) -> None:
+def test_every_fault_class_is_accepted(word: FaultClass) -> None:
     spec = read(f"{HEAD}spec: {{xids: [{{number: 1, class: {word}, reason: r}}]}}")
     assert isinstance(spec, Policy)
     assert FaultClass(spec.xids[0].fault_class) is word
 
 
-def test_every_broken_rule_comes_at_once_and_with_its_line() -> None:
-    found = wrong("""\
+def test_all_policy_errors_are_reported_with_lines() -> None:
+    errors = error_of("""\
 apiVersion: infctl/v1
 kind: Policy
 metadata: {name: other}
@@ -83,22 +83,22 @@ spec:
         "p.yaml:11: spec.xids[5].clas: unknown key (did you mean class?)",
         "p.yaml:12: spec.gpuReset.enable: unknown key (did you mean enabled?)",
     ):
-        assert f"  {line}" in found
-    assert not any(":8:" in line for line in found)
+        assert f"  {line}" in errors
+    assert not any(":8:" in line for line in errors)
     for key in ("spec.xids[3].number", "spec.xids[3].reason", "spec.xids[5].number", "spec.gpuReset.perDay"):
-        assert any(f" {key}: " in line for line in found)
+        assert any(f" {key}: " in line for line in errors)
 
 
 @pytest.mark.parametrize("body", ["spec: 3", "spec: {xids: 3}", "spec: {xids: [3, null, [], {number: true}]}", ""])
 def test_odd_shapes_are_problems_and_no_crash(body: str) -> None:
-    assert "p.yaml" in wrong(HEAD + body)
+    assert "p.yaml" in error_of(HEAD + body)
 
 
 def test_the_canonical_form_gives_the_same_policy_again() -> None:
     spec = read(FULL)
     assert read(yaml.safe_dump(canonical(spec))) == spec
-    found = changes(read(f"{HEAD}spec: {{}}"), spec)
-    assert [(c.field, str(c.takes_effect)) for c in found] == [
+    field_changes = changes(read(f"{HEAD}spec: {{}}"), spec)
+    assert [(c.field, str(c.takes_effect)) for c in field_changes] == [
         ("xids", "now"),
         ("gpuReset.enabled", "now"),
         ("gpuReset.perDay", "now"),
@@ -107,7 +107,7 @@ def test_the_canonical_form_gives_the_same_policy_again() -> None:
     assert unified(None, spec)[0] == "--- policy/default (in the cluster)"
 
 
-async def test_a_policy_is_applied_once_and_keeps_what_a_newer_version_wrote() -> None:
+async def test_apply_is_idempotent_and_keeps_unknown_fields() -> None:
     store = MemoryStore()
     keys = Keys("policy")
     spec = read(FULL)

@@ -51,7 +51,7 @@ def test_the_defaults_are_those_of_the_records() -> None:
     assert stored(ROLE) == PoolSpec(
         name="p", model="m", canary_prompt="", roles={"unified": RoleSpec(replicas=2, template=template)}
     )
-    assert [one.template.role for one in stored(PAIR).roles.values()] == ["prefill", "decode"]
+    assert [spec.template.role for spec in stored(PAIR).roles.values()] == ["prefill", "decode"]
     autoscaled = stored({"template": TEMPLATE, "autoscale": {"minReplicas": 3, "maxReplicas": 4}})
     assert autoscaled.roles["unified"].replicas == 3
 
@@ -62,19 +62,19 @@ def test_the_canonical_form_can_be_applied(spec: dict[str, Any]) -> None:
 
 
 def test_every_key_is_stored() -> None:
-    shown = canonical(stored(FULL))["spec"]
-    assert (shown["replicas"], shown["spares"]) == (3, 1)
-    assert (shown["autoscale"], shown["rollout"]) == (FULL["autoscale"], FULL["rollout"])
-    assert shown["placement"] == {**FULL["placement"], "gpus": ["1"], "useGpus": True}  # type: ignore[dict-item]
+    document = canonical(stored(FULL))["spec"]
+    assert (document["replicas"], document["spares"]) == (3, 1)
+    assert (document["autoscale"], document["rollout"]) == (FULL["autoscale"], FULL["rollout"])
+    assert document["placement"] == {**FULL["placement"], "gpus": ["1"], "useGpus": True}  # type: ignore[dict-item]
 
 
-def assert_same_keys(part: Part, shown: dict[str, Any]) -> None:
+def assert_same_keys(part: Part, document: dict[str, Any]) -> None:
     for name, field in type(part).model_fields.items():
         value = getattr(part, name)
         if isinstance(value, Part):
-            assert_same_keys(value, shown[field.alias])
+            assert_same_keys(value, document[field.alias])
         elif value is not None:
-            assert field.alias in shown, f"no record stores {type(part).__name__}.{name}"
+            assert field.alias in document, f"no record stores {type(part).__name__}.{name}"
 
 
 def test_no_accepted_key_is_dropped() -> None:
@@ -155,8 +155,8 @@ def test_the_name_must_leave_room_for_the_names_of_groups() -> None:
     ],
 )
 def test_a_surprising_spec_gets_a_note(spec: dict[str, Any], note: str) -> None:
-    (found,) = read_documents(source(spec))[1]
-    assert note in str(found)
+    (problem,) = read_documents(source(spec))[1]
+    assert note in str(problem)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_a_surprising_spec_gets_a_note(spec: dict[str, Any], note: str) -> None:
 def test_a_change_rolls_out_if_the_template_hash_changes(before: Any, change: Any, field: str, when: str) -> None:
     old = stored(before)
     new = stored(before | change)
-    assert [(one.field, one.takes_effect) for one in changes(old, new)] == [(field, when)]
+    assert [(field_change.field, field_change.takes_effect) for field_change in changes(old, new)] == [(field, when)]
     assert (template_hash(old) != template_hash(new)) == (when == TakesEffect.ROLLOUT)
 
 

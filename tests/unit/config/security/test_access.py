@@ -15,7 +15,7 @@ from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.main import main
 from tests.support.network.certs import HAVE_OPENSSL, Authority
 
-HERE = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 EVERYWHERE = "0.0.0.0"
 
 
@@ -26,30 +26,30 @@ def secret(path: Path, text: str, mode: int = 0o600) -> Path:
 
 
 @pytest.mark.parametrize("listen", [EVERYWHERE, "10.0.0.1", "::", "gw.rack2"])
-def test_others_are_served_only_with_keys_or_on_purpose(tmp_path: Path, listen: str) -> None:
+def test_public_listener_needs_keys_or_anonymous(tmp_path: Path, listen: str) -> None:
     with pytest.raises(ConfigError, match="would serve anyone") as caught:
-        check_access(Access(), listen, HERE)
+        check_access(Access(), listen, LOOPBACK)
     assert "anonymous" in caught.value.hint
     keys = secret(tmp_path / "keys", "keys: []\n")
-    for good in (Access(anonymous=True), Access(keys_file=keys)):
-        assert check_access(good, listen, HERE) == good
-    for local in (HERE, "::1", "localhost"):
+    for access in (Access(anonymous=True), Access(keys_file=keys)):
+        assert check_access(access, listen, LOOPBACK) == access
+    for local in (LOOPBACK, "::1", "localhost"):
         check_access(Access(), local, local)
 
 
-def test_operators_need_a_token_from_elsewhere(tmp_path: Path) -> None:
+def test_public_admin_listener_needs_token(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="admin listener"):
-        check_access(Access(anonymous=True), HERE, EVERYWHERE)
-    check_access(Access(admin_token_file=secret(tmp_path / "t", "0123456789abcdef")), HERE, EVERYWHERE)
+        check_access(Access(anonymous=True), LOOPBACK, EVERYWHERE)
+    check_access(Access(admin_token_file=secret(tmp_path / "t", "0123456789abcdef")), LOOPBACK, EVERYWHERE)
     with pytest.raises(ConfigError, match="can be read by others"):
-        check_access(Access(admin_token_file=secret(tmp_path / "u", "0123456789abcdef", 0o644)), HERE, HERE)
+        check_access(Access(admin_token_file=secret(tmp_path / "u", "0123456789abcdef", 0o644)), LOOPBACK, LOOPBACK)
 
 
-def test_files_that_cannot_be_used_are_found_before_anything_listens(tmp_path: Path) -> None:
+def test_unusable_keys_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"none: no such file"):
-        check_access(Access(keys_file=tmp_path / "none"), HERE, HERE)
+        check_access(Access(keys_file=tmp_path / "none"), LOOPBACK, LOOPBACK)
     with pytest.raises(ConfigError, match=r"keys\[0\]\.name"):
-        check_access(Access(keys_file=secret(tmp_path / "keys", "keys: [{name: A}]")), HERE, HERE)
+        check_access(Access(keys_file=secret(tmp_path / "keys", "keys: [{name: A}]")), LOOPBACK, LOOPBACK)
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
@@ -71,29 +71,27 @@ def test_check_config_knows_every_setting_of_access(tmp_path: Path, capsys: pyte
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-def test_what_other_gateways_or_operators_would_refuse_is_found_by_check_config(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_check_config_finds_bad_certificates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     authority = Authority(tmp_path / "ca")
     authority.issue("gw", host="DNS:gateway.infctl")
     authority.issue("old", host="DNS:gateway.infctl", expired=True)
     authority.issue("client")
     with pytest.raises(ConfigError, match="admin listener"):
-        check_access(Access(admin_tls=TlsFiles(None, *authority.files("gw").paths[1:])), HERE, EVERYWHERE)
+        check_access(Access(admin_tls=TlsFiles(None, *authority.files("gw").paths[1:])), LOOPBACK, EVERYWHERE)
     ca = str(authority.folder / "ca.pem")
     file = tmp_path / "gateway.yaml"
 
-    def said(name: str, **more: str) -> str:
+    def check_errors(name: str, **more: str) -> str:
         pair = {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}
         document = {"endpoints": ["e:1"], "peerTls": {**pair, **more}, "admin": "0.0.0.0:1"}
         file.write_text(yaml.safe_dump(document | {"adminTls": {**pair, "clientCa": ca}}))
         assert main(["check-config", str(file)]) == (0 if name == "gw" and more else 2)
         return capsys.readouterr().err
 
-    assert said("gw", ca=ca) == ""
-    assert "cert, key and ca are all needed" in said("gw")
-    assert "old.pem has expired" in said("old", ca=ca)
-    assert "client.pem is for another name or address: gateway.infctl is expected" in said("client", ca=ca)
+    assert check_errors("gw", ca=ca) == ""
+    assert "cert, key and ca are all needed" in check_errors("gw")
+    assert "old.pem has expired" in check_errors("old", ca=ca)
+    assert "client.pem is for another name or address: gateway.infctl is expected" in check_errors("client", ca=ca)
 
 
 def test_the_schema_takes_the_example_and_no_unknown_key(capsys: pytest.CaptureFixture[str]) -> None:

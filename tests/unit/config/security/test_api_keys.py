@@ -32,7 +32,7 @@ keys:
 """
 
 
-def test_an_entry_says_whose_a_key_is_and_what_it_may_do() -> None:
+def test_entry_has_principal_and_limits() -> None:
     old, new, certificate = read_keys(FILE, "keys.yaml")
     assert (old.name, old.digest, old.operator) == ("amy", bytes.fromhex(DIGEST), False)
     last_moment = 1801353600.0  # 2027-01-31T00:00:00Z
@@ -44,7 +44,7 @@ def test_an_entry_says_whose_a_key_is_and_what_it_may_do() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         ("- {name: a, sha256: abc}", r":2: keys\[0\]\.sha256"),
         ("- {name: a, key: secret}", r"keys\[0\]\.key: unknown key"),
@@ -56,25 +56,25 @@ def test_an_entry_says_whose_a_key_is_and_what_it_may_do() -> None:
         ("- {name: a}\n- {name: a}", "certificate of a already has an entry"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_line(wrong: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_entry_is_refused(wrong: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         read_keys(f"keys:\n{wrong}\n", "keys.yaml")
 
 
 @pytest.mark.parametrize("wrong", ["sk-infctl-secret", "123456789012"])
-def test_a_key_in_the_place_of_its_digest_is_not_repeated(wrong: str) -> None:
+def test_invalid_digest_is_not_echoed(wrong: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_keys(f"keys: [{{name: a, sha256: {wrong}}}]", "keys.yaml")
     assert wrong not in str(caught.value) and "sha256 of a key" in str(caught.value)
 
 
-def test_a_key_that_expired_at_the_epoch_is_not_for_ever() -> None:
+def test_expiry_at_epoch_counts_as_expired() -> None:
     (key,) = read_keys("keys: [{name: a, expires: 1970-01-01}]", "keys.yaml")
     assert key.expired(1e9)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may give files away")
-def test_the_gateway_can_still_read_a_file_to_which_root_added_a_key(tmp_path: Path) -> None:
+def test_adding_key_keeps_group_and_mode(tmp_path: Path) -> None:
     file = tmp_path / "keys.yaml"
     file.write_text(FILE)
     os.chown(file, 0, 12345)
@@ -98,14 +98,14 @@ def test_a_file_that_everybody_can_write_is_refused(tmp_path: Path) -> None:
     assert len(load_keys(file)) == 3
 
 
-def test_a_new_key_is_told_once_and_its_entry_joins_the_others(tmp_path: Path) -> None:
+def test_new_key_is_appended_as_digest(tmp_path: Path) -> None:
     file = tmp_path / "keys.yaml"
     first = new_key("bob")
     second = new_key("bob", operator=True, expires="2027-01-31T12:00:00Z")
     add_entry(file, first.entry)
     add_entry(file, second.entry)
     assert [key.digest for key in load_keys(file)] == [
-        hashlib.sha256(made.key.encode()).digest() for made in (first, second)
+        hashlib.sha256(generated.key.encode()).digest() for generated in (first, second)
     ]
     assert first.key.startswith(PREFIX) and first.key not in file.read_text()
 
@@ -120,7 +120,7 @@ def test_a_new_key_is_told_once_and_its_entry_joins_the_others(tmp_path: Path) -
 @pytest.mark.parametrize(
     "text", ["keys: [{name: a}]\n", "keys: []\n", "keys:\n- name: a\nkind: ApiKeys\n", "keys: 3\n"]
 )
-def test_a_file_that_the_entry_does_not_fit_into_stays_as_it_is(tmp_path: Path, text: str) -> None:
+def test_unsupported_layout_is_left_unchanged(tmp_path: Path, text: str) -> None:
     file = tmp_path / "keys.yaml"
     file.write_text(text)
     with pytest.raises(InfctlError):

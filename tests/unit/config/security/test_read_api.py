@@ -22,21 +22,21 @@ def token(folder: Path, text: str = "0123456789abcdef\n", mode: int = 0o600) -> 
     return path
 
 
-def api_of(folder: Path, text: str, *words: str) -> ReadApi:
+def api_of(folder: Path, text: str, *flags: str) -> ReadApi:
     file = folder / "node.yaml"
     file.write_text(text)
-    args = read_arguments(["--config", str(file), *words])
+    args = read_arguments(["--config", str(file), *flags])
     return read_api(args, load_config(NodeConfig, file))
 
 
-def test_by_default_it_is_on_loopback_and_needs_nothing(tmp_path: Path) -> None:
+def test_default_is_loopback(tmp_path: Path) -> None:
     assert api_of(tmp_path, "") == ReadApi("127.0.0.1", 8070)
     assert api_of(tmp_path, "", "--read-api", "127.0.0.1:0").port == 0
     assert api_of(tmp_path, "readApi: {listen: '[::1]:81'}").host == "::1"
 
 
 @pytest.mark.parametrize("listen", ["10.0.0.1:8070", "0.0.0.0:8070", "[::]:8070", "gpu-01.rack2:8070"])
-def test_an_address_for_others_without_a_token_or_certificates_is_refused(tmp_path: Path, listen: str) -> None:
+def test_public_address_needs_authentication(tmp_path: Path, listen: str) -> None:
     with pytest.raises(ConfigError) as caught:
         api_of(tmp_path, "", "--read-api", listen)
     assert caught.value.reason == "ReadApiOpen"
@@ -48,12 +48,12 @@ def test_a_token_opens_an_address_for_others(tmp_path: Path) -> None:
     assert api_of(tmp_path, text).token_file == tmp_path / "token"
     with pytest.raises(ConfigError, match="other hosts cannot"):
         api_of(tmp_path, text, "--read-api", "0.0.0.0:81")
-    good = api_of(tmp_path, text.replace("10.0.0.1", "0.0.0.0").replace("{l", "{advertise: 'h:81', l"))
-    assert (good.wildcard, good.advertise) == (True, "h:81")
+    api = api_of(tmp_path, text.replace("10.0.0.1", "0.0.0.0").replace("{l", "{advertise: 'h:81', l"))
+    assert (api.wildcard, api.advertise) == (True, "h:81")
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
-def test_client_certificates_open_an_address_for_others_and_a_certificate_of_ours_alone_does_not(
+def test_public_tls_needs_client_ca(
     tmp_path: Path,
 ) -> None:
     authority = Authority(tmp_path / "ca")
@@ -80,7 +80,7 @@ def test_every_error_of_the_file_comes_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "mode", "said"),
+    ("text", "mode", "message"),
     [
         ("0123456789abcdef", 0o640, "can be read by others (mode 0640)"),
         ("0123456789abcdef", 0o604, "can be read by others (mode 0604)"),
@@ -89,14 +89,14 @@ def test_every_error_of_the_file_comes_at_once(tmp_path: Path) -> None:
         ("two words of many letters", 0o600, "one word of at least 16 characters"),
     ],
 )
-def test_a_token_file_that_protects_nothing_is_refused(tmp_path: Path, text: str, mode: int, said: str) -> None:
+def test_weak_token_file_is_refused(tmp_path: Path, text: str, mode: int, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         check_read_api(ReadApi(token_file=token(tmp_path, text, mode)), "readApi")
-    assert said in caught.value.message
+    assert message in caught.value.message
     assert "0123456789abcdef" not in caught.value.message
 
 
-def test_a_listener_takes_several_tokens_and_knows_those_of_viewers(tmp_path: Path) -> None:
+def test_token_file_lists_viewers(tmp_path: Path) -> None:
     text = "0123456789abcdef\n\nviewer fedcba9876543210\n"
     assert read_tokens(token(tmp_path, text)) == {b"0123456789abcdef": False, b"fedcba9876543210": True}
     for wrong in ("viewer short\n", "operator 0123456789abcdef\n"):
@@ -104,12 +104,12 @@ def test_a_listener_takes_several_tokens_and_knows_those_of_viewers(tmp_path: Pa
             read_tokens(token(tmp_path, wrong))
 
 
-def test_a_token_file_that_is_not_there_is_said(tmp_path: Path) -> None:
+def test_missing_token_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         read_token(tmp_path / "none")
 
 
 @pytest.mark.parametrize("text", ["", "8070", ":8070", "h:", "h:x", "h:70000", "::1:80", "h:-1"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="expected host:port"):
         host_port(text)

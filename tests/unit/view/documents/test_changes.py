@@ -25,53 +25,57 @@ from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import AT, LAUNCH, K, cluster
 
 
-def world() -> dict[str, list[Record]]:
+def record_variants() -> dict[str, list[Record]]:
     """Every key with some values that it may have."""
-    made: dict[str, list[Record]] = {key: [record] for key, record in cluster().items()}
-    spec = made[K.group_spec("a")][0]
-    status = made[K.group_status("a")][0]
-    endpoint = made[K.endpoint("a")][0]
-    made[K.group_spec("a")] += [msgspec.structs.replace(spec, node="n2"), msgspec.structs.replace(spec, pool="q")]
-    made[K.group_status("a")] += [msgspec.structs.replace(status, phase="idle"),
-                                  msgspec.structs.replace(status, node="n2")]  # fmt: skip
+    variants: dict[str, list[Record]] = {key: [record] for key, record in cluster().items()}
+    spec = variants[K.group_spec("a")][0]
+    status = variants[K.group_status("a")][0]
+    endpoint = variants[K.endpoint("a")][0]
+    variants[K.group_spec("a")] += [msgspec.structs.replace(spec, node="n2"), msgspec.structs.replace(spec, pool="q")]
+    variants[K.group_status("a")] += [
+        msgspec.structs.replace(status, phase="idle"),
+        msgspec.structs.replace(status, node="n2"),
+    ]
     # a group over two hosts, as it is wanted, as it runs by its plan, and what each host says of its part
     wide = msgspec.structs.replace(spec, hosts=[Host(node="n1"), Host(node="n2")])
-    made[K.group_spec("a")] += [wide]
+    variants[K.group_spec("a")] += [wide]
     plan = LaunchPlan(launch=LAUNCH, group="a", owner="n1", spec=wide, served_model="m", revision="r",
                       leader="", url="", rendezvous=1)  # fmt: skip
-    made[K.launch_plan("a", LAUNCH)] = [plan, msgspec.structs.replace(plan, spec=spec)]
+    variants[K.launch_plan("a", LAUNCH)] = [plan, msgspec.structs.replace(plan, spec=spec)]
     for node in ("n1", "n2"):
         part = RankPart(launch=LAUNCH, group="a", node=node, node_rank=0, state="loading")
-        made[K.group_rank("a", LAUNCH, node)] = [part, msgspec.structs.replace(part, state="loaded")]
-    made[K.endpoint("a")] += [msgspec.structs.replace(endpoint, state="draining")]
-    made[K.group_hold("a")] = [Hold(group="a", intent="i", by="node/n1", state=s) for s in ("draining", "drained")]
-    made[K.node_lease("n2")] = [NodeLease(node="n2", boot_id="b", incarnation="i", started_at=AT)]
-    made[K.node_spec("n1")] = [NodeSpec(cordoned=True, drain="i")]
+        variants[K.group_rank("a", LAUNCH, node)] = [part, msgspec.structs.replace(part, state="loaded")]
+    variants[K.endpoint("a")] += [msgspec.structs.replace(endpoint, state="draining")]
+    variants[K.group_hold("a")] = [Hold(group="a", intent="i", by="node/n1", state=s) for s in ("draining", "drained")]
+    variants[K.node_lease("n2")] = [NodeLease(node="n2", boot_id="b", incarnation="i", started_at=AT)]
+    variants[K.node_spec("n1")] = [NodeSpec(cordoned=True, drain="i")]
     # a card that was moved stands in the record of its old node, too
     moved = GpuRecord(name="gpu-1", pci="00000000:18:00")
-    made[K.node_status("n1")] += [NodeStatus(node="n1", gpus=[moved])]
-    made[K.node_status("n2")] = [NodeStatus(node="n2", gpus=[moved, GpuRecord(name="gpu-2", pci="00000000:19:00")])]
-    made[K.stream("r3")] = [StreamRecord(stream="r3", owner="gw", term=1, attempt=a, state="DECODING") for a in (1, 2)]
+    variants[K.node_status("n1")] += [NodeStatus(node="n1", gpus=[moved])]
+    variants[K.node_status("n2")] = [NodeStatus(node="n2", gpus=[moved, GpuRecord(name="gpu-2", pci="00000000:19:00")])]
+    variants[K.stream("r3")] = [
+        StreamRecord(stream="r3", owner="gw", term=1, attempt=a, state="DECODING") for a in (1, 2)
+    ]
     # outdated groups and spares depend on the records of their pool
-    pool = made[K.pool_spec("p")][0]
-    made[K.pool_spec("p")] += [msgspec.structs.replace(pool, model="other")]
-    made[K.group_status("a")][0] = msgspec.structs.replace(status, launch_hash=launch_hash(spec, pool.model))
+    pool = variants[K.pool_spec("p")][0]
+    variants[K.pool_spec("p")] += [msgspec.structs.replace(pool, model="other")]
+    variants[K.group_status("a")][0] = msgspec.structs.replace(status, launch_hash=launch_hash(spec, pool.model))
     roles = {"unified": RoleStatus(spares=["a"])}
-    made[K.pool_status("p")] = [PoolStatus(pool="p", state="complete", roles=r) for r in (roles, {})]
-    made[K.controller_leader] = [Leader(node="n1")]
-    return made
+    variants[K.pool_status("p")] = [PoolStatus(pool="p", state="complete", roles=r) for r in (roles, {})]
+    variants[K.controller_leader] = [Leader(node="n1")]
+    return variants
 
 
-WORLD = world()
+VARIANTS = record_variants()
 
 
-def listed(snapshot: Snapshot, kind: Kind) -> list[Any]:
+def list_documents(snapshot: Snapshot, kind: Kind) -> list[Any]:
     return sorted(documents(snapshot, kind), key=str)
 
 
 @pytest.mark.parametrize("kind", Kind)
 @given(
-    steps=st.lists(st.tuples(st.sampled_from(sorted(WORLD)), st.integers(0, 3)), max_size=40),
+    steps=st.lists(st.tuples(st.sampled_from(sorted(VARIANTS)), st.integers(0, 3)), max_size=40),
     pause=st.integers(1, 4),
     anew=st.integers(1, 5),
     most=st.integers(0, 2),
@@ -81,69 +85,71 @@ def test_the_changes_lead_from_one_listing_to_the_next(
 ) -> None:
     """Also where some prefixes are listed anew, and where it is told a little at a time."""
     snapshot = Snapshot()
-    told = DocumentTracker(kind, snapshot)
+    tracker = DocumentTracker(kind, snapshot)
     mirror: list[Any] = []
     changed: set[tuple[str, ...]] = set()
     for n, (key, pick) in enumerate([*steps, (K.event("e1"), 0)]):
-        values = WORLD[key]
+        values = VARIANTS[key]
         change(snapshot, K.parts(key), encode(values[pick]) if pick < len(values) else None, n + 1)
         changed.add(K.parts(key)[:1] if n % anew == 4 else K.parts(key))
         if n % pause == 0 or n == len(steps):
-            for one in chain.from_iterable(told.taking(snapshot, changed, most)):
-                if one.before is not None:
-                    mirror.remove(one.before)
-                if one.type is not ChangeType.DELETED:
-                    mirror.append(one.document)
+            for update in chain.from_iterable(tracker.take_in_batches(snapshot, changed, most)):
+                if update.before is not None:
+                    mirror.remove(update.before)
+                if update.type is not ChangeType.DELETED:
+                    mirror.append(update.document)
             changed.clear()
-            assert sorted(mirror, key=str) == listed(snapshot, kind) == sorted(told.told, key=str)
+            assert sorted(mirror, key=str) == list_documents(snapshot, kind) == sorted(tracker.told, key=str)
 
 
 @pytest.mark.parametrize("kind", [Kind.GROUP, Kind.POOL])
 def test_outdated_follows_the_pool_and_the_launch(kind: Kind) -> None:
     snapshot = Snapshot()
-    for key, values in WORLD.items():
+    for key, values in VARIANTS.items():
         change(snapshot, K.parts(key), encode(values[0]), 1)
-    told = DocumentTracker(kind, snapshot)
+    tracker = DocumentTracker(kind, snapshot)
     for key, outdated in ((K.pool_spec("p"), True), (K.group_status("a"), False)):
-        change(snapshot, K.parts(key), encode(WORLD[key][1]), 2)
-        (one,) = told.take(snapshot, {K.parts(key)})
-        assert one.document["status"]["outdated"] == outdated
+        change(snapshot, K.parts(key), encode(VARIANTS[key][1]), 2)
+        (update,) = tracker.take(snapshot, {K.parts(key)})
+        assert update.document["status"]["outdated"] == outdated
 
 
-def test_a_whole_prefix_that_was_listed_anew_is_compared_as_a_whole() -> None:
+def test_relisted_prefix_is_compared_whole() -> None:
     snapshot = Snapshot()
-    change(snapshot, ("streams", "r3"), encode(WORLD[K.stream("r3")][0]), 1)
-    told = DocumentTracker(Kind.STREAM, snapshot)
+    change(snapshot, ("streams", "r3"), encode(VARIANTS[K.stream("r3")][0]), 1)
+    tracker = DocumentTracker(Kind.STREAM, snapshot)
     snapshot.streams.clear()
-    assert [(one.type, one.kind) for one in told.take(snapshot, {("streams",)})] == [(ChangeType.DELETED, Kind.STREAM)]
-    assert told.take(snapshot, {("streams",)}) == []
+    assert [(update.type, update.kind) for update in tracker.take(snapshot, {("streams",)})] == [
+        (ChangeType.DELETED, Kind.STREAM)
+    ]
+    assert tracker.take(snapshot, {("streams",)}) == []
 
 
-def test_what_is_not_to_be_seen_comes_and_goes_as_if_it_were_not_there() -> None:
+def test_filtered_documents_are_added_and_deleted() -> None:
     snapshot = Snapshot()
-    told = DocumentTracker(Kind.STREAM, snapshot, lambda d: d["status"]["attempt"] == 2)
-    found: list[Change] = []
-    for record in (*WORLD[K.stream("r3")], WORLD[K.stream("r3")][0]):
+    tracker = DocumentTracker(Kind.STREAM, snapshot, lambda d: d["status"]["attempt"] == 2)
+    updates: list[Change] = []
+    for record in (*VARIANTS[K.stream("r3")], VARIANTS[K.stream("r3")][0]):
         change(snapshot, ("streams", "r3"), encode(record), 1)
-        found += told.take(snapshot, {("streams", "r3")})
-    assert [one.type for one in found] == [ChangeType.ADDED, ChangeType.DELETED]
+        updates += tracker.take(snapshot, {("streams", "r3")})
+    assert [update.type for update in updates] == [ChangeType.ADDED, ChangeType.DELETED]
 
 
-def test_a_node_is_looked_at_again_when_a_group_on_it_comes_to_rest() -> None:
+def test_node_updates_when_its_group_stops() -> None:
     snapshot = Snapshot()
     for key in (K.node_lease("n1"), K.group_spec("a"), K.group_status("a")):
-        change(snapshot, K.parts(key), encode(WORLD[key][0]), 1)
+        change(snapshot, K.parts(key), encode(VARIANTS[key][0]), 1)
     change(snapshot, ("nodes", "n1", "spec"), encode(NodeSpec(cordoned=True, drain="i")), 1)
-    told = DocumentTracker(Kind.NODE, snapshot)
-    change(snapshot, ("groups", "a", "status"), encode(WORLD[K.group_status("a")][1]), 2)
-    (node,) = told.take(snapshot, {("groups", "a", "status")})
+    tracker = DocumentTracker(Kind.NODE, snapshot)
+    change(snapshot, ("groups", "a", "status"), encode(VARIANTS[K.group_status("a")][1]), 2)
+    (node,) = tracker.take(snapshot, {("groups", "a", "status")})
     assert node.before is not None
     assert (node.before["status"]["phase"], node.document["status"]["phase"]) == ("Draining", "Drained")
 
 
 def test_slow_follows_gateway_reports() -> None:
     snapshot = Snapshot()
-    for key, values in WORLD.items():
+    for key, values in VARIANTS.items():
         change(snapshot, K.parts(key), encode(values[0]), 1)
     tracker = DocumentTracker(Kind.GROUP, snapshot)
     name, gateway = next(iter(snapshot.gateways.items()))

@@ -58,15 +58,15 @@ def test_times_of_day_are_local_and_have_a_date_on_other_days() -> None:
     ("reason", "message", "both"),
     [("", "", ""), ("r", "", "r"), ("", "m", "m"), ("r", "m", "r: m"), ("r", "r: m", "r: m")],
 )
-def test_a_reason_is_said_once(reason: str, message: str, both: str) -> None:
+def test_reason_is_not_repeated(reason: str, message: str, both: str) -> None:
     assert reason_and_message(reason, message) == both
 
 
 @given(st.text(max_size=200), st.integers(4, 90))
-def test_short_text_fits_and_is_printable(text: str, most: int) -> None:
-    found = short(text, most)
-    assert len(found) <= most
-    assert found.isprintable()
+def test_short_text_fits_and_is_printable(text: str, max_length: int) -> None:
+    shortened = short(text, max_length)
+    assert len(shortened) <= max_length
+    assert shortened.isprintable()
 
 
 def table(columns: list[Column], rows: list[list[str]], *, headers: bool = True) -> str:
@@ -85,7 +85,7 @@ def test_columns_are_aligned_and_nothing_is_cut() -> None:
     assert table(columns, [["a", "1", "b\x1b[2J\nc"]], headers=False) == "a   1   b\\x1b[2J c\n"
 
 
-def test_sentences_hang_below_their_row_on_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flex_column_wraps_on_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     columns = [Column("A", lambda d, n: ""), Column("B", lambda d, n: ""), Column("C", lambda d, n: "", flex=True)]
     rows = [["a", "b" * 20, "one two three four five"], ["a", "b", "six"]]
     monkeypatch.setattr("infctl.cli.io.width", lambda default=0: 36)
@@ -135,11 +135,11 @@ def test_half_known_objects_have_the_same_keys() -> None:
 
 
 def test_picking_by_name_keeps_the_order_asked_for() -> None:
-    found: list[Doc] = [{"metadata": {"name": n}} for n in ("a", "b", "c")]
-    there, error = pick(found, Kind.GROUP, ["c", "a", "c"])
-    assert ([d["metadata"]["name"] for d in there], error) == (["c", "a"], None)
-    there, error = pick(found, Kind.GROUP, ["a", "x", "y"])
-    assert [d["metadata"]["name"] for d in there] == ["a"]
+    groups: list[Doc] = [{"metadata": {"name": n}} for n in ("a", "b", "c")]
+    picked, error = pick(groups, Kind.GROUP, ["c", "a", "c"])
+    assert ([d["metadata"]["name"] for d in picked], error) == (["c", "a"], None)
+    picked, error = pick(groups, Kind.GROUP, ["a", "x", "y"])
+    assert [d["metadata"]["name"] for d in picked] == ["a"]
     assert error is not None and error.message == "group/x not found\ngroup/y not found"
     assert error.hint == "infctl get groups"
     both = first_of([None, error, NotFound("node/n not found")])

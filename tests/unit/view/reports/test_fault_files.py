@@ -7,42 +7,50 @@ import json
 from infctl.store.keys import Keys
 from infctl.view.reports.fault_files import BundleRedactor, fault_files
 from tests.unit.view.dashboard.test_board import NOW, put, stream
-from tests.unit.view.explain.test_fault import broken, say
+from tests.unit.view.explain.test_fault import add_event, faulty_snapshot
 
 K = Keys()
 
 
 def test_a_bundle_has_the_whole_chain_and_nothing_else() -> None:
-    s = broken()
-    put(s, K.stream("r8"), stream("r8", group="b", principal="somebody-else"))
-    told = fault_files(s, "gpu-7", NOW, BundleRedactor())
-    assert told.ids == {"f1", "gpu-7"} and told.launches == {"a-1": "a"}
-    assert len(told.files["events.json"]) == 7
-    assert [one["fault_id"] for one in told.files["notices.json"]] == ["f1"]
-    assert [one["metadata"]["name"] for one in told.files["streams.json"]] == ["r0", "r1"]
-    assert [one["metadata"]["name"] for one in told.files["groups.json"]] == ["a"]
-    assert "3 affected, 2 resumed" in told.files["explanation.txt"]
+    snapshot = faulty_snapshot()
+    put(snapshot, K.stream("r8"), stream("r8", group="b", principal="somebody-else"))
+    bundle = fault_files(snapshot, "gpu-7", NOW, BundleRedactor())
+    assert bundle.ids == {"f1", "gpu-7"} and bundle.launches == {"a-1": "a"}
+    assert len(bundle.files["events.json"]) == 7
+    assert [notice["fault_id"] for notice in bundle.files["notices.json"]] == ["f1"]
+    assert [document["metadata"]["name"] for document in bundle.files["streams.json"]] == ["r0", "r1"]
+    assert [document["metadata"]["name"] for document in bundle.files["groups.json"]] == ["a"]
+    assert "3 affected, 2 resumed" in bundle.files["explanation.txt"]
 
 
-def test_people_addresses_and_secrets_have_placeholders_the_same_ones_throughout() -> None:
-    s = broken()
-    say(s, 80, "group.restarted", "group/a", "f1", launch="a-1", by="amy@ops", token="hunter2-and-more")
-    say(s, 81, "rank.exited", "group/a", "f1", launch="a-1", evidence="10.1.2.3 is gone, --api-key abcdefgh was wrong")
-    hide = BundleRedactor()
-    files = fault_files(s, "f1", NOW, hide).files
-    whole = json.dumps(files)
-    for gone in ("team-0", "team-1", "amy", "hunter2", "10.1.2.3", "abcdefgh"):
-        assert gone not in whole, gone
-    assert [one["status"]["client"] for one in files["streams.json"]] == ["<person-1>", "<person-2>"]
+def test_placeholders_are_consistent() -> None:
+    snapshot = faulty_snapshot()
+    add_event(snapshot, 80, "group.restarted", "group/a", "f1", launch="a-1", by="amy@ops", token="hunter2-and-more")
+    add_event(
+        snapshot,
+        81,
+        "rank.exited",
+        "group/a",
+        "f1",
+        launch="a-1",
+        evidence="10.1.2.3 is gone, --api-key abcdefgh was wrong",
+    )
+    redactor = BundleRedactor()
+    files = fault_files(snapshot, "f1", NOW, redactor).files
+    text = json.dumps(files)
+    for secret in ("team-0", "team-1", "amy", "hunter2", "10.1.2.3", "abcdefgh"):
+        assert secret not in text, secret
+    assert [document["status"]["client"] for document in files["streams.json"]] == ["<person-1>", "<person-2>"]
     assert "2 keys, <person-1>, <person-2>" in files["explanation.txt"]
     assert (
-        hide.log("peer 10.1.2.3 left\ntext='the prompt'")
+        redactor.log("peer 10.1.2.3 left\ntext='the prompt'")
         == "peer <ip-1> left\n[1 line with prompts or answers left out]"
     )
 
 
-def test_a_fault_whose_notice_is_gone_is_told_from_its_events() -> None:
-    s = broken()
-    s.faults.clear()
-    told = fault_files(s, "f2", NOW, BundleRedactor())
-    assert told.launches == {"b-1": "b"} and told.files["notices.json"] == told.files["streams.json"] == []
+def test_bundle_without_notice_uses_events() -> None:
+    snapshot = faulty_snapshot()
+    snapshot.faults.clear()
+    bundle = fault_files(snapshot, "f2", NOW, BundleRedactor())
+    assert bundle.launches == {"b-1": "b"} and bundle.files["notices.json"] == bundle.files["streams.json"] == []

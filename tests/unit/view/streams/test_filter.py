@@ -23,14 +23,14 @@ NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 def stream(name: str, minutes: float = 1, **more: Any) -> StreamRecord:
     at = (NOW - timedelta(minutes=minutes)).isoformat()
-    told = {"owner": "gw", "term": 1, "attempt": 1, "state": "DECODING", "group": "a", "launch": "a-1", **more}
-    return StreamRecord(stream=name, started_at=at, **told)
+    fields = {"owner": "gw", "term": 1, "attempt": 1, "state": "DECODING", "group": "a", "launch": "a-1", **more}
+    return StreamRecord(stream=name, started_at=at, **fields)
 
 
-def snapshot(*streams: StreamRecord) -> Snapshot:
+def make_snapshot(*streams: StreamRecord) -> Snapshot:
     groups = {name: GroupSpec(name=name, pool="p", node=f"n-{name}", model_path="/m", max_running=4, max_queued=4)
               for name in ("a", "b")}  # fmt: skip
-    return Snapshot(streams={one.stream: one for one in streams}, groups=groups)
+    return Snapshot(streams={record.stream: record for record in streams}, groups=groups)
 
 
 @pytest.mark.parametrize(
@@ -49,60 +49,69 @@ def snapshot(*streams: StreamRecord) -> Snapshot:
         (StreamFilter(groups=frozenset({"nobody"})), ""),
     ],
 )
-def test_streams_are_chosen_by_every_word_given(chosen: StreamFilter, names: str) -> None:
-    s = snapshot(
+def test_filter_criteria(chosen: StreamFilter, names: str) -> None:
+    snapshot = make_snapshot(
         stream("b", group="b", contract="none", parent="p"), stream("old", 9), stream("young", principal="amy"),
         stream("over", state="COMPLETED"),
     )  # fmt: skip
-    assert sorted(r.stream for r in chosen.chosen(s, NOW)) == sorted(names.split())
-    kept = [d["metadata"]["name"] for d in documents(s, Kind.STREAM) if chosen.keeps(d, chosen.places(s), NOW)]
-    assert kept == sorted(names.split()) or chosen.names, "a document says the same"
+    assert sorted(r.stream for r in chosen.chosen(snapshot, NOW)) == sorted(names.split())
+    matching = [
+        d["metadata"]["name"] for d in documents(snapshot, Kind.STREAM) if chosen.keeps(d, chosen.places(snapshot), NOW)
+    ]
+    assert matching == sorted(names.split()) or chosen.names, "a document says the same"
 
 
-def test_a_word_that_is_none_is_refused_with_the_nearest_one() -> None:
+def test_misspelt_state_gets_suggestion() -> None:
     with pytest.raises(UsageError) as error:
         states_of(["decodin"])
     assert error.value.hint == "did you mean decoding?"
 
 
 def endpoint(group: str, **more: Any) -> EndpointRecord:
-    told: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "pool": "p", "node": "n", "generation": 1, "launch": f"{group}-1", "url": "http://x", "model": "m",
         "revision": "r", "tokenizer": "", "tokenizer_digest": "d", "context_length": 9, "vocab_size": 9,
         "max_running": 4, "max_queued": 4, **more,
     }  # fmt: skip
-    return EndpointRecord(group=group, **told)
+    return EndpointRecord(group=group, **fields)
 
 
 def test_a_stream_can_go_where_the_same_model_is_ready() -> None:
     same = {"model": "m", "revision": "r", "tokenizer_digest": "d"}
-    s = snapshot()
-    s.endpoints = {"a": endpoint("a"), "b": endpoint("b"), "c": endpoint("c", revision="other"),
-                   "d": endpoint("d", state="draining"), "e": endpoint("e", deterministic=True, engine_version="1"),
-                   "f": endpoint("f", role="prefill")}  # fmt: skip
-    s.gateways = {"gw": GatewayRecord(gateway="gw", incarnation="", url="", launches={"b-1": LaunchLoad(streams=3)})}
+    snapshot = make_snapshot()
+    snapshot.endpoints = {
+        "a": endpoint("a"),
+        "b": endpoint("b"),
+        "c": endpoint("c", revision="other"),
+        "d": endpoint("d", state="draining"),
+        "e": endpoint("e", deterministic=True, engine_version="1"),
+        "f": endpoint("f", role="prefill"),
+    }
+    snapshot.gateways = {
+        "gw": GatewayRecord(gateway="gw", incarnation="", url="", launches={"b-1": LaunchLoad(streams=3)})
+    }
     free, exact, bound = (stream(name, contract=name, **same) for name in ("continuable", "exact", "none"))
-    assert [seat.groups for seat in seats(s, [free, exact, bound])] == [("b", "e"), ("e",), ()]
-    assert [seat.groups for seat in seats(s, [free], to="c")] == [()]
+    assert [seat.groups for seat in seats(snapshot, [free, exact, bound])] == [("b", "e"), ("e",), ()]
+    assert [seat.groups for seat in seats(snapshot, [free], to="c")] == [()]
     newer = stream("exact", contract="exact", engine_version="2", **same)
-    assert [seat.groups for seat in seats(s, [newer])] == [()]
-    assert places(s, "b") == 1
+    assert [seat.groups for seat in seats(snapshot, [newer])] == [()]
+    assert places(snapshot, "b") == 1
 
 
-def test_a_text_goes_on_where_the_next_gateway_tells_it_again() -> None:
+def test_text_cursor_skips_repeated_text() -> None:
     text = TextCursor()
-    said = text.fresh("one ") + text.fresh("two ")
+    output = text.fresh("one ") + text.fresh("two ")
     text.another()
-    said += text.fresh("one t") + text.fresh("wo three")
-    assert said == "one two three"
+    output += text.fresh("one t") + text.fresh("wo three")
+    assert output == "one two three"
 
 
 @pytest.mark.parametrize(
-    ("expected", "said", "tokens", "differs"),
+    ("expected", "actual", "tokens", "differs"),
     [([1, 2], [1, 2], 2, None), ([1, 2], [1, 3], 1, (2, 3)), ([1, 2], [1], 1, (2, None)), ([1], [1, 5], 1, (None, 5))],
 )
-def test_a_replay_is_the_same_or_names_the_first_token_that_is_not(
-    expected: list[int], said: list[int], tokens: int, differs: tuple[int | None, int | None] | None
+def test_replay_reports_first_difference(
+    expected: list[int], actual: list[int], tokens: int, differs: tuple[int | None, int | None] | None
 ) -> None:
-    found = compare(7, expected, said)
-    assert (found.at, found.tokens, found.differs) == (7, tokens, differs)
+    comparison = compare(7, expected, actual)
+    assert (comparison.at, comparison.tokens, comparison.differs) == (7, tokens, differs)
