@@ -8,7 +8,9 @@ from __future__ import annotations
 import os
 import signal
 
-_SYS_OPEN, _SYS_SEND_SIGNAL = 434, 424  # system call numbers, the same on all architectures
+# system call numbers, the same on all architectures
+_SYS_OPEN = 434
+_SYS_SEND_SIGNAL = 424
 
 
 def pidfd_open(pid: int, flags: int = 0) -> int:

@@ -97,6 +97,11 @@ def _split_messages(text: str) -> Iterator[str]:
     if _FAULT.search(prefix):
         yield prefix
     for start, end in zip(starts, [*(match.start() for match in starts[1:]), len(text)], strict=True):
-        head = "NVRM: Xid (" if start["xid"] else "NVRM: " if start["nvrm"] else "nvidia-nvswitch"
+        if start["xid"]:
+            head = "NVRM: Xid ("
+        elif start["nvrm"]:
+            head = "NVRM: "
+        else:
+            head = "nvidia-nvswitch"
         yield prefix + head + " ".join(text[start.end() : end].split())
         prefix = ""

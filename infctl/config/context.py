@@ -43,12 +43,15 @@ class Context:
     def table(self) -> dict[str, edit.Value]:
         """The context's TOML table, in file order."""
         table: dict[str, edit.Value] = {"endpoints": list(self.endpoints), "cluster": self.cluster}
-        files = ((key, str(getattr(self.tls, key) or "")) for key in _TLS_KEYS) if self.tls else ()
-        table |= {key: value for key, value in files if value}
-        table |= {"read_token_file": str(self.read_token_file)} if self.read_token_file else {}
+        if self.tls:
+            table |= {key: str(value) for key in _TLS_KEYS if (value := getattr(self.tls, key))}
+        if self.read_token_file:
+            table["read_token_file"] = str(self.read_token_file)
         if self.login:
             table |= {"user": self.login.user, "password_file": str(self.login.password_file)}
-        return table | ({"protected": True} if self.protected else {})
+        if self.protected:
+            table["protected"] = True
+        return table
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +139,8 @@ def _parse_context(path: Path, name: str, settings: object, problems: list[str])
         problems.append(f"{path}: contexts.{name}.protected: expected true or false")
         return None
     keys = (*_TLS_KEYS, *_LOGIN_KEYS, "read_token_file")
-    *tls_values, user, password, token = values = [settings.get(key, "") for key in keys]
+    values = [settings.get(key, "") for key in keys]
+    *tls_values, user, password, token = values
     if invalid_keys := [k for k, value in zip(keys, values, strict=True) if not isinstance(value, str)]:
         problems.extend(f"{path}: contexts.{name}.{key}: expected a string" for key in invalid_keys)
         return None
@@ -153,7 +157,13 @@ def _parse_context(path: Path, name: str, settings: object, problems: list[str])
     login = PasswordLogin(user, resolve_path(password)) if user else None
     token_file = resolve_path(token) if token else None
     return Context(
-        name, tuple(endpoints), cluster, from_words(tls_values, folder=path.parent), token_file, protected, login
+        name=name,
+        endpoints=tuple(endpoints),
+        cluster=cluster,
+        tls=from_words(tls_values, folder=path.parent),
+        read_token_file=token_file,
+        protected=protected,
+        login=login,
     )
 
 

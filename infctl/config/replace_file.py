@@ -22,7 +22,8 @@ def replace_file(path: Path, text: str, *, mode: int = 0o666) -> None:
                 file.flush()
                 os.fsync(file.fileno())
             if path.exists():
-                old, new = path.stat(), temporary.stat()
+                old = path.stat()
+                new = temporary.stat()
                 if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
                     os.chown(temporary, old.st_uid, old.st_gid)
                 os.chmod(temporary, old.st_mode & 0o777)

@@ -12,7 +12,9 @@ from infctl.ports.store import KeyValue
 from infctl.store.codec import Record, Stored, decode_stored
 from infctl.store.keys import Keys
 
-RECORD, LEASE = "record", "lease"  # the keys under `Keys.tool_call`
+# the keys under `Keys.tool_call`
+RECORD = "record"
+LEASE = "lease"
 
 
 class ToolRecord(Record, frozen=True, kw_only=True):

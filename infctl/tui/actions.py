@@ -73,10 +73,11 @@ def commands(
     batches = [tuple(targets)] if is_combined else [(target,) for target in targets]
     reason_flags = ("-m", reason) if reason else ()
     needs_name = kind in action.irreversible_for
-    return [
-        (*action.command, *names, *reason_flags, *(("--confirm", names[0]) if needs_name else ("--yes",)), *cluster)
-        for names in batches
-    ]
+    command_lines = []
+    for names in batches:
+        confirmation = ("--confirm", names[0]) if needs_name else ("--yes",)
+        command_lines.append((*action.command, *names, *reason_flags, *confirmation, *cluster))
+    return command_lines
 
 
 def plans(action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[str]) -> list[tuple[str, ...]]:

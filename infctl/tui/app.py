@@ -191,7 +191,8 @@ class Dashboard(App[str]):
         self._missed_changes = frozenset()
         kinds: set[Kind] = set()
         for kind in self.board.take(update.snapshot, changed):
-            kinds |= {kind} if kind else set()
+            if kind:
+                kinds.add(kind)
             await self._yield_to_keys(started_at)
         self.board.history.take(update.snapshot, update.now.timestamp())
         await self._yield_to_keys(started_at)
@@ -269,12 +270,12 @@ class Dashboard(App[str]):
         self.query_one("#summary").display = self.view.name == "Overview" and self.detail is None
 
     def _format_marks(self) -> str:
-        marks = [
-            "paused" if self.paused else "",
-            "protected" if self.settings.protected else "",
-            "locked" if self.locked and not self.settings.protected else "",
-        ]
-        return ", ".join(mark for mark in marks if mark)
+        marks = ["paused"] if self.paused else []
+        if self.settings.protected:
+            marks.append("protected")
+        elif self.locked:
+            marks.append("locked")
+        return ", ".join(marks)
 
     def _job_lines(self, intents: Sequence[str]) -> list[Line]:
         """Return the last output line of each command started here, unless an intent already shows its progress."""
@@ -362,7 +363,8 @@ class Dashboard(App[str]):
         self.action_detail("log" if self.view.name == "Logs" else "page")
 
     def action_detail(self, mode: str) -> None:
-        (kind, name), detail_mode = self._selected, Mode(mode)
+        kind, name = self._selected
+        detail_mode = Mode(mode)
         if detail_mode is Mode.LOG and kind is Kind.STREAM and (record := self.board.snapshot.streams.get(name)):
             kind = Kind.GROUP
             name = record.group

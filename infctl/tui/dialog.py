@@ -24,7 +24,8 @@ from infctl.view.kinds import Kind
 from infctl.view.printable import flat
 from infctl.view.wrap import hang
 
-MAX_LINES, MAX_LINES_IF_SHORT = 6, 3  # target and command lines shown, on normal and on short terminals
+MAX_LINES = 6  # of targets, and of the command
+MAX_LINES_IF_SHORT = 3
 SHORT_TERMINAL_HEIGHT = 32
 FRAME_LINES = 6  # fixed lines of the box: border, title, spacing and buttons
 
@@ -121,8 +122,8 @@ class Dialog(ModalScreen[None]):
             lines += [((text, ""),) for line in job.lines for text in hang("  ", flat(line), "    ", width)]
             if self._started_jobs and job.code is not None:
                 succeeded = job.code == 0
-                lines.append(((f"  {'done' if succeeded else f'failed with exit code {job.code}'}",
-                               "green" if succeeded else "red"),))  # fmt: skip
+                outcome = "done" if succeeded else f"failed with exit code {job.code}"
+                lines.append(((f"  {outcome}", "green" if succeeded else "red"),))
         output.show(lines)
         self._fit_output()
         if self._started_jobs:
@@ -132,7 +133,8 @@ class Dialog(ModalScreen[None]):
 
     def _fit_output(self) -> None:
         """Size the scrolling output area so that the buttons always stay visible."""
-        output, command = self.query_one("#output", Lines), self.query_one("#command", Lines)
+        output = self.query_one("#output", Lines)
+        command = self.query_one("#command", Lines)
         other_lines = FRAME_LINES + len(self._list_targets()) + len(self.query(Input)) + command.virtual_size.height
         max_height = max(2, min(12, self.app.size.height - other_lines))
         output.styles.height = min(max_height, max(1, output.virtual_size.height))
@@ -143,11 +145,14 @@ class Dialog(ModalScreen[None]):
         return commands(self._action, self._kind, self._targets, self._cluster, reason)
 
     def _show_command(self) -> None:
-        command_lines, command = self._build_commands(), self.query_one("#command", Lines)
+        command_lines = self._build_commands()
+        command = self.query_one("#command", Lines)
         texts = hang("$ ", line(command_lines[0]), "    ", max(20, command.size.width))
         lines: list[Line] = [((text, "cyan"),) for text in texts[: self._max_lines]]
-        lines += [(("    ... ctrl+y copies the full command", ""),)] if len(texts) > self._max_lines else []
-        lines += [((f"  and {len(command_lines) - 1} similar", ""),)] if len(command_lines) > 1 else []
+        if len(texts) > self._max_lines:
+            lines.append((("    ... ctrl+y copies the full command", ""),))
+        if len(command_lines) > 1:
+            lines.append(((f"  and {len(command_lines) - 1} similar", ""),))
         command.show(lines)
         self._fit_output()
 

@@ -91,7 +91,8 @@ class ClusterFeed:
                     now = datetime.now().astimezone()
                     if recorder is not None:
                         recorder.mark(now, live.snapshot.revision, live.away, tuple(sorted(live.missing)))
-                    started_at, cpu_before = time.monotonic(), time.process_time()
+                    started_at = time.monotonic()
+                    cpu_before = time.process_time()
                     yield FeedUpdate(
                         snapshot=live.snapshot,
                         changed=changed,
@@ -102,13 +103,11 @@ class ClusterFeed:
                         missing=frozenset(live.missing),
                         etcd=etcd[0],
                     )
-                    elapsed, cpu_seconds = time.monotonic() - started_at, time.process_time() - cpu_before
+                    elapsed = time.monotonic() - started_at
+                    cpu_seconds = time.process_time() - cpu_before
+                    pause = max(0.0, MIN_INTERVAL_SECONDS - elapsed, cpu_seconds / MAX_CPU_SHARE - elapsed)
                     # update rarely during the initial load, which each update slows down
-                    await asyncio.sleep(
-                        LOADING_INTERVAL_SECONDS
-                        if live.missing
-                        else max(0.0, MIN_INTERVAL_SECONDS - elapsed, cpu_seconds / MAX_CPU_SHARE - elapsed)
-                    )
+                    await asyncio.sleep(LOADING_INTERVAL_SECONDS if live.missing else pause)
             finally:
                 if recorder is not None:
                     recorder.close()

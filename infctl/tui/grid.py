@@ -194,9 +194,11 @@ class Grid(ScrollView, can_focus=True):
         if self._cursor_index < len(self._rows) and self._rows[self._cursor_index].key == cursor:
             return
         index = next((i for i, row in enumerate(self._rows) if row.key == cursor), None)
-        self._cursor_index = min(self._cursor_index, max(0, len(self._rows) - 1)) if index is None else index
         if index is None:
+            self._cursor_index = min(self._cursor_index, max(0, len(self._rows) - 1))
             self.place.cursor = self.chosen.key if self.chosen is not None else None
+        else:
+            self._cursor_index = index
 
     def _scroll_to_cursor(self) -> None:
         visible_rows = max(1, self.size.height - 1)
@@ -258,7 +260,9 @@ class Grid(ScrollView, can_focus=True):
         return self._cells[y - 1], index == self._cursor_index, self._rows[index].key in self.place.marks
 
     def render_line(self, y: int) -> Strip:
-        width, content = self._painted[y] = self.size.width, self._content(y)
+        width = self.size.width
+        content = self._content(y)
+        self._painted[y] = (width, content)
         if y == 0:
             titles = [self._title(column) for column in self._columns]
             return self._render_cells(titles, "  ", self._style("grid--title"), width, {})

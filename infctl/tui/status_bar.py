@@ -24,12 +24,10 @@ def header(title: str, update: FeedUpdate | None, width: int, marks: str) -> Lin
     if update is None:
         parts = ["connecting to etcd"]
     else:
-        etcd = update.etcd
-        parts = (
-            [f"etcd {etcd.seconds * 1000.0:.0f} ms" + (f", leader {etcd.leader}" if etcd.leader else "")]
-            if etcd
-            else []
-        )
+        parts = []
+        if etcd := update.etcd:
+            leader = f", leader {etcd.leader}" if etcd.leader else ""
+            parts.append(f"etcd {etcd.seconds * 1000.0:.0f} ms{leader}")
         parts.append(f"loading {', '.join(sorted(update.missing))}" if update.missing else _format_age(update))
     parts += [marks] if marks else []
     status = "  ".join(parts)
@@ -79,8 +77,11 @@ def foot(kind: Kind | None, width: int, filter_text: str, *, in_detail: bool) ->
     """
     action_hints = [f"^{action.key[-1]} {action.label}" for action in ACTIONS if kind in action.kinds]
     hints = list(DETAIL_HINTS if in_detail else TABLE_HINTS)
-    while len(text := "  ".join([*hints, *(["|", *action_hints] if action_hints else [])])) > width and len(hints) > 1:
+    if action_hints:
+        action_hints.insert(0, "|")
+    while len("  ".join(hints + action_hints)) > width and len(hints) > 1:
         hints.pop()
+    text = "  ".join(hints + action_hints)
     keys: Line = ((text if len(text) <= width else f"{text[: width - 1]}…", "dim"),)
     filter_line: Line = (("  filter: ", "yellow"), (flat(filter_text), "bold"), (" (esc clears)", "yellow"))
     return [filter_line, keys] if filter_text.strip() else [keys]

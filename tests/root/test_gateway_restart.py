@@ -44,7 +44,8 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
         return bool((await cluster.get(f"{record.stats['admin']}/v1/status"))["routable"])
 
     async with engines(tmp_path) as workers:
-        cluster, (port, admin) = workers.cluster, free_ports(2)
+        cluster = workers.cluster
+        port, admin = free_ports(2)
         url = f"http://127.0.0.1:{port}"
         expected = await LongStream(cluster.url).task
         config = f"name: edge\nendpoints: [{cluster.etcd.endpoint}]\nstopGraceSeconds: 0.5\n"

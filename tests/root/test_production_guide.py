@@ -207,7 +207,8 @@ def test_a_stream_is_unbroken_when_its_rank_is_killed(site):
             events = (line.removeprefix("data: ") for line in response.iter_lines() if line.startswith("data: "))
             first = next(events)
             os.kill(ranks[0], signal.SIGKILL)
-            *chunks, end = first, *events
+            chunks = [first, *events]
+            end = chunks.pop()
         assert end == "[DONE]"
         text = "".join(json.loads(chunk)["choices"][0]["text"] for chunk in chunks)
         assert text == expected.result().json()["choices"][0]["text"]

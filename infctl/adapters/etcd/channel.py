@@ -137,10 +137,10 @@ class Member:
         if failure.reason != CLIENT_REFUSED:
             return failure
         problem = certificates.own_fault(self.tls, datetime.now(UTC))
-        reason = EXPIRED if self.tls.cert and problem else CLIENT_REFUSED
-        return (
-            StoreUnavailable(f"{problem}; {failure.message}", reason=reason, hint=failure.hint) if problem else failure
-        )
+        if not problem:
+            return failure
+        reason = EXPIRED if self.tls.cert else CLIENT_REFUSED
+        return StoreUnavailable(f"{problem}; {failure.message}", reason=reason, hint=failure.hint)
 
     def _reload_certificates(self, files: TlsFiles) -> None:
         """Reopen the channel on the next call if the TLS files have changed."""

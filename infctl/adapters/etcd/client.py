@@ -267,9 +267,8 @@ class EtcdStore:
         while True:
             member = self._get_member()
             remaining = deadline - loop.time()
-            member_timeout = (
-                max(_MIN_ATTEMPT_S, remaining / max(1, len(self._members) - failures)) if read else remaining
-            )
+            untried_members = max(1, len(self._members) - failures)
+            member_timeout = max(_MIN_ATTEMPT_S, remaining / untried_members) if read else remaining
             is_linearizable = rpc in _LINEARIZABLE and (rpc != "Txn" or bool(request.success or request.failure))
             known_revision = self._revision if is_linearizable else 0
             code = ""
@@ -306,10 +305,10 @@ class EtcdStore:
             self._members.rotate(member)
             failures += 1
             is_server_busy = is_server_busy or stands_still(text)
-            specific_failure = failure if failure.reason != StoreUnavailable.reason else specific_failure
-            may_retry = (
-                stale_member is not None or certainly_not_sent(code, text) or (read and FUTURE_REVISION not in text)
-            )
+            if failure.reason != StoreUnavailable.reason:
+                specific_failure = failure
+            is_retryable_read = read and FUTURE_REVISION not in text
+            may_retry = stale_member is not None or certainly_not_sent(code, text) or is_retryable_read
             is_round_over = failures >= len(self._members) and failures % max(1, len(self._members)) == 0
             now = loop.time()
             have_all_refused = is_round_over and not is_server_busy and now - started > _REFUSED_FOR_S

@@ -212,9 +212,8 @@ class EtcdWatch:
                 except StoreUnavailable:
                     if not expired_timeouts:
                         raise
-                    self._response_timeout = (
-                        min(self._response_timeout * 2, _MAX_RESPONSE_TIMEOUT_S) if created else self._response_timeout
-                    )
+                    if created:
+                        self._response_timeout = min(self._response_timeout * 2, _MAX_RESPONSE_TIMEOUT_S)
                     raise StoreUnavailable(f"{member.target} did not answer for {expired_timeouts[0]:g} s") from None
                 liveness.mark_received()
                 member.last_response_at = asyncio.get_running_loop().time()

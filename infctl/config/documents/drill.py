@@ -127,7 +127,10 @@ def drill_problems(document: Document) -> list[Problem]:
     faults = spec.get("faults") if isinstance(spec, dict) else None
     problems = []
     for i, fault in enumerate(faults if isinstance(faults, list) else []):
-        act, part = (fault.get("act"), fault.get("part")) if isinstance(fault, dict) else (None, None)
+        if not isinstance(fault, dict):
+            continue
+        act = fault.get("act")
+        part = fault.get("part")
         if act not in set(Act) or part not in set(Target):
             continue
         if part not in TARGETS_BY_ACT[Act(act)]:

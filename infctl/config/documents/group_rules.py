@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from infctl.config.documents.group import GroupPart
+from infctl.config.documents.group import GroupPart, HostPart
 from infctl.config.validation.values import is_index
 from infctl.config.validation.yaml_source import Document, Path_, Problem
 from infctl.domain.engine import env as engine_env
@@ -64,8 +64,8 @@ class RawGroup(RawSection):
 
     def hosts(self) -> list[tuple[Any, list[str]]]:
         """Return (node, GPUs) for each host; unreadable values are None and empty."""
-        hosts = [h if isinstance(h, dict) else {} for h in self.entries("hosts")]
-        return [(h.get("node"), [str(g) for g in h["gpus"]] if isinstance(h.get("gpus"), list) else []) for h in hosts]
+        hosts = [RawSection(host, HostPart) for host in self.entries("hosts")]
+        return [(host("node"), [str(gpu) for gpu in host.entries("gpus")]) for host in hosts]
 
 
 def _find_default(model: type[BaseModel], path: tuple[str, ...]) -> Any:

@@ -97,17 +97,15 @@ def notes(documents: Sequence[ParsedDocument]) -> list[Problem]:
                         parsed.source.problem(("spec", "hosts", i, "gpus"), message, "both must fit in its memory")
                     )
     for parsed in documents:
-        if isinstance(parsed.document, PoolDocument):
-            group_roles = [group.spec.role for _, group in groups if group.spec.pool == parsed.document.metadata.name]
-            problems += _replica_notes(parsed.document, parsed.source, group_roles)
-        if not isinstance(parsed.document, PoolDocument) or not (
-            budget := parsed.document.spec.budgets.recovery_tokens
-        ):
+        if not isinstance(parsed.document, PoolDocument):
+            continue
+        members = [group for _, group in groups if group.spec.pool == parsed.document.metadata.name]
+        problems += _replica_notes(parsed.document, parsed.source, [group.spec.role for group in members])
+        budget = parsed.document.spec.budgets.recovery_tokens
+        if not budget:
             continue
         loads = [
-            (group.spec.max_running * group.spec.context_length, f"group {group.metadata.name}")
-            for _, group in groups
-            if group.spec.pool == parsed.document.metadata.name
+            (group.spec.max_running * group.spec.context_length, f"group {group.metadata.name}") for group in members
         ]
         templates = [role.template for role in parsed.document.spec.roles.values() if role.template]
         loads += [(template.max_running * template.context_length, "a replica") for template in templates]

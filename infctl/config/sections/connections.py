@@ -26,6 +26,10 @@ class ConnectionsPart(Part):
 
     def bounds(self) -> ConnectionLimits:
         return ConnectionLimits(
-            self.head_seconds, self.body_seconds, self.idle_seconds, self.slow_client_seconds,
-            self.most, self.most_per_address,
-        )  # fmt: skip
+            head=self.head_seconds,
+            body=self.body_seconds,
+            idle=self.idle_seconds,
+            slow_client=self.slow_client_seconds,
+            most=self.most,
+            most_per_address=self.most_per_address,
+        )

@@ -53,9 +53,8 @@ def add_entry(path: Path, entry: str) -> None:
     text = read_file(path) if path.exists() else ""
     old_keys = read_keys(text, str(path))
     indent = _find_indent(text)
-    new_text = (text.rstrip("\n") + "\n" if old_keys else _FILE_HEADER) + "".join(
-        f"{indent}{line}\n" for line in entry.splitlines()
-    )
+    new_text = text.rstrip("\n") + "\n" if old_keys else _FILE_HEADER
+    new_text += "".join(f"{indent}{line}\n" for line in entry.splitlines())
     if not old_keys and text.strip():
         raise _append_error(path, entry)
     try:

@@ -89,11 +89,11 @@ def _coerce(kind: Any, value: Any, path: Path_, document: Document) -> Any:
         return {}
     if origin is list and isinstance(value, list):
         return [_coerce(arguments[0], element, (*path, i), document) for i, element in enumerate(value)]
-    if isinstance(value, dict) and (is_section or origin is dict):
-        fields = {f.alias: f.annotation for f in kind.model_fields.values()} if is_section else {}
-        return {
-            k: _coerce(fields.get(k) if is_section else arguments[1], v, (*path, k), document) for k, v in value.items()
-        }
+    if is_section and isinstance(value, dict):
+        types = {field.alias: field.annotation for field in kind.model_fields.values()}
+        return {key: _coerce(types.get(key), child, (*path, key), document) for key, child in value.items()}
+    if origin is dict and isinstance(value, dict):
+        return {key: _coerce(arguments[1], child, (*path, key), document) for key, child in value.items()}
     return value
 
 

@@ -87,7 +87,10 @@ def dotted(path: Path_) -> str:
     """Format a key path, as in `spec.engineArgs[2]`."""
     text = ""
     for part in path:
-        text += f"[{part}]" if isinstance(part, int) else (f".{part}" if text else part)
+        if isinstance(part, int):
+            text += f"[{part}]"
+        else:
+            text += f".{part}" if text else part
     return text
 
 
@@ -168,8 +171,10 @@ def _convert_scalar(tag: str, text: str) -> Any:
         case "int" | "float" as kind:
             digits = text.replace("_", "").lower()
             if digits.lstrip("+-").startswith(("0x", "0o", "0b")):
-                return number if abs(number := int(digits, 0)) < 2**63 else text
-            if not abs(real := float(digits)) < 2**63:
+                number = int(digits, 0)
+                return number if abs(number) < 2**63 else text
+            real = float(digits)
+            if not abs(real) < 2**63:  # also true for NaN
                 return text
             if kind == "int":
                 return int(digits)

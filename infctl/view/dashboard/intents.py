@@ -16,14 +16,16 @@ _FINAL_STATES = ("complete", "reverted", "failed")
 def intent_lines(snapshot: Snapshot, now: datetime, width: int, max_lines: int) -> list[str]:
     """Return at most `max_lines` lines, rollouts first; the last one counts any that do not fit."""
     lines = list(_rollout_lines(snapshot))
-    for _, kind, target, actor, state, streams, waits, next_step in intent_rows(
-        snapshot, *{intent.target for intent in snapshot.intents.values()}
-    ):
+    targets = {intent.target for intent in snapshot.intents.values()}
+    for _, kind, target, actor, state, streams, waits, next_step in intent_rows(snapshot, *targets):
         step, _, at = next_step.rpartition(" at ")
         parts = [state.removeprefix(f"{target.partition('/')[2]} ")]
-        parts += [f"{streams} stream{'' if streams == '1' else 's'} left"] if streams not in ("-", "0") else []
-        parts += [f"{step} at {clock(at, now).partition('.')[0]}"] if step else []
-        parts += [f"waiting for {waits}"] if waits != "-" else []
+        if streams not in ("-", "0"):
+            parts.append(f"{streams} stream{'' if streams == '1' else 's'} left")
+        if step:
+            parts.append(f"{step} at {clock(at, now).partition('.')[0]}")
+        if waits != "-":
+            parts.append(f"waiting for {waits}")
         lines.append(f"{kind} {target} by {actor}: {', '.join(parts)}")
     lines = [text if len(text) <= width else f"{text[: width - 1]}…" for text in map(flat, lines)]
     if len(lines) <= max_lines:

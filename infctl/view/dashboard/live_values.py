@@ -53,12 +53,11 @@ class LiveValues:
             registered = snapshot.generations.get(status["group"] or "")
             sample = self._streams.get(document["metadata"]["name"])
             fresh = sample if sample is not None and now - sample.at < MAX_AGE_SECONDS else None
+            generation = registered.generation if registered and registered.launch == status["launch"] else None
             return {
                 **document,
                 "live": {
-                    "generation": registered.generation
-                    if registered and registered.launch == status["launch"]
-                    else None,
+                    "generation": generation,
                     "committed": fresh.committed if fresh else None,
                     "rate": fresh.rate if fresh else None,
                 },

@@ -65,22 +65,16 @@ def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
     held = sum(gpu.held for status in snapshot.node_status.values() for gpu in status.gpus)
     gpus = sum(len(status.gpus) for status in snapshot.node_status.values())
     nodes = {*snapshot.node_leases, *snapshot.node_status, *snapshot.node_specs}
-    yield (
-        "Cluster",
-        "; ".join(
-            part
-            for part in (
-                f"{_format_count(len(nodes), 'node')}, {len(snapshot.node_leases)} up",
-                f"{_format_count(len(snapshot.groups), 'group')}: "
-                f"{', '.join(f'{n} {phase}' for phase, n in phases.most_common())}"
-                if snapshot.groups
-                else "no groups",
-                _format_count(len(group_workers(snapshot.gateways)), "gateway"),
-                f"{_format_count(gpus, 'GPU')}, {held} held" if gpus else "",
-            )
-            if part
-        ),
-    )
+    by_phase = ", ".join(f"{count} {phase}" for phase, count in phases.most_common())
+    parts = [
+        f"{_format_count(len(nodes), 'node')}, {len(snapshot.node_leases)} up",
+        f"{_format_count(len(snapshot.groups), 'group')}: {by_phase}" if snapshot.groups else "no groups",
+        _format_count(len(group_workers(snapshot.gateways)), "gateway"),
+    ]
+    if gpus:
+        parts.append(f"{_format_count(gpus, 'GPU')}, {held} held")
+    yield "Cluster", "; ".join(parts)
+
     waiting = sum(gateway.waiting_for_slot for gateway in snapshot.gateways.values())
     waiting_text = f"{waiting} waiting for a slot, " if waiting else ""
     running = sum(gateway.streams for gateway in snapshot.gateways.values()) - waiting
@@ -96,36 +90,22 @@ def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
             if load.itl_ms is not None and load.itl_ms > itl_ms:
                 itl_ms = load.itl_ms
     detached = sum(stream.detached and stream.state not in TERMINAL for stream in snapshot.streams.values())
-    yield (
-        "Streams",
-        "; ".join(
-            part
-            for part in (
-                f"{running} running, {waiting_text}{queued} queued",
-                f"{rate:.0f} tokens/s",
-                f"slowest group: TTFT {_format_ms(ttft_ms)}, ITL {_format_ms(itl_ms or None)}" if ttft_ms else "",
-                f"{detached} detached" if detached else "",
-            )
-            if part
-        ),
-    )
+    parts = [f"{running} running, {waiting_text}{queued} queued", f"{rate:.0f} tokens/s"]
+    if ttft_ms:
+        parts.append(f"slowest group: TTFT {_format_ms(ttft_ms)}, ITL {_format_ms(itl_ms or None)}")
+    if detached:
+        parts.append(f"{detached} detached")
+    yield "Streams", "; ".join(parts)
+
     recovery = measure_recovery(snapshot)
-    yield (
-        "Recovery",
-        "; ".join(
-            part
-            for part in (
-                f"{_format_count(recovery.moved, 'stream')} migrated recently",
-                f"stalled {_format_ms(recovery.gap_p50)} (p50), {_format_ms(recovery.gap_p99)} (p99)"
-                if recovery.moved
-                else "",
-                f"{recovery.recomputed_tokens} tokens recomputed" if recovery.moved else "",
-                f"{recovery.lost} lost" if recovery.lost else "",
-                f"{recovery.late_frames} late frames dropped",
-            )
-            if part
-        ),
-    )
+    parts = [f"{_format_count(recovery.moved, 'stream')} migrated recently"]
+    if recovery.moved:
+        parts.append(f"stalled {_format_ms(recovery.gap_p50)} (p50), {_format_ms(recovery.gap_p99)} (p99)")
+        parts.append(f"{recovery.recomputed_tokens} tokens recomputed")
+    if recovery.lost:
+        parts.append(f"{recovery.lost} lost")
+    parts.append(f"{recovery.late_frames} late frames dropped")
+    yield "Recovery", "; ".join(parts)
 
 
 def _format_count(count: int, noun: str) -> str:

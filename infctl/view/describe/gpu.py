@@ -39,9 +39,8 @@ def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
     page.fact("PCI address", record.pci)
     page.fact("UUID", record.uuid)
     page.fact("Model", record.model, f"{size(record.memory_total)} of memory" if record.memory_total else "")
-    page.fact(
-        "Driver", gpu.driver, f"recovery action {action}" if (action := action_name(record.recovery_action)) else ""
-    )
+    action = action_name(record.recovery_action)
+    page.fact("Driver", gpu.driver, f"recovery action {action}" if action else "")
     page.fact("State since", ctx.ago(record.since))
     page.fact("Held", "yes: new launches are blocked" if record.held else "no")
     page.table("Findings", FINDING_HEADS, finding_rows(ctx, [finding_view(finding) for finding in record.findings]),

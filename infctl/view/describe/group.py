@@ -50,7 +50,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     status = snapshot.group_status.get(name)
     generation = snapshot.generations.get(name)
     endpoint = snapshot.endpoints.get(name)
-    node = spec.node if spec else (status.node if status else "")
+    record = spec or status
+    node = record.node if record else ""
     page = _start_page(ctx, name, spec, status)
     parts = host_parts(snapshot, name)
     if spec:
@@ -93,8 +94,11 @@ def describe(ctx: PageContext, name: str) -> Page:
         if status.kill_at:
             remaining = -(ctx.since(status.kill_at) or 0.0)
             page.fact("Stalled", f"the launch will be terminated in {duration(remaining)} unless it recovers")
-    page.fact("Endpoint", *((endpoint.url, endpoint.state, f"generation {endpoint.generation}",
-                             f"published {ctx.ago(endpoint.published_at)}") if endpoint else ("none",)))  # fmt: skip
+    if endpoint:
+        published = f"published {ctx.ago(endpoint.published_at)}"
+        page.fact("Endpoint", endpoint.url, endpoint.state, f"generation {endpoint.generation}", published)
+    else:
+        page.fact("Endpoint", "none")
     if spec:
         context = endpoint.context_length if endpoint else spec.context_length
         page.fact("Caps", f"{spec.max_running} running + {spec.max_queued} queued",
@@ -154,10 +158,10 @@ def describe(ctx: PageContext, name: str) -> Page:
 
 def _start_page(ctx: PageContext, name: str, spec: GroupSpec | None, status: GroupStatus | None) -> Page:
     address = f"group/{name}"
+    if status is None and spec:
+        return Page(address, "Unknown", Tone.WARN, "no daemon has reported its status")
     if status is None:
-        state = "Unknown" if spec else "Gone"
-        meaning_text = "no daemon has reported its status" if spec else "deleted; only its generation remains"
-        return Page(address, state, Tone.WARN if spec else Tone.PLAIN, meaning_text)
+        return Page(address, "Gone", Tone.PLAIN, "deleted; only its generation remains")
     phase = group_phase(ctx.snapshot, name)
     meaning = MEANS.get(phase, "")
     if status.reason:

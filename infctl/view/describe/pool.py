@@ -12,6 +12,7 @@ from infctl.view.state.drains import group_state
 from infctl.view.state.load import count_serving
 from infctl.view.state.pool_problems import controller_problems, pool_problems
 from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare
+from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
 
@@ -102,7 +103,8 @@ def _add_replicas(ctx: PageContext, page: Page, name: str) -> None:
         page.fact("To make room", status.hint)
     if status.evidence:
         page.fact("Evidence", status.evidence)
-    page.fact("Template", status.target, f"last complete {status.stable}" * (status.stable not in ("", status.target)))
+    has_other_stable = status.stable not in ("", status.target)
+    page.fact("Template", status.target, f"last complete {status.stable}" if has_other_stable else "")
     for role, spec in roles.items():
         if spec.autoscale is not None:
             page.fact("Autoscale", f"{spec.autoscale.min} to {spec.autoscale.max} {role} replicas")
@@ -146,11 +148,16 @@ def _add_groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:
     """Add the table of groups. NOTES appears only if one is outdated or a spare."""
     snapshot = ctx.snapshot
     heads = ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH")
-    notes = {g: ",".join(["outdated"] * is_outdated(snapshot, g) + ["spare"] * is_spare(snapshot, g)) for g in groups}
+    notes = {group: _format_notes(snapshot, group) for group in groups}
     if any(notes.values()):
         page.table("Groups", (*heads, "NOTES"), [(*_group_row(ctx, g), notes[g] or "-") for g in groups], right="GEN")
     else:
         page.table("Groups", heads, [_group_row(ctx, g) for g in groups], right="GEN")
+
+
+def _format_notes(snapshot: Snapshot, group: str) -> str:
+    notes = {"outdated": is_outdated(snapshot, group), "spare": is_spare(snapshot, group)}
+    return ",".join(note for note, applies in notes.items() if applies)
 
 
 def _answer_source(answer: KnownAnswer) -> str:
@@ -172,11 +179,13 @@ def _group_row(ctx: PageContext, name: str) -> tuple[str, ...]:
     status = snapshot.group_status.get(name)
     generation = snapshot.generations.get(name)
     node = snapshot.groups[name].node
-    is_node_live = ctx.node_is_live(node)
+    reason = status.reason if status else ""
+    if not ctx.node_is_live(node):
+        reason = "node not responding"
     return (
         name,
         group_state(snapshot, name),
-        (status.reason if status and is_node_live else "" if is_node_live else "node not responding") or "-",
+        reason or "-",
         node,
         str(generation.generation) if generation else "-",
         generation.launch if generation else "-",

@@ -19,6 +19,7 @@ MEANS = {
     "CANCELLED": "cancelled by the client, an operator or a deadline",
     "FAILED": "ended with an error",
 }
+STATE_TONES = {"FAILED": Tone.BAD, "MIGRATING": Tone.WARN, "CANCELLING": Tone.WARN}  # the others are good
 PROMISES = {
     "exact": "continues with identical tokens after a fault",
     "continuable": "continues from the tokens already sent after a fault",
@@ -38,11 +39,7 @@ ERROR_MEANINGS = {
 def describe(ctx: PageContext, name: str) -> Page:
     stream = ctx.snapshot.streams[name]
     live = is_live(stream)
-    tone = (
-        Tone.BAD
-        if stream.state == "FAILED"
-        else (Tone.WARN if stream.state in ("MIGRATING", "CANCELLING") else Tone.GOOD)
-    )
+    tone = STATE_TONES.get(stream.state, Tone.GOOD)
     page = Page(f"stream/{name}", stream.state, tone, stream.error or MEANS.get(stream.state, ""))
     page.fact("Model", stream.model)
     page.fact("Owner", f"gateway/{stream.owner}", "" if ctx.gateway_is_live(stream.owner) else "not responding")

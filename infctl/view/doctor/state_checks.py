@@ -22,7 +22,8 @@ from infctl.view.state.kv_use import judge_kv_use
 from infctl.view.state.pool_problems import all_problems, uses_controller
 from infctl.view.state.snapshot import Snapshot
 
-SKEW_WARNING_SECONDS, SKEW_ERROR_SECONDS = 2.0, 60.0  # seconds
+SKEW_WARNING_SECONDS = 2.0
+SKEW_ERROR_SECONDS = 60.0
 _MAX_RECORD_AGE = 15.0  # assumed maximum age of a gateway's record, which is written every 2 s
 
 
@@ -223,11 +224,12 @@ def check_orphans(snapshot: Snapshot) -> Iterator[Check]:
         alternative = "apply with another node" if has_unmanaged else "let the controller replace the groups"
         yield Check("orphans", "bad", message, f"infctl get nodes; start infctl-noded there, or {alternative}")
     # the controller removes its own groups of a deleted pool
-    if poolless := [
+    poolless = [
         f"group/{name}"
         for name, group in sorted(snapshot.groups.items())
         if group.pool not in snapshot.pools and not group.template_hash
-    ]:
+    ]
+    if poolless:
         yield Check(
             "orphans", "bad", f"the pool of {some_of(poolless)} does not exist", "create the pool with infctl apply"
         )

@@ -13,8 +13,12 @@ from infctl.view.doctor.cluster_report import Check
 
 SLOW_MS = 100.0
 TOO_SLOW_MS = 1000.0
-NO_JOURNAL, FULL = 0.6, 0.8  # shares of the quota; above the first, gateways stop journalling streams
-COMPACTION_SHARE, LONG_HISTORY = 0.25, 10_000  # a share of the quota, and revisions
+# shares of the quota
+COMPACTION_SHARE = 0.25
+NO_JOURNAL = 0.6  # above it, gateways stop journalling streams
+FULL = 0.8
+
+LONG_HISTORY = 10_000  # revisions
 EXPIRY_WARNING = timedelta(days=21)
 EXPIRY_ERROR = timedelta(days=3)
 

@@ -9,7 +9,7 @@ import msgspec
 
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.gateway_workers import merge_workers
-from infctl.store.records import StandbyStatus, StreamRecord
+from infctl.store.records import Condition, StandbyStatus, StreamRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
 from infctl.view.models.base import View
@@ -73,8 +73,12 @@ def _node_view(snapshot: Snapshot, name: str, groups: list[str]) -> m.NodeView:
     status = snapshot.node_status.get(name)
     spec = snapshot.node_specs.get(name)
     cordoned = spec.cordoned if spec else False
-    phase = "NotResponding" if lease is None else node_phase(snapshot, name, groups)
-    reason = "LeaseGone" if lease is None else (spec.reason if spec and cordoned else "")
+    if lease is None:
+        phase = "NotResponding"
+        reason = "LeaseGone"
+    else:
+        phase = node_phase(snapshot, name, groups)
+        reason = spec.reason if spec and cordoned else ""
     return m.NodeView(
         api_version=m.API_VERSION,
         metadata=_meta(name, lease.started_at if lease else None),
@@ -136,6 +140,12 @@ def _pool_views(snapshot: Snapshot) -> list[m.PoolView]:
             endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == name and endpoint.state == "ready"
         ]
         serving = count_serving(snapshot, name)
+        if not serving:
+            phase = "NotReady"
+        elif serving < pool.min_ready:
+            phase = "Degraded"
+        else:
+            phase = "Ready"
         groups = [group for group, spec in snapshot.groups.items() if spec.pool == name]
         roles = snapshot.pool_status[name].roles if name in snapshot.pool_status else {}
         views.append(
@@ -144,7 +154,7 @@ def _pool_views(snapshot: Snapshot) -> list[m.PoolView]:
                 metadata=_meta(name),
                 spec=pool_spec(pool),
                 status=m.PoolStatusView(
-                    phase="Ready" if serving >= max(1, pool.min_ready) else ("Degraded" if serving else "NotReady"),
+                    phase=phase,
                     groups=len(groups),
                     ready=len(ready),
                     revisions=sorted({endpoint.revision for endpoint in ready}),
@@ -202,6 +212,10 @@ def _group_view(snapshot: Snapshot, name: str) -> m.GroupView:
         (fault for (group, _), fault in snapshot.faults.items() if group == name), key=lambda fault: fault.at_ms
     )
     spec_revision = snapshot.spec_revisions.get(name)
+    last_fault = FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at) if faults else None
+    observed_spec = None
+    if status and spec_revision and status.spec_revision:
+        observed_spec = status.spec_revision == spec_revision
     return m.GroupView(
         api_version=m.API_VERSION,
         metadata=_meta(name, group_created(snapshot, name)),
@@ -213,18 +227,7 @@ def _group_view(snapshot: Snapshot, name: str) -> m.GroupView:
             hint=(status.hint or None) if status else None,
             owner_heard=status.node in snapshot.node_leases if status else None,
             ready=endpoint is not None and endpoint.state == "ready",
-            conditions=[
-                ConditionView(
-                    type=condition.type,
-                    status=condition.status,
-                    reason=condition.reason or None,
-                    message=condition.message or None,
-                    since=condition.since or None,
-                )
-                for condition in status.conditions
-            ]
-            if status
-            else None,
+            conditions=[_condition_view(condition) for condition in status.conditions] if status else None,
             generation=generation.generation if generation else None,
             launch=generation.launch if generation else None,
             pid=(status.pid or None) if status else None,
@@ -235,18 +238,24 @@ def _group_view(snapshot: Snapshot, name: str) -> m.GroupView:
             standby=_standby_view(status.standby) if status and status.standby else None,
             start_seconds=status.start_seconds if status else {},
             url=endpoint.url if endpoint else None,
-            observed_spec=status.spec_revision == spec_revision
-            if status and spec_revision and status.spec_revision
-            else None,
+            observed_spec=observed_spec,
             outdated=is_outdated(snapshot, name),
             managed=is_managed(snapshot, name),
             spare=is_spare(snapshot, name),
             slow=find_slowdown(snapshot, name) is not None,
-            last_fault=FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at)
-            if faults
-            else None,
+            last_fault=last_fault,
             updated_at=(status.updated_at or None) if status else None,
         ),
+    )
+
+
+def _condition_view(condition: Condition) -> ConditionView:
+    return ConditionView(
+        type=condition.type,
+        status=condition.status,
+        reason=condition.reason or None,
+        message=condition.message or None,
+        since=condition.since or None,
     )
 
 

@@ -199,4 +199,6 @@ def _describe_clearing(phase: str, status: GroupStatus, spec: GroupSpec) -> str:
 
 def _format_owner(name: str) -> str:
     """Format the owner of a generation: a node, or infctl itself."""
-    return "infctl" if name.startswith("@") else (f"node/{name}" if name else "")
+    if name.startswith("@"):
+        return "infctl"
+    return f"node/{name}" if name else ""

@@ -30,10 +30,16 @@ def endpoint(ctx: PageContext, group: str) -> Explanation:
         page.why = f"but not for every request: {all_signals[0].name}: {all_signals[0].detail}"
     registered = snapshot.generations.get(group)
     record = snapshot.endpoints.get(group)
-    page.fact("Registered", *(f"generation {registered.generation}", f"launch {registered.launch}",
-                              ctx.ago(registered.at)) if registered else ())  # fmt: skip
-    page.fact("Endpoint", *(f"generation {record.generation}", f"launch {record.launch}", record.state, record.url)
-              if record else ("none",))  # fmt: skip
+    if registered:
+        page.fact(
+            "Registered", f"generation {registered.generation}", f"launch {registered.launch}", ctx.ago(registered.at)
+        )
+    else:
+        page.fact("Registered")
+    if record:
+        page.fact("Endpoint", f"generation {record.generation}", f"launch {record.launch}", record.state, record.url)
+    else:
+        page.fact("Endpoint", "none")
     add_signals(ctx, page, all_signals)
     ctx.add_events(page, f"group/{group}", f"endpoint/{group}")
     return Explanation(page, all_signals)

@@ -47,11 +47,14 @@ def parse(text: str, kind: Kind) -> WaitCondition:
     name, equals, value = text.lower().removeprefix("condition=").partition("=")
     if not equals and (name in ("delete", "deleted") or (name == "drained" and kind in _DRAINABLE)):
         return WaitCondition("drained" if name == "drained" else "deleted")
-    names = [READY, *OF_GROUPS] if kind is Kind.GROUP else ([] if kind in _WITHOUT_READY else [READY])
+    names = [] if kind in _WITHOUT_READY else [READY]
+    if kind is Kind.GROUP:
+        names += OF_GROUPS
     known = {condition.lower(): condition for condition in names}
     if name in known and (not equals or value in ("true", "false")):
         return WaitCondition(known[name], value != "false")
-    forms = [f"condition={condition}[=False]" for condition in names] + ["drained"] * (kind in _DRAINABLE) + ["deleted"]
+    forms = [f"condition={condition}[=False]" for condition in names]
+    forms += ["drained", "deleted"] if kind in _DRAINABLE else ["deleted"]
     suggestion = nearest(name, list(known)) if name not in known else ""
     raise UsageError(
         f"--for: {text!r} is not a valid condition for a {kind.value}",
@@ -79,13 +82,13 @@ def standing(snapshot: Snapshot, kind: Kind, name: str, condition: WaitCondition
     if condition.what == "deleted":
         return _check_deleted(snapshot, kind, name)
     if condition.what == "drained" and kind is Kind.GATEWAY:
-        return WaitResult((phase := gateway_phase(snapshot, name)) == "Drained", f"it is {phase.lower()}")
+        phase = gateway_phase(snapshot, name)
+        return WaitResult(phase == "Drained", f"it is {phase.lower()}")
     if condition.what == "drained":
-        phase = (
-            group_phase(snapshot, name)
-            if kind is Kind.GROUP
-            else (node_phase(snapshot, name) if name in snapshot.node_leases else "")
-        )
+        if kind is Kind.GROUP:
+            phase = group_phase(snapshot, name)
+        else:
+            phase = node_phase(snapshot, name) if name in snapshot.node_leases else ""
         return WaitResult(phase.lower() == "drained", f"it is {phase.lower() or 'not responding'}")
     if condition.what != READY:
         return _check_reported(snapshot, name, condition)
@@ -120,7 +123,8 @@ def _check_ready(snapshot: Snapshot, kind: Kind, name: str, generation: int) -> 
             gpu = next(gpu for gpu in every_gpu(snapshot) if gpu.name == name)
             return WaitResult(gpu.state == "ok", f"it is {gpu.state}{f': {gpu.reason}' if gpu.reason else ''}")
         case _:
-            return WaitResult((phase := gateway_phase(snapshot, name)) == READY, f"it is {phase}")
+            phase = gateway_phase(snapshot, name)
+            return WaitResult(phase == READY, f"it is {phase}")
 
 
 def _check_serving(snapshot: Snapshot, group: str, generation: int) -> WaitResult:

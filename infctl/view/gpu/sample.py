@@ -74,13 +74,13 @@ def add_sample(page: Page, live: LiveGpus, gpu: LiveGpu) -> None:
 
 def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
     """Return one row per value that the driver reports."""
+    slowdown = f"throttles at {gpu.temperature_slowdown} °C" if gpu.temperature_slowdown is not None else ""
+    power_limit = f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else ""
     rows = [
         ("Driver error", f"error {gpu.error}" if gpu.error else ""),
         ("Memory", _format_usage(size(gpu.memory_used), size(gpu.memory_total)) if gpu.memory_used is not None else ""),
-        ("Temperature", _format_reading(gpu.temperature, "°C", f"throttles at {gpu.temperature_slowdown} °C"
-                              if gpu.temperature_slowdown is not None else "")),
-        ("Power", f"{gpu.power / 1000:.0f} W" + (f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else "")
-         if gpu.power is not None else ""),
+        ("Temperature", _format_reading(gpu.temperature, "°C", slowdown)),
+        ("Power", f"{gpu.power / 1000:.0f} W{power_limit}" if gpu.power is not None else ""),
         ("Throttled by", format_clock_reasons(gpu.clock_reasons) if gpu.clock_reasons is not None else ""),
         ("Driver action", action_name(gpu.recovery_action) if gpu.recovery_action is not None else ""),
         ("ECC", _format_ecc(gpu)),
@@ -92,7 +92,7 @@ def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
         ("Persistence", _format_switch(gpu.persistence)),
         ("MIG", _format_switch(gpu.mig)),
         ("Failed queries", _format_failed_queries(gpu)),
-    ]  # fmt: skip
+    ]
     return [(label, text) for label, text in rows if text]
 
 
@@ -159,7 +159,9 @@ def _format_fabric(gpu: LiveGpu) -> str:
 
 
 def _format_switch(on: bool | None) -> str:
-    return "" if on is None else ("on" if on else "off")
+    if on is None:
+        return ""
+    return "on" if on else "off"
 
 
 def _format_failed_queries(gpu: LiveGpu) -> str:

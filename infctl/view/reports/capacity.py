@@ -179,8 +179,10 @@ def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Surviv
     for endpoint in snapshot.endpoints.values():
         for load in _loads_of(snapshot, endpoint.launch):
             used_tokens[endpoint.launch] += load.tokens
-            rates.setdefault(endpoint.pool, []).extend([load.prefill_tokens_per_s] if load.prefill_tokens_per_s else [])
-            caches.setdefault(endpoint.pool, []).extend([load.kv_tokens] if load.kv_tokens else [])
+            if load.prefill_tokens_per_s:
+                rates.setdefault(endpoint.pool, []).append(load.prefill_tokens_per_s)
+            if load.kv_tokens:
+                caches.setdefault(endpoint.pool, []).append(load.kv_tokens)
     for endpoint in snapshot.endpoints.values():
         if endpoint.group in lost or endpoint.state != "ready" or endpoint.role == Role.PREFILL:
             continue

@@ -37,9 +37,15 @@ class ControllerView(View, frozen=True, kw_only=True, tag_field="kind", tag="Con
 def controller_view(snapshot: Snapshot) -> ControllerView:
     leader = snapshot.leader
     pause = snapshot.pause
+    if pause:
+        state = "paused"
+    elif leader is None:
+        state = "no-leader"
+    else:
+        state = "blocked" if leader.blocked else "running"
     return ControllerView(
         api_version=API_VERSION,
-        state="paused" if pause else "no-leader" if leader is None else "blocked" if leader.blocked else "running",
+        state=state,
         leader=leader.node if leader else None,
         since=(leader.since or None) if leader else None,
         blocked=(leader.blocked or None) if leader else None,

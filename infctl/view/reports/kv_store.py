@@ -70,7 +70,8 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
     if contents is None:
         page.step("Run this on a host of the pool, as root or the engines' user, with the path mounted.")
     else:
-        page.state, page.tone = ("corrupt", Tone.BAD) if contents.corrupt else ("ok", Tone.GOOD)
+        page.state = "corrupt" if contents.corrupt else "ok"
+        page.tone = Tone.BAD if contents.corrupt else Tone.GOOD
         page.why = f"{count(contents.blocks, 'block')}, {size(contents.bytes)}"
         page.fact("Unpublished", f"{contents.writing} being written", count(contents.orphans, "orphan"))
         if verified:
@@ -92,13 +93,10 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
         if page.tone is Tone.GOOD:
             page.state = "ineffective"
             page.tone = Tone.WARN
-    blocks = contents.by_identity if contents else {}
-    rows = [
-        (group, identity[:12], str(blocks.get(identity, 0)) if contents else "-")
-        if identity
-        else (group, "not used", "-")
-        for group, identity in status.groups.items()
-    ]
+    rows = []
+    for group, identity in status.groups.items():
+        blocks = str(contents.by_identity.get(identity, 0)) if contents and identity else "-"
+        rows.append((group, identity[:12] if identity else "not used", blocks))
     page.table("Groups (those of one identity share blocks)", ("GROUP", "IDENTITY", "BLOCKS"), rows, right="BLOCKS")
     if unused := [group for group, identity in status.groups.items() if not identity]:
         page.step("A group starts using the store at its next launch, or says why not:",

@@ -13,7 +13,7 @@ import msgspec
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL, PageContext
 from infctl.view.describe.page import Page
-from infctl.view.describe.stream import MEANS, PROMISES
+from infctl.view.describe.stream import MEANS, PROMISES, STATE_TONES
 from infctl.view.documents.build import stream_view
 from infctl.view.humanize import clock, duration
 from infctl.view.models.base import View
@@ -158,9 +158,10 @@ def _to_seconds(ms: float | None) -> float | None:
 
 def page_of(ctx: PageContext, record: StreamRecord, info: StreamInfo | None) -> Page:
     """Build a stream's page, preferring the gateway's view to the older record."""
-    state, error = (info.state, info.error) if info else (record.state, record.error)
+    state = (info or record).state
+    error = (info or record).error
     live = state not in TERMINAL
-    tone = Tone.BAD if state == "FAILED" else Tone.WARN if state in ("MIGRATING", "CANCELLING") else Tone.GOOD
+    tone = STATE_TONES.get(state, Tone.GOOD)
     page = Page(f"stream/{record.stream}", state, tone, error or MEANS.get(state, ""))
     page.fact("Model", record.model, f"weights {record.revision[:12]}" if record.revision else "")
     page.fact("Client", f"key {record.principal}" if record.principal else "", f"priority {record.priority}")

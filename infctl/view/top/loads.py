@@ -200,9 +200,10 @@ def _group_view(snapshot: Snapshot, name: str) -> GroupLoad:
     traffic = group_traffic(snapshot, name)
     spec = snapshot.groups.get(name)
     endpoint = snapshot.endpoints.get(name)
+    reported = snapshot.group_status.get(name)
     status = GroupLoadStatus(
         phase=group_phase(snapshot, name).capitalize() or None,
-        owner_heard=reported.node in snapshot.node_leases if (reported := snapshot.group_status.get(name)) else None,
+        owner_heard=reported.node in snapshot.node_leases if reported else None,
         pool=spec.pool if spec else None,
         streams=traffic.streams,
         capacity=endpoint.max_running + endpoint.max_queued if endpoint else None,
@@ -284,12 +285,13 @@ def _gateway_views(snapshot: Snapshot, live: Live) -> list[View]:
         admission = gateway.stats.get("admission")
         quarantined = gateway.stats.get("quarantined")
         counters = gateway.stats.get("counters")
+        lag = gateway.stats.get("journal_lag")
         status = GatewayLoadStatus(
             streams=gateway.streams,
             queued=gateway.queued,
             tokens_per_second=round(sum(load.tokens_per_s for load in loads), 1),
             retries_left=_to_number(admission.get("retries_left") if isinstance(admission, dict) else None),
-            journal_lag=lag if isinstance(lag := gateway.stats.get("journal_lag"), int) else None,
+            journal_lag=lag if isinstance(lag, int) else None,
             kept_out=len(quarantined) if isinstance(quarantined, dict) else None,
             refused=int(_to_number(counters.get("refused", 0)) or 0) if isinstance(counters, dict) else None,
             snapshot_age_seconds=round(gateway.snapshot_age_ms / 1000.0, 3),

@@ -151,7 +151,9 @@ def _draw_lane(answer: DrillAnswerView, scale: Scale, y: float, height: float) -
     """Draw one request: its wait for the first token, its output and any pauses."""
     thickness = height * 0.62 if height >= 3.0 else height  # thin bars merge into an area
     first = answer.first_token_at_seconds
-    kind = "bad" if answer.wrong else "moved" if answer.moved or answer.came_back else "stream"
+    kind = "moved" if answer.moved or answer.came_back else "stream"
+    if answer.wrong:
+        kind = "bad"
     parts = [
         _draw_bar("wait", answer.at_seconds, first if first is not None else answer.end_seconds, scale, y, thickness)
     ]
@@ -185,7 +187,8 @@ def _draw_mark_label(mark: DrillMarkView, scale: Scale, row: int, is_left: bool)
     """Draw a mark's label; labels are drawn last so that no line crosses them."""
     x = scale.x(mark.at_seconds)
     kind = "quiet" if _is_informational(mark) else "fault"
-    text_x, anchor = (x - 5, "end") if is_left else (x + 5, "start")
+    text_x = x - 5 if is_left else x + 5
+    anchor = "end" if is_left else "start"
     text = escape(mark.what)
     return (
         f'<text class="mark {kind}" x="{text_x:.1f}" y="{row * _ROW_HEIGHT + 12}" text-anchor="{anchor}">{text}</text>'

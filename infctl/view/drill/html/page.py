@@ -47,11 +47,10 @@ def _render_summary(reports: Sequence[DrillReportView], runs: dict[str, list[Dri
     )
     heads = ("Drill", "Verdict", "Longest pause", "All ready after", "Streams migrated", "Longest pause per run")
     head = "".join(f'<th class="{"n" if 2 <= n <= 4 else ""}">{word}</th>' for n, word in enumerate(heads))
-    first, last = (pick(report.metadata.created_at or "" for report in reports) for pick in (min, max))
-    since, until = (
-        _format_time(first).removesuffix(" UTC"),
-        _format_time(last).removeprefix(f"{first[:10]} "),
-    )  # omit a repeated date
+    times = [report.metadata.created_at or "" for report in reports]
+    first = min(times)
+    since = _format_time(first).removesuffix(" UTC")
+    until = _format_time(max(times)).removeprefix(f"{first[:10]} ")  # omit a repeated date
     clusters = ", ".join(sorted({report.spec.where for report in reports}))
     requests = sum(report.status.requests for report in reports)
     return (

@@ -69,10 +69,8 @@ def test_changed_spec_is_outdated_in_all_views() -> None:
         ("outdated", "warn", "pool/p: outdated: a runs an older spec", "infctl restart group/a")
     ]
     assert [(a.subject, a.text) for a in alerts(snapshot)] == [("pool/p", "outdated: a runs an older spec")]
-    snapshot.groups["b"], snapshot.group_status["b"] = (
-        replace(snapshot.groups["a"], name="b"),
-        snapshot.group_status["a"],
-    )
+    snapshot.groups["b"] = replace(snapshot.groups["a"], name="b")
+    snapshot.group_status["b"] = snapshot.group_status["a"]
     assert findings(snapshot)[0][2:] == ("pool/p: outdated: a, b run an older spec", "infctl rollout restart pool/p")
 
 
