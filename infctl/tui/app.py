@@ -28,7 +28,6 @@ from infctl.tui.actions import ACTIONS, BY_KEY, Action
 from infctl.tui.ascii import AsciiFilter, ascii_of
 from infctl.tui.feed import Feed, FeedUpdate
 from infctl.tui.grid import Grid, GridState
-from infctl.tui.input_priority import wait_for_keys
 from infctl.tui.jobs import Job, Jobs
 from infctl.tui.lines import Lines
 from infctl.tui.mode import Mode
@@ -59,6 +58,13 @@ LATE_IMPORTS = (
 ROWS_PER_BATCH = 500  # rows
 MAX_SUMMARY_LINES = 14
 MAX_INTENT_LINES = 3
+KEY_PAINT_SECONDS = 0.25  # allowed for painting the result of a key press
+MAX_UPDATE_DELAY_SECONDS = 0.5
+
+
+def update_delay(now: float, key_at: float, started_at: float) -> float:
+    """Return how long an update waits for key presses. Holding a key down cannot starve it."""
+    return max(0.0, min(key_at + KEY_PAINT_SECONDS, started_at + MAX_UPDATE_DELAY_SECONDS) - now)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +213,7 @@ class Dashboard(App[str]):
         gc.collect(0)  # collect while it is cheap: replaced records do not trigger the collector and would pile up
 
     async def _yield_to_keys(self, started_at: float) -> None:
-        await asyncio.sleep(wait_for_keys(time.monotonic(), self._key_at, started_at))
+        await asyncio.sleep(update_delay(time.monotonic(), self._key_at, started_at))
 
     async def on_event(self, event: Event) -> None:
         if isinstance(event, Key):

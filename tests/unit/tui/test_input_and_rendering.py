@@ -15,16 +15,16 @@ from textual.events import Key
 from textual.message import Message
 from textual.strip import Strip
 
-from infctl.tui.input_priority import CALM, MOST, wait_for_keys
+from infctl.tui.app import KEY_PAINT_SECONDS, MAX_UPDATE_DELAY_SECONDS, update_delay
 from infctl.tui.strip_patch import install
 from infctl.tui.terminal import TerminalDriver
 
 
 def test_updates_wait_for_keys_with_a_limit() -> None:
-    assert wait_for_keys(100.0, -float("inf"), 100.0) == 0.0
-    assert wait_for_keys(100.0, 100.0, 100.0) == pytest.approx(CALM)
-    assert wait_for_keys(100.0 + CALM, 100.0, 100.0) == 0.0
-    assert wait_for_keys(100.0 + MOST, 100.0 + MOST, 100.0) == 0.0
+    assert update_delay(100.0, -float("inf"), 100.0) == 0.0
+    assert update_delay(100.0, 100.0, 100.0) == pytest.approx(KEY_PAINT_SECONDS)
+    assert update_delay(100.0 + KEY_PAINT_SECONDS, 100.0, 100.0) == 0.0
+    assert update_delay(100.0 + MAX_UPDATE_DELAY_SECONDS, 100.0 + MAX_UPDATE_DELAY_SECONDS, 100.0) == 0.0
 
 
 class Typed(TerminalDriver):
