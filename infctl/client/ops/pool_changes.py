@@ -6,6 +6,7 @@ touches the pool's groups; the controller does, so interrupting a command stops 
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from dataclasses import dataclass, field
 from typing import Any
@@ -87,7 +88,7 @@ def _scale_role(name: str, role: RoleSpec, replicas: int | None, minimum: int | 
             f"pool/{name} autoscales between {autoscale.min} and {autoscale.max} replicas",
             hint=f"change the limits instead; --min {replicas} --max {replicas} fixes the count",
         )
-    autoscale = replace(autoscale, min=minimum or autoscale.min, max=maximum or autoscale.max)
+    autoscale = dataclasses.replace(autoscale, min=minimum or autoscale.min, max=maximum or autoscale.max)
     if autoscale.min > autoscale.max:
         raise UsageError(
             f"the minimum ({autoscale.min}) would exceed the maximum ({autoscale.max})", hint="pass --min and --max"
@@ -197,9 +198,8 @@ def _restore(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
     for name in roles.keys() & pool.roles.keys():
         old_role = roles[name]
         role = pool.roles[name]
-        roles[name] = replace(
-            role, template=old_role.template, placement=replace(role.placement, hosts=old_role.placement.hosts)
-        )
+        placement = dataclasses.replace(role.placement, hosts=old_role.placement.hosts)
+        roles[name] = replace(role, template=old_role.template, placement=placement)
     if revision.template_hash != template_hash(pool):
         pool = apply_settings(pool, revision.settings)
     return replace(pool, roles=roles, restarted_at=revision.restarted_at)
