@@ -71,7 +71,7 @@ def tab_line(current: str, width: int) -> Line:
 
 
 def foot(kind: Kind | None, width: int, filter_text: str, *, in_detail: bool) -> list[Line]:
-    """Render the key hints and the active filter, `filter_text`. Actions have priority when space is short.
+    """Render the key hints and the active filter. Actions have priority when space is short.
 
     `kind` is None if actions are disabled; `in_detail` means that the detail view is open.
     """

@@ -132,7 +132,7 @@ def _process_table(processes: Sequence[ProcessSnapshot]) -> str:
 
 
 def _last_lines(lines: Sequence[str], max_bytes: int) -> str:
-    """Return the last lines that fit into `max_bytes` bytes."""
+    """Return the last lines that fit into `max_bytes`."""
     newest_first: list[str] = []
     for line in reversed(lines):
         text = line.rstrip("\n")[:2048]
@@ -144,7 +144,7 @@ def _last_lines(lines: Sequence[str], max_bytes: int) -> str:
 
 
 def _read_tail(path: Path, max_bytes: int) -> str:
-    """Return the last whole lines of a file, up to `max_bytes` bytes."""
+    """Return the last whole lines of a file, up to `max_bytes`."""
     try:
         with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -33,7 +33,7 @@ SYSUSERS = Path("/etc/sysusers.d")
 
 @dataclass(frozen=True, slots=True)
 class InstallFile:
-    """A file to write. `is_generated`: it is generated and carries a digest of its text."""
+    """A file to write. `is_generated`: it carries a digest of its text."""
 
     path: Path
     text: str

@@ -20,7 +20,7 @@ class Tail:
 
 
 def tail(path: Path, lines: int, max_bytes: int = MAX_BYTES) -> Tail:
-    """Return the last `lines` lines, up to `max_bytes` bytes. A missing file is empty. Raises OSError."""
+    """Return the last `lines` lines, up to `max_bytes`. A missing file is empty. Raises OSError."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -49,7 +49,7 @@ def tail(path: Path, lines: int, max_bytes: int = MAX_BYTES) -> Tail:
 
 
 def read_from(path: Path, offset: int, max_bytes: int = BLOCK) -> tuple[bytes, int]:
-    """Read up to `max_bytes` bytes from offset `offset` (0 if the file shrank), and return them with the new offset."""
+    """Read up to `max_bytes` from `offset` (0 if the file shrank), and return them with the new offset."""
     try:
         with open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size

@@ -83,7 +83,7 @@ def read_tree(
 ) -> ProcScan:
     """Read the launch's processes and titles and, with `deep`, their shared memory.
 
-    `container_pids` are the container's pids. If it is None, search a snapshot of /proc up to `age` seconds old.
+    Without `container_pids`, search a snapshot of /proc up to `age` seconds old.
     """
     if container_pids is None:
         members = procfs.members(procfs.recent_snapshot(age) if age else procfs.snapshot(), main, known)

@@ -71,7 +71,7 @@ class Wave:
 
 
 def urgency(priority: Priority, tokens_left: int) -> tuple[int, int]:
-    """Return a sort key: by priority, then by fewest tokens `tokens_left`, since that frees a slot soonest."""
+    """Return a sort key: by priority, then by fewest `tokens_left`, since that frees a slot soonest."""
     return RANK[priority], tokens_left
 
 
@@ -106,5 +106,5 @@ class BestRate(NamedTuple):
 
 
 def in_time(cost: int, rate: float, seconds_left: float) -> bool:
-    """Check whether a first token can arrive within `seconds_left` seconds; assume so if the rate is unknown (0.0)."""
+    """Check whether a first token can arrive within `seconds_left`; assume so if the rate is unknown (0.0)."""
     return rate <= 0 or cost / (rate * MAX_SPEEDUP) <= seconds_left

@@ -27,7 +27,7 @@ class History:
         self._next_sample_at = 0.0
 
     def take(self, snapshot: Snapshot, now: float) -> None:
-        """Add a sample, at most one per `SAMPLE_SECONDS` seconds. `now` is monotonic."""
+        """Add a sample, at most one per `SAMPLE_SECONDS`. `now` is monotonic."""
         if now < self._next_sample_at:
             return
         self._next_sample_at = now + SAMPLE_SECONDS
