@@ -264,6 +264,8 @@ class Agent:
         self._limits = new_limits
         if hasattr(self, "_context"):  # otherwise the context gets them when it is created
             self._context.limits = new_limits
+        if hasattr(self, "_members"):
+            self._members.adopt_limits(new_limits)
 
     def _start_tasks(self, *coroutines: Any) -> None:
         for coroutine in coroutines:

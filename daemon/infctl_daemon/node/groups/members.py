@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from infctl.domain.group import member_events as ev
+from infctl.domain.model import Limits
 from infctl.store.codec import decode
 from infctl.store.records import FaultNotice, LaunchPlan, LaunchRecord
 from infctl_daemon.node.context import NodeContext
@@ -31,6 +32,9 @@ class MemberRegistry:
     def watch_gpus(self, gpus: GpuPort) -> None:
         """Set the GPU watch that admits new members."""
         self._context.gpus = gpus
+
+    def adopt_limits(self, limits: Limits) -> None:
+        self._context.limits = limits
 
     def adopt_previous(self) -> None:
         """Adopt the previous run's members, even without the store."""

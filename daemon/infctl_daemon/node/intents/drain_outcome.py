@@ -50,6 +50,7 @@ async def count(
     cut = 0
     while pending:
         still_pending: list[str] = []
+        start = 0
         try:
             store = await context.find_request_store()
             for start in range(0, len(pending), BATCH_SIZE):
@@ -64,7 +65,7 @@ async def count(
                     elif outcome == "open":
                         still_pending.append(stream)
         except StoreError:
-            still_pending = pending
+            still_pending += pending[start:]
         pending = [] if stays else still_pending
         if pending and loop.time() >= deadline:
             return (moved + len(pending), cut) if may_wait else (moved, cut + len(pending))
