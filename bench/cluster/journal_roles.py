@@ -34,7 +34,7 @@ USERS = ("root", "gateway")
 
 
 async def _measure(store: EtcdStore, streams: int) -> dict[str, float]:
-    lease = RotatingLease(store, ttl=900, every=60)
+    lease = RotatingLease(store, ttl=900, interval=60)
     journal = JournalWriter(store)
     rotating = asyncio.create_task(lease.run())
     began = time.monotonic()

@@ -29,7 +29,7 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.engine.digests import file_digest
-from infctl_daemon.gateway.admin.status import PUBLISH_EVERY
+from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
 from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
 from infctl_daemon.gateway.journal.writer import JournalWriter
@@ -54,7 +54,7 @@ class Gateway:
         self._pace = size.streams / size.gateways / life
         self._gateway_lease = HeldLease(store, TTL)
         self._running_lease = HeldLease(store, RESUME_WINDOW)
-        self._finished_lease = RotatingLease(store, ttl=RECORD_TTL, every=LEASE_ROTATION)
+        self._finished_lease = RotatingLease(store, ttl=RECORD_TTL, interval=LEASE_ROTATION)
         self._journal = JournalWriter(store)
         self._ids = count(number, size.gateways)
         self._running: deque[tuple[StreamRecord, Fence]] = deque()
@@ -65,7 +65,7 @@ class Gateway:
                 group.create_task(work.run())
             for _ in range(self._size.streams // self._size.gateways):
                 self._record_first_token(self._begin())
-            await self._journal.settled("/streams/", 120.0)
+            await self._journal.wait_until_written("/streams/", 120.0)
             ready.set()
             group.create_task(self._churn())
             group.create_task(self._publish())
@@ -117,7 +117,7 @@ class Gateway:
         for turn in count():
             key, record = big_cluster.gateway(self._keys, self._number, self._size, turn)
             self._journal.put(key, encode(record), self._gateway_lease.current)
-            await asyncio.sleep(PUBLISH_EVERY)
+            await asyncio.sleep(PUBLISH_SECONDS)
 
     async def _emit_events(self) -> None:
         while True:

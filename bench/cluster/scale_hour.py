@@ -31,7 +31,7 @@ from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl_daemon.gateway.admin.status import PUBLISH_EVERY
+from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
 from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
 from infctl_daemon.gateway.journal.budget import COMPACT_ABOVE, MAX_TOTAL
 from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
@@ -101,7 +101,7 @@ def minute_of(keys: Keys, size: Size, life: float, minute: int, numbers: Iterato
             for key, stream in streams:
                 assert isinstance(stream, StreamRecord)
                 yield key, structs.replace(stream, state=state)
-        if second % PUBLISH_EVERY == 0:
+        if second % PUBLISH_SECONDS == 0:
             for number in range(size.gateways):
                 yield big_cluster.gateway(keys, number, size, minute * 60 + second)
     for node in range(changed):

@@ -20,7 +20,7 @@ import structlog
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.client.state.read import EVERYTHING
-from infctl.client.state.watch import gathering
+from infctl.client.state.watch import load_and_watch
 from infctl.ports.store import Store
 from infctl.store import stamp
 from infctl.store.codec import decode
@@ -60,7 +60,7 @@ class Updates:
 
 
 async def view(store: Store, keys: Keys, updates: Updates, stack: AsyncExitStack) -> None:
-    live = await stack.enter_async_context(gathering(store, keys, EVERYTHING, updates.key))
+    live = await stack.enter_async_context(load_and_watch(store, keys, EVERYTHING, updates.key))
     while live.missing:
         await live.next_changes()
 

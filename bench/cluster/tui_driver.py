@@ -50,24 +50,24 @@ class Driven(dashboard_app.Dashboard):
             self.marks.setdefault("frame", now)
             if self._rows:
                 self.marks.setdefault("rows", now)
-                if self.beat is not None and not self.beat.missing:
+                if self.last_update is not None and not self.last_update.missing:
                     self.marks["whole"] = now
         if not self.shown.is_set() and self.awaited():
             self.shown.set()
 
-    async def take(self, update: Any) -> None:
+    async def apply_update(self, update: Any) -> None:
         self.updates += 1
-        await super().take(update)
+        await super().apply_update(update)
 
     def visible_state(self) -> dict[str, object]:
         """Return the state that key presses change."""
         name = self.view.name
         return {
             "view": name,
-            "cursor": self.query_one(Grid).place.cursor,
+            "cursor": self.query_one(Grid).state.cursor,
             "order": self._orders.get(name),
             "asks": self.query_one("#ask").display,
-            "sieve": self._sieves.get(name, ""),
+            "sieve": self._filter_texts.get(name, ""),
         }
 
 

@@ -126,7 +126,7 @@ def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes
     stream = Stream(*parts, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), RequestContext())
     writer = ResponseWriter(encoder, batch)
     writer.expect(cast("Any", SimpleNamespace(transport=_Socket(null_fd), begin=bytes)))
-    stream.show(writer.join(STREAM, job))
+    stream.subscribe(writer.join(STREAM, job))
     frames = IncrementalReader(32000, RID, parsed=feature == "parsed")
     placement = Placement(launch=LAUNCH)
     attempt = Attempt(stream, EPOCH, placement, b"", frames, gateway.registry, gateway.detector, gateway.last_seen)

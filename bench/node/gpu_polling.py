@@ -22,7 +22,7 @@ SETTLE_SECONDS = 8.0  # seconds after the start
 
 async def polling(*, quick: bool) -> dict[str, Any]:
     async with gpu_host(GPUS) as host:
-        host.gpus.nvml.say(poll=2000)  # the stub polls for events, which a real driver does not
+        host.gpus.nvml.configure(poll=2000)  # the stub polls for events, which a real driver does not
         watching = host.start("n1", sampleSeconds=5.0)
         blind = host.start("n2", watch="off")
         await asyncio.sleep(SETTLE_SECONDS)

@@ -204,7 +204,7 @@ async def _measure_sglang(rounds: int) -> dict[str, list[float]]:
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
         ):
             (endpoint,) = await cluster.ready("a")
-            secret = await cluster.one(cluster.keys.secret("a"), Secret)
+            secret = await cluster.read_record(cluster.keys.secret("a"), Secret)
             assert isinstance(secret, Secret)
             targets = [("infctl", cluster.url, KEY), (DIRECT, endpoint.url, secret.api_key)]
             for _ in range(1 + rounds):

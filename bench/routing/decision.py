@@ -41,7 +41,7 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             began = time.thread_time()
             prompt = PrefixLookup(table, deque(), stream)
             route: Any = table.candidates().route(Requirements("m"), table.cluster_load.load, policy=prompt.policy)
-            assert prompt.choice(route.speaker).group == "g50"
+            assert prompt.choice(route.decoder).group == "g50"
             return (time.thread_time() - began) * 1000.0
 
         ms_by_length = {}

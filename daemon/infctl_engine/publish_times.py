@@ -9,7 +9,7 @@ from typing import Any
 
 from infctl_engine.replay import Hooks, Original, log
 
-KEPT = 256  # requests
+MAX_REQUESTS = 256  # requests
 
 
 class PublishTimes:
@@ -35,7 +35,7 @@ class PublishTimes:
 
 
 def _trim(newest_last: dict[str, Any]) -> None:
-    while len(newest_last) > KEPT:
+    while len(newest_last) > MAX_REQUESTS:
         del newest_last[next(iter(newest_last))]
 
 

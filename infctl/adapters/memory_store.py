@@ -71,7 +71,7 @@ class MemoryStore:
         self.cluster_id = 1
         self._unavailable = False
         self._closed = False
-        self._now: dict[str, KeyValue] = {}
+        self._current: dict[str, KeyValue] = {}
         self._versions: dict[str, list[tuple[int, KeyValue | None]]] = {}
         self._leases: dict[int, _Lease] = {}
         self._next_lease = 1
@@ -105,7 +105,7 @@ class MemoryStore:
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         self._check_available()
-        return self._now.get(key)
+        return self._current.get(key)
 
     async def range(
         self, prefix: str, *, limit: int = 0, revision: int = 0, keys_only: bool = False, timeout: float = 10.0
@@ -182,7 +182,7 @@ class MemoryStore:
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
         self._check_available()
-        size = sum(len(kv.key) + len(kv.value) for kv in self._now.values())
+        size = sum(len(kv.key) + len(kv.value) for kv in self._current.values())
         return StoreStatus("memory", self.cluster_id, 1, 1, self.revision, size, size)
 
     async def holds_only(self, prefix: str, *, timeout: float = 5.0) -> bool:
@@ -227,7 +227,7 @@ class MemoryStore:
         lease.timer = loop.call_at(lease.ends_at, self.expire, lease_id)
 
     def under(self, prefix: str) -> Iterable[KeyValue]:
-        return (self._now[key] for key in sorted(self._now) if key.startswith(prefix))
+        return (self._current[key] for key in sorted(self._current) if key.startswith(prefix))
 
     def _under_at(self, prefix: str, revision: int) -> Iterable[KeyValue]:
         self._check_revision(revision, oldest=self.compact_revision)
@@ -240,14 +240,14 @@ class MemoryStore:
 
     def _evaluate(self, compare: Compare) -> bool:
         if not compare.prefix:
-            return _is_satisfied(compare, self._now.get(compare.key))
+            return _is_satisfied(compare, self._current.get(compare.key))
         kvs = list(self.under(compare.key))
         return all(_is_satisfied(compare, kv) for kv in kvs) if kvs else _is_satisfied(compare, None)
 
     def _check_puts(self, ops: Sequence[Op]) -> None:
         for op in ops:
             if isinstance(op, Put):
-                if op.keep_lease and op.key not in self._now:
+                if op.keep_lease and op.key not in self._current:
                     raise _invalid_request(f"key not found: {op.key}")
                 if op.lease and not op.keep_lease:
                     self._lease(op.lease)
@@ -261,14 +261,14 @@ class MemoryStore:
         for op in ops:
             match op:
                 case Get():
-                    current = self._now.get(op.key)
+                    current = self._current.get(op.key)
                     kvs = list(self.under(op.key)) if op.prefix else [current] if current else []
                     gets.append(tuple(kvs[: op.limit] if op.limit else kvs))
                 case Put():
                     events.append(self._put(op, revision))
                 case Delete():
                     keys = [kv.key for kv in self.under(op.key)] if op.prefix else [op.key]
-                    deletions = [self._delete(key, revision) for key in keys if key in self._now]
+                    deletions = [self._delete(key, revision) for key in keys if key in self._current]
                     deleted += len(deletions)
                     events += deletions
         if events:
@@ -278,7 +278,7 @@ class MemoryStore:
         return tuple(gets), deleted
 
     def _put(self, put: Put, revision: int) -> WatchEvent:
-        old = self._now.get(put.key)
+        old = self._current.get(put.key)
         lease = old.lease if put.keep_lease and old else put.lease
         created = old.create_revision if old else revision
         kv = KeyValue(put.key, put.value, created, revision, old.version + 1 if old else 1, lease)
@@ -290,11 +290,11 @@ class MemoryStore:
         return WatchEvent(key, None, revision)
 
     def _set(self, key: str, kv: KeyValue | None, revision: int) -> None:
-        old = self._now.pop(key, None)
+        old = self._current.pop(key, None)
         if old and old.lease in self._leases:
             self._leases[old.lease].keys.discard(key)
         if kv is not None:
-            self._now[key] = kv
+            self._current[key] = kv
             if kv.lease:
                 self._leases[kv.lease].keys.add(key)
         self._versions.setdefault(key, []).append((revision, kv))

@@ -19,7 +19,9 @@ def is_client(engine_args: Sequence[str]) -> bool:
 
 def find_daemons(sample: NodeSample) -> frozenset[int]:
     """Return the pids of the weight cache daemons that hold GPU memory."""
-    pids = {owner.pid for device in devices.every(sample.gpus) for owner in (device.mig or device.gpu).owners or ()}
+    pids = {
+        owner.pid for device in devices.list_devices(sample.gpus) for owner in (device.mig or device.gpu).owners or ()
+    }
     return frozenset(filter(_is_daemon, pids))
 
 

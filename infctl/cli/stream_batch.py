@@ -72,7 +72,7 @@ def find_streams(snapshot: Snapshot, stream_filter: StreamFilter) -> list[Stream
     ):
         if missing := sorted(names - known.keys()):
             raise NotFound(f"{kind}/{missing[0]} not found", hint=f"infctl get {kind}s")
-    streams = stream_filter.chosen(snapshot, datetime.now().astimezone())
+    streams = stream_filter.select(snapshot, datetime.now().astimezone())
     if missing := sorted(stream_filter.names - {r.stream for r in streams} - {r.parent for r in streams}):
         raise NotFound("\n".join(f"stream/{name} not found" for name in missing), hint="infctl streams ls")
     return streams

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from infctl.config import context_edit as edit
 from infctl.config.replace_file import replace_file
-from infctl.config.security.tls_files import from_words, missing_half
+from infctl.config.security.tls_files import from_settings, missing_half
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
@@ -172,7 +172,7 @@ def _parse_context(path: Path, name: str, settings: object, problems: list[str])
         name=name,
         endpoints=tuple(endpoints),
         cluster=cluster,
-        tls=from_words(tls_values, folder=path.parent),
+        tls=from_settings(tls_values, folder=path.parent),
         read_token_file=token_file,
         protected=protected,
         login=login,

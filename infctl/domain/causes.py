@@ -205,7 +205,7 @@ _MAX_QUOTED_CHARACTERS = 400
 
 def traits(reason: str) -> Traits:
     """Return the traits of a cause, including one written by another version."""
-    return _TRAITS[named(reason)]
+    return _TRAITS[parse_cause(reason)]
 
 
 def explains(reason: str, other: str) -> bool:
@@ -218,7 +218,7 @@ def explains(reason: str, other: str) -> bool:
     )
 
 
-def named(reason: str) -> Cause:
+def parse_cause(reason: str) -> Cause:
     """Parse a reason; unknown ones become `other`."""
     try:
         return Cause(reason)

@@ -18,7 +18,7 @@ KIND = "fault.absorbed"
 def event_of(impact: FaultImpact, launch: str, fault_id: str, gateway: str) -> EventRecord:
     """Build the event; `fault_id` is "" without a fault notice."""
     ended = impact.ended + impact.bound
-    message = f"{impact.went_on} of {impact.went_on + ended} streams resumed" if impact.went_on + ended else "no stream"
+    message = f"{impact.resumed} of {impact.resumed + ended} streams resumed" if impact.resumed + ended else "no stream"
     return EventRecord(
         at=stamp.now_text(),
         kind=KIND,
@@ -40,7 +40,7 @@ def event_of(impact: FaultImpact, launch: str, fault_id: str, gateway: str) -> E
     )
 
 
-def damage_of(event: EventRecord) -> FaultImpact | None:
+def impact_of(event: EventRecord) -> FaultImpact | None:
     """Decode the event; return None for other kinds, invalid fields and planned stops."""
     if event.kind != KIND or traits(event.reason).planned:
         return None

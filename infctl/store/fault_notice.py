@@ -13,12 +13,12 @@ from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice, LaunchRecord
 
 
-def withdrawn(keys: Keys, group: str) -> list[Op]:
+def withdrawal_ops(keys: Keys, group: str) -> list[Op]:
     """Return the operations that take a group out of routing."""
     return [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
 
 
-def ended(keys: Keys, notice: FaultNotice, launch: LaunchRecord, lease: int) -> list[Op]:
+def launch_end_ops(keys: Keys, notice: FaultNotice, launch: LaunchRecord, lease: int) -> list[Op]:
     """Return the writes that record the end of `launch`. Notice and event expire with `lease`."""
     record = msgspec.structs.replace(launch, ended_at=notice.at, ended_by=notice.by, ended_why=notice.reason)
     event = EventRecord(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from infctl.domain.causes import Cause
 from infctl.ports.store import Compare, Op, Put
 from infctl.store.codec import encode
-from infctl.store.fault_notice import ended, withdrawn
+from infctl.store.fault_notice import launch_end_ops, withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.records import FaultNotice, Generation, GroupSpec, LaunchRecord
 from infctl.store.stamp import fault_id, now_ms, now_text
@@ -44,7 +44,7 @@ def fence(
             fault_id=fault_id(), group=group, launch=before.launch, generation=before.generation, reason=str(cause),
             evidence=evidence, by=by, at=at, at_ms=now_ms(),
         )  # fmt: skip
-        ops += [*withdrawn(keys, group), *ended(keys, notice, target.launch, notice_lease)]
+        ops += [*withdrawal_ops(keys, group), *launch_end_ops(keys, notice, target.launch, notice_lease)]
     compares = [
         Compare.unchanged(keys.group_generation(group), target.generation_at),
         Compare.unchanged(keys.group_launch(group, before.launch), target.launch_at),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from infctl.domain.operations.slo import DEFAULTS, LONGEST, Indicator, Objective
+from infctl.domain.operations.slo import DEFAULTS, RETENTION_SECONDS, Indicator, Objective
 
 _DEFAULT = {objective.aim: objective for objective in DEFAULTS}
 
@@ -13,7 +13,7 @@ class ObjectiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     """`target` is the share that must be good over the last `window` seconds; `within` is the time limit, if any."""
 
     target: float
-    window: float = LONGEST
+    window: float = RETENTION_SECONDS
     within: float | None = None
 
 

@@ -21,7 +21,7 @@ from infctl.store.records import StreamRecord
 from infctl.store.stamp import intent_id, now_text
 from infctl.store.stream_lookup import read_patiently
 
-KEPT = 6 * 3600.0
+INTENT_TTL_SECONDS = 6 * 3600.0
 
 
 async def read_streams(store: RequestStore, keys: Keys, request: str) -> list[StreamRecord]:
@@ -43,7 +43,7 @@ async def _read_streams(store: RequestStore, keys: Keys, request: str) -> list[S
     return records
 
 
-def about_streams(
+def build_stream_intent(
     kind: IntentKind,
     request: str,
     records: Sequence[StreamRecord],
@@ -54,7 +54,7 @@ def about_streams(
 ) -> Intent:
     """Build an intent from the records of running streams; there must be at least one."""
     terms = {record.stream: record.term for record in records}
-    return about(
+    return build_intent(
         kind,
         f"stream/{request}",
         max(terms.values()),
@@ -65,7 +65,7 @@ def about_streams(
     )
 
 
-def about(
+def build_intent(
     kind: IntentKind,
     target: str,
     generation: int,
@@ -90,5 +90,5 @@ def about(
 
 async def write(store: Store, keys: Keys, intent: Intent) -> int:
     """Write the intent and return the revision. Raises StoreError."""
-    lease = (await store.grant(KEPT)).id
+    lease = (await store.grant(INTENT_TTL_SECONDS)).id
     return await store.put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease=lease)

@@ -9,9 +9,14 @@ from typing import TypeVar
 from infctl.domain.ids import is_stream_id, made_at
 from infctl.store import stamp
 
-LEISURE = 0.1  # seconds that a gateway may batch stream updates; a transaction costs as much as a request
+BATCH_SECONDS = 0.1  # seconds that a gateway may batch stream updates; a transaction costs as much as a request
 YOUNG = 10.0  # seconds: an id is made before the admission wait, and by another host's clock
-PAUSES = (2 * LEISURE, 0.3, 0.5, 1.0)  # seconds between reads; the first is enough unless the gateway or etcd is slow
+PAUSES = (
+    2 * BATCH_SECONDS,
+    0.3,
+    0.5,
+    1.0,
+)  # seconds between reads; the first is enough unless the gateway or etcd is slow
 
 Found = TypeVar("Found")
 

@@ -71,7 +71,7 @@ def update_delay(now: float, key_at: float, started_at: float) -> float:
 class Settings:
     """Start-up options of the dashboard."""
 
-    place: ClusterTarget | None = None
+    target: ClusterTarget | None = None
     cluster: tuple[str, ...] = ()  # cluster selection flags, passed on to commands
     view: str = "overview"
     locked: bool = False  # actions are disabled until the user unlocks them
@@ -116,7 +116,7 @@ class Dashboard(App[str]):
         self.settings = settings
         self._line_filters = (AsciiFilter(),) if settings.plain else ()
         self.board = Board()
-        self.beat: FeedUpdate | None = None
+        self.last_update: FeedUpdate | None = None
         self.view: View = BY_NAME[settings.view]
         self.locked = settings.locked
         self.paused = False
@@ -128,7 +128,7 @@ class Dashboard(App[str]):
         self._wide = False
         self._grid_states: dict[str, GridState] = {}
         self._orders: dict[str, SortOrder] = {}
-        self._sieves: dict[str, str] = {}
+        self._filter_texts: dict[str, str] = {}
         self._missed_changes: frozenset[tuple[str, ...]] = frozenset()
         self._key_at = -math.inf  # time of the last key press
         self._all_rows: tuple[str, list[Row]] | None = None  # (view name, its rows); None when out of date
@@ -162,7 +162,7 @@ class Dashboard(App[str]):
     async def _follow(self) -> None:
         try:
             async for update in self.feed.updates():
-                await self.take(update)
+                await self.apply_update(update)
                 if self.settings.once and not update.missing:
                     await asyncio.sleep(0.05)  # let the screen paint
                     self.exit(self.text)
@@ -180,16 +180,16 @@ class Dashboard(App[str]):
         """Preload the modules that the first screen does not need, then poll live stats for the visible rows."""
         for name in LATE_IMPORTS:
             await asyncio.to_thread(import_module, name)
-        if self.settings.place is not None:
+        if self.settings.target is not None:
             from infctl.tui.live_stats import poll_visible_rows
 
-            await poll_visible_rows(self.board, self.settings.place, self._visible_rows)
+            await poll_visible_rows(self.board, self.settings.target, self._visible_rows)
 
-    async def take(self, update: FeedUpdate) -> None:
+    async def apply_update(self, update: FeedUpdate) -> None:
         """Apply an update in steps, letting key presses go first between them."""
         if self.paused:
             self._missed_changes |= update.changed
-            self.beat = replace(update, snapshot=self.board.snapshot)
+            self.last_update = replace(update, snapshot=self.board.snapshot)
             self._paint_frame()
             return
         started_at = time.monotonic()
@@ -202,7 +202,7 @@ class Dashboard(App[str]):
             await self._yield_to_keys(started_at)
         self.board.history.take(update.snapshot, update.now.timestamp())
         await self._yield_to_keys(started_at)
-        self.beat = update
+        self.last_update = update
         if self.view.name == "Overview":
             self._get_summary(update)
             await self._yield_to_keys(started_at)
@@ -237,13 +237,13 @@ class Dashboard(App[str]):
 
     def _paint(self) -> None:
         self._paint_frame()
-        if self.beat is None:
+        if self.last_update is None:
             return
         if self.detail is not None:
             self._paint_detail()
             return
         if self.view.name == "Overview":
-            self.query_one("#summary", Lines).show(self._get_summary(self.beat))
+            self.query_one("#summary", Lines).show(self._get_summary(self.last_update))
         self._paint_grid()
 
     def _get_summary(self, update: FeedUpdate) -> Sequence[Line]:
@@ -255,9 +255,11 @@ class Dashboard(App[str]):
 
     def _paint_frame(self) -> None:
         """Paint the header, tabs, banner, pending intents and key hints."""
-        update = self.beat
+        update = self.last_update
         width = self.size.width
-        filter_text = "" if self.detail or self.query_one(Prompt).display else self._sieves.get(self.view.name, "")
+        filter_text = (
+            "" if self.detail or self.query_one(Prompt).display else self._filter_texts.get(self.view.name, "")
+        )
         self.screen.set_class(is_old(update), "old")
         lines: dict[str, Sequence[Line]] = {
             "header": [header(self.feed.title, update, width, self._format_marks())],
@@ -285,30 +287,30 @@ class Dashboard(App[str]):
 
     def _job_lines(self, intents: Sequence[str]) -> list[Line]:
         """Return the last output line of each command started here, unless an intent already shows its progress."""
-        jobs = [job for job in self.jobs.running if not any(" ".join(job.words[:2]) in line for line in intents)]
+        jobs = [job for job in self.jobs.running if not any(" ".join(job.arguments[:2]) in line for line in intents)]
         return [
-            ((f"  {job.words[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
+            ((f"  {job.arguments[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
             for job in jobs[-MAX_INTENT_LINES:]
         ]
 
     def _paint_grid(self) -> None:
         """Paint the table, sorting and filtering again only if the rows or the view settings changed."""
-        if self.beat is None or self.detail is not None:
+        if self.last_update is None or self.detail is not None:
             return
         name = self.view.name
         columns = [column for column in self.view.columns if self._wide or not column.wide]
         order = self._orders.get(name, SortOrder())
-        filter_text = self._sieves.get(name, "")
+        filter_text = self._filter_texts.get(name, "")
         layout_key = (name, order, filter_text, self._wide)
         if self._all_rows is None or self._all_rows[0] != name:
             self._all_rows = (name, self.view.rows(self.board))
             self._layout_key = ()
         if layout_key != self._layout_key:
-            self._rows = arrange(self._all_rows[1], columns, order, RowFilter.of(filter_text), self.beat.now)
+            self._rows = arrange(self._all_rows[1], columns, order, RowFilter.of(filter_text), self.last_update.now)
             self._layout_key = layout_key
         grid = self.query_one(Grid)
         state = self._grid_states.setdefault(name, GridState(follows_newest=self.view.kind is Kind.EVENT))
-        grid.show(state, columns, self._rows, order, self.beat.now, self._with_live_stats)
+        grid.show(state, columns, self._rows, order, self.last_update.now, self._with_live_stats)
 
     def _paint_table(self) -> None:
         """Repaint after a change of sorting, filter or columns."""
@@ -319,14 +321,14 @@ class Dashboard(App[str]):
         return self.board.live_values.with_live_values(self.board.snapshot, document, time.monotonic())
 
     def _visible_rows(self) -> tuple[Kind, Sequence[Row]]:
-        is_hidden = self.paused or self.detail is not None or self.beat is None
+        is_hidden = self.paused or self.detail is not None or self.last_update is None
         return self.view.kind, () if is_hidden else self.query_one(Grid).on_screen
 
     # detail view
     def _paint_detail(self) -> None:
-        assert self.detail is not None and self.beat is not None
+        assert self.detail is not None and self.last_update is not None
         series = self.board.history.groups.get(self.detail.name)
-        lines = self.detail.lines(self.board, self.beat.now, self.size.width - 2, series)
+        lines = self.detail.lines(self.board, self.last_update.now, self.size.width - 2, series)
         self.query_one("#detail", Lines).show(lines)
 
     def open(self, kind: Kind, name: str, mode: Mode) -> None:
@@ -334,7 +336,7 @@ class Dashboard(App[str]):
         from infctl.tui.detail import Detail
 
         self.close_detail()
-        self.detail = Detail(kind, name, mode, self.settings.place)
+        self.detail = Detail(kind, name, mode, self.settings.target)
         self.query_one(Grid).display = False
         detail = self.query_one("#detail", Lines)
         detail.display = True
@@ -380,7 +382,7 @@ class Dashboard(App[str]):
     def action_events(self) -> None:
         kind, name = self._selected
         if name and kind is not Kind.EVENT:
-            self._sieves["Events"] = f"{kind.value}/{name}"
+            self._filter_texts["Events"] = f"{kind.value}/{name}"
             self.action_view("events")
 
     @property
@@ -408,7 +410,7 @@ class Dashboard(App[str]):
         elif self.detail is not None:
             self.close_detail()
             self._paint()
-        elif self._sieves.pop(self.view.name, ""):
+        elif self._filter_texts.pop(self.view.name, ""):
             self._paint_table()
         else:
             self.query_one(Grid).forget_marks()
@@ -418,7 +420,7 @@ class Dashboard(App[str]):
         return action != "ask" or (len(self.screen_stack) == 1 and not isinstance(self.focused, Input))
 
     def action_ask(self, sign: str) -> None:
-        self.query_one(Prompt).begin(sign, self._sieves.get(self.view.name, "") if sign == FILTER else "")
+        self.query_one(Prompt).begin(sign, self._filter_texts.get(self.view.name, "") if sign == FILTER else "")
         if sign == FILTER:
             self._cache_search_texts()
 
@@ -436,7 +438,7 @@ class Dashboard(App[str]):
 
     @on(Prompt.FilterChanged)
     def _apply_filter(self, event: Prompt.FilterChanged) -> None:
-        self._sieves[self.view.name] = event.text
+        self._filter_texts[self.view.name] = event.text
         self._paint_table()
 
     @on(Prompt.Entered)
@@ -492,8 +494,8 @@ class Dashboard(App[str]):
     @property
     def may_act(self) -> bool:
         """Return whether actions are allowed: the data is live and fresh, and neither locked nor protected."""
-        is_unlocked = self.settings.place is not None and not self.settings.protected and not self.locked
-        return is_unlocked and not is_old(self.beat)
+        is_unlocked = self.settings.target is not None and not self.settings.protected and not self.locked
+        return is_unlocked and not is_old(self.last_update)
 
     def action_lock(self) -> None:
         self.locked = not self.locked
@@ -525,7 +527,7 @@ class Dashboard(App[str]):
             self.push_screen(Dialog(action, kind, targets, self.settings.cluster, self.jobs, self.settings.plain))
 
     def _disabled_reason(self) -> str:
-        if self.settings.place is None:
+        if self.settings.target is None:
             return "actions are disabled: this is a recording"
         if self.settings.protected:
             return "actions are disabled: the context is protected; use the command line"
@@ -540,7 +542,7 @@ class Dashboard(App[str]):
             succeeded = job.code == 0
             message = flat(job.lines[-1]) if job.lines else f"exit code {job.code}"
             severity: SeverityLevel = "information" if succeeded else "error"
-            self.notify(message, title=" ".join(job.words[:2]), severity=severity, markup=False)
+            self.notify(message, title=" ".join(job.arguments[:2]), severity=severity, markup=False)
 
     async def on_unmount(self) -> None:
         await self.jobs.close()

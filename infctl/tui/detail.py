@@ -9,8 +9,8 @@ from datetime import datetime
 
 from infctl.client.api.daemon import LaunchInfo
 from infctl.client.connect import ClusterTarget
-from infctl.client.query.details import launches_of, log_of, stream_now
-from infctl.client.query.logs import sentence
+from infctl.client.query.details import fetch_launches, fetch_stream_info, follow_log
+from infctl.client.query.logs import summarize_launch
 from infctl.client.query.positions import update_positions
 from infctl.domain.errors import InfctlError
 from infctl.tui.mode import Mode
@@ -69,7 +69,9 @@ class Detail:
             yield ()
             yield (("Launches, newest first", "bold"),)
             yield from (
-                ((text, ""),) for launch in self._launches for text in hang("  ", sentence(launch), "    ", width)
+                ((text, ""),)
+                for launch in self._launches
+                for text in hang("  ", summarize_launch(launch), "    ", width)
             )
         if self.kind is Kind.GROUP and self.mode is Mode.PAGE and series is not None:
             yield ()
@@ -116,7 +118,7 @@ class Detail:
             return
         if self.mode is Mode.LOG:
             try:
-                async for line in log_of(snapshot(), self._target, self.name):
+                async for line in follow_log(snapshot(), self._target, self.name):
                     self._log.append(line)
                     yield
                 self._log.append("-- the launch has ended")
@@ -125,10 +127,10 @@ class Detail:
             yield
         while self.kind in SHOW_TOKENS and self.mode is Mode.PAGE:
             if self.kind is Kind.STREAM:
-                self._stream_info = await stream_now(snapshot(), self._target, self.name) or self._stream_info
+                self._stream_info = await fetch_stream_info(snapshot(), self._target, self.name) or self._stream_info
             else:
                 await update_positions(snapshot(), self._target)
             if self.kind is Kind.GROUP:
-                self._launches = await launches_of(snapshot(), self._target, self.name) or self._launches
+                self._launches = await fetch_launches(snapshot(), self._target, self.name) or self._launches
             yield
             await asyncio.sleep(STREAM_POLL_SECONDS if self.kind is Kind.STREAM else LAUNCH_POLL_SECONDS)

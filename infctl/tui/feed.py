@@ -19,7 +19,7 @@ from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.state.etcd_status import EtcdStatus, poll_status
 from infctl.client.state.read import EVERYTHING
 from infctl.client.state.recording import Recorder, Recording, apply
-from infctl.client.state.watch import LiveSnapshot, gathering
+from infctl.client.state.watch import LiveSnapshot, load_and_watch
 from infctl.domain.errors import ConfigError
 from infctl.view.state.snapshot import Snapshot
 
@@ -75,22 +75,22 @@ class ClusterFeed:
         async with (
             open_cluster(self._target) as (store, keys),
             poll_status(store, etcd) as polled,
-            gathering(store, keys, EVERYTHING, tap) as live,
+            load_and_watch(store, keys, EVERYTHING, tap) as live,
         ):
             try:
                 while True:
                     changed: frozenset[Parts] = frozenset()
-                    away = live.away
+                    away = live.outage
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(MAX_WAIT_SECONDS):
                             # gateways publish their load constantly, which alone does not justify an early update
-                            while live.away == away and all(parts[0] == "gateways" for parts in changed):
+                            while live.outage == away and all(parts[0] == "gateways" for parts in changed):
                                 changed |= await live.next_changes()
                     if not live.missing:
                         await polled.wait()  # `--once` prints the first complete update
                     now = datetime.now().astimezone()
                     if recorder is not None:
-                        recorder.mark(now, live.snapshot.revision, live.away, tuple(sorted(live.missing)))
+                        recorder.mark(now, live.snapshot.revision, live.outage, tuple(sorted(live.missing)))
                     started_at = time.monotonic()
                     cpu_before = time.process_time()
                     yield FeedUpdate(
@@ -98,7 +98,7 @@ class ClusterFeed:
                         changed=changed,
                         now=now,
                         age=_age_of(live),
-                        away=live.away,
+                        away=live.outage,
                         request_store_away=live.request_store_away,
                         missing=frozenset(live.missing),
                         etcd=etcd[0],
@@ -129,7 +129,7 @@ class RecordingFeed:
         shown_at: datetime | None = None
         last = FeedUpdate(snapshot, frozenset(), datetime.now().astimezone())
         try:
-            for moment in self._recording.moments():
+            for moment in self._recording.frames():
                 at = _parse_time(moment.at)
                 gap = 0.0 if shown_at is None else (at - shown_at).total_seconds()
                 pause = min(max(0.0, gap), LONGEST_GAP)

@@ -75,7 +75,7 @@ class Grid(ScrollView, can_focus=True):
 
     def __init__(self, *, id: str | None = None) -> None:
         super().__init__(id=id)
-        self.place = GridState()
+        self.state = GridState()
         self._columns: Sequence[Column] = ()
         self._rows: Sequence[Row] = ()
         self._order = SortOrder()
@@ -98,8 +98,8 @@ class Grid(ScrollView, can_focus=True):
     ) -> None:
         """Display `rows`, restoring the table's saved `state`. `add_live_values` gets each visible document."""
         self._add_live_values = add_live_values or (lambda document: document)
-        rebuild = state is not self.place or order != self._order or len(columns) != len(self._columns)
-        self.place = state
+        rebuild = state is not self.state or order != self._order or len(columns) != len(self._columns)
+        self.state = state
         self._columns = columns
         self._rows = rows
         self._order = order
@@ -123,7 +123,7 @@ class Grid(ScrollView, can_focus=True):
     @property
     def marked(self) -> list[Row]:
         """Return the marked rows that still exist, or else the row under the cursor."""
-        marks = self.place.marks
+        marks = self.state.marks
         if marks and (rows := [row for row in self._rows if row.key in marks]):
             return rows
         return [self.chosen] if self.chosen is not None else []
@@ -150,18 +150,18 @@ class Grid(ScrollView, can_focus=True):
 
     def action_shift(self, by: int) -> None:
         max_shift = max(0, len(self._columns) - 2)
-        self.place.shift = min(max_shift, max(0, self.place.shift + by))
+        self.state.shift = min(max_shift, max(0, self.state.shift + by))
         self._repaint()
 
     def action_mark(self) -> None:
         if self.chosen is None:
             return
-        self.place.marks ^= {self.chosen.key}
+        self.state.marks ^= {self.chosen.key}
         self._move_cursor(self._cursor_index + 1)
         self._repaint()
 
     def forget_marks(self) -> None:
-        self.place.marks.clear()
+        self.state.marks.clear()
         self._repaint()
 
     def action_open(self) -> None:
@@ -178,25 +178,25 @@ class Grid(ScrollView, can_focus=True):
     def _move_cursor(self, index: int) -> None:
         before = self._cursor_index
         self._cursor_index = min(max(0, index), max(0, len(self._rows) - 1))
-        at_top = self._cursor_index == 0 and self.place.follows_newest
-        self.place.cursor = self.chosen.key if self.chosen is not None and not at_top else None
+        at_top = self._cursor_index == 0 and self.state.follows_newest
+        self.state.cursor = self.chosen.key if self.chosen is not None and not at_top else None
         self._scroll_to_cursor()
         for row in {before, self._cursor_index}:
             self.refresh(Region(0, row - self.scroll_offset.y + 1, self.size.width, 1))
 
     def _find_cursor(self) -> None:
-        cursor = self.place.cursor
+        cursor = self.state.cursor
         if cursor is None:
             self._cursor_index = 0
-            if not self.place.follows_newest and self._rows:
-                self.place.cursor = self._rows[0].key
+            if not self.state.follows_newest and self._rows:
+                self.state.cursor = self._rows[0].key
             return
         if self._cursor_index < len(self._rows) and self._rows[self._cursor_index].key == cursor:
             return
         index = next((i for i, row in enumerate(self._rows) if row.key == cursor), None)
         if index is None:
             self._cursor_index = min(self._cursor_index, max(0, len(self._rows) - 1))
-            self.place.cursor = self.chosen.key if self.chosen is not None else None
+            self.state.cursor = self.chosen.key if self.chosen is not None else None
         else:
             self._cursor_index = index
 
@@ -239,7 +239,7 @@ class Grid(ScrollView, can_focus=True):
         """Format the visible rows and return whether a column had to grow."""
         now = self._now
         columns = self._columns
-        widths = self.place.widths
+        widths = self.state.widths
         has_grown = False
         documents = [self._add_live_values(row.document) for row in self.on_screen]
         self._cells = [[flat(column.cell(document, now)) for column in columns] for document in documents]
@@ -257,7 +257,7 @@ class Grid(ScrollView, can_focus=True):
         index = self.scroll_offset.y + y - 1
         if not 0 < y <= len(self._cells) or index >= len(self._rows):
             return None
-        return self._cells[y - 1], index == self._cursor_index, self._rows[index].key in self.place.marks
+        return self._cells[y - 1], index == self._cursor_index, self._rows[index].key in self.state.marks
 
     def render_line(self, y: int) -> Strip:
         width = self.size.width
@@ -296,9 +296,9 @@ class Grid(ScrollView, can_focus=True):
         free_width = width - GUTTER
         last = len(self._columns) - 1
         for index, column in enumerate(self._columns):
-            if 0 < index <= self.place.shift:
+            if 0 < index <= self.state.shift:
                 continue
-            size = self.place.widths.get(column.title, len(column.title))
+            size = self.state.widths.get(column.title, len(column.title))
             if index == last and column.flex:
                 size = max(0, free_width)
             if size > free_width and index > 1:

@@ -21,7 +21,7 @@ STOP_GRACE_SECONDS = 2.0
 class Job:
     """One command. `code` is None while it runs."""
 
-    words: tuple[str, ...]
+    arguments: tuple[str, ...]
     lines: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_OUTPUT_LINES))
     code: int | None = None
 
@@ -61,7 +61,7 @@ class Jobs:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(self, job: Job) -> None:
-        command = (sys.executable, "-m", "infctl.cli.entry", *job.words)
+        command = (sys.executable, "-m", "infctl.cli.entry", *job.arguments)
         process = await asyncio.create_subprocess_exec(
             *command, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, env={**os.environ, "PYTHONUNBUFFERED": "1"}
         )

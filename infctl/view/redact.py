@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-GONE = "(left out)"
+REDACTED = "(left out)"
 _SECRET_WORDS = frozenset(
     (
         "secret",
@@ -47,14 +47,14 @@ def redacted(value: Any) -> Any:
         return {name: _redact_field(name, inner) for name, inner in value.items()}
     if isinstance(value, list):
         return _redact_arguments(value)
-    return _URL_CREDENTIALS.sub(f"{GONE}@", value) if isinstance(value, str) else value
+    return _URL_CREDENTIALS.sub(f"{REDACTED}@", value) if isinstance(value, str) else value
 
 
 def _redact_field(name: str, value: Any) -> Any:
     if name == "env" and isinstance(value, dict):
-        return dict.fromkeys(value, GONE)
+        return dict.fromkeys(value, REDACTED)
     if is_secret(name) and value and not isinstance(value, (bool, int, float)):
-        return GONE
+        return REDACTED
     return redacted(value)
 
 
@@ -65,9 +65,9 @@ def _redact_arguments(values: list[Any]) -> list[Any]:
     for value in values:
         flag = _FLAG.fullmatch(value) if isinstance(value, str) else None
         if next_is_secret and flag is None:
-            arguments.append(GONE)
+            arguments.append(REDACTED)
         elif flag and flag[2] and is_secret(flag[1]):
-            arguments.append(f"{flag[1]}={GONE}")
+            arguments.append(f"{flag[1]}={REDACTED}")
         else:
             arguments.append(redacted(value))
         next_is_secret = flag is not None and not flag[2] and is_secret(flag[1])

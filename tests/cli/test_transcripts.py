@@ -334,7 +334,7 @@ async def stream(cluster: Cluster) -> AsyncIterator[str]:
     request = asyncio.create_task(watch(cluster.url, body(tokens=20_000), client, "a", timeout=500))
 
     async def has_latency() -> bool:
-        gateway = await cluster.one(cluster.keys.gateway("gw1"), GatewayRecord)
+        gateway = await cluster.read_record(cluster.keys.gateway("gw1"), GatewayRecord)
         loads = gateway.launches.values() if gateway is not None else ()
         return request.done() or (len(client.ids) >= 100 and any(load.itl_ms is not None for load in loads))
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.client.serve.arguments import _ALIASES, _SWITCHES
-from infctl.domain.engine.flags import BREAKS, OURS, meanings, spells
+from infctl.domain.engine.flags import BREAKS_RECOVERY, RESERVED, meanings, spells
 from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
 
 pytestmark = pytest.mark.sglang
@@ -36,12 +36,12 @@ def test_each_accepted_spelling_means_what_it_means_to_sglang():
     allowed = [name for name in all_flags if not meanings(name)]
     assert not [(name, flag) for flag in flags_in_daemon() for name in allowed if name != flag and spells(name, flag)]
     for names, nargs in options:
-        reserved = bool({*OURS, *BREAKS} & set(names))
+        reserved = bool({*RESERVED, *BREAKS_RECOVERY} & set(names))
         prefixes = {name[:end] for name in names for end in range(3, len(name))}
         unique = {prefix for prefix in prefixes if sum(name.startswith(prefix) for name in all_flags) == 1}
         for spelling in (*names, *unique):
             meant = meanings(spelling)
             assert bool(set(meant) & set(names)) == bool(meant) == reserved, spelling
-            if names[0] in OURS:
+            if names[0] in RESERVED:
                 assert [_ALIASES.get(flag, flag) for flag in meant] == names[:1], spelling
                 assert (nargs == 0) == (names[0] in _SWITCHES), spelling

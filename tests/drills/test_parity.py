@@ -12,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from infctl.client.connect import find_cluster
 from infctl.client.drill.parity import ENGINE_CHECK, ParityRun
-from infctl.client.drill.target import fresh_ground, live_ground
+from infctl.client.drill.target import open_fresh_target, open_live_target
 from infctl.client.local.plan import Engine
 from infctl.config.documents.drill import find
 from infctl.domain.drill.model import Limits
@@ -41,7 +41,7 @@ def home(tmp_path_factory):
 async def target(home, monkeypatch):
     for name in ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "INFCTL_API_KEY"):
         monkeypatch.setenv(name, home.env[name])
-    async with live_ground(find_cluster("", "", ""), "", harmless=True) as target:
+    async with open_live_target(find_cluster("", "", ""), "", harmless=True) as target:
         yield target
 
 
@@ -148,7 +148,7 @@ def test_one_replica_skips_the_migration(tmp_path):
 
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # the cluster stops them by pid
 async def test_pairs_skip_the_engine_but_migrate():
-    async with fresh_ground(Engine.SIM, print, paired=True) as target:
+    async with open_fresh_target(Engine.SIM, print, paired=True) as target:
         checks = await play(target)
     assert checks[ENGINE_CHECK].skipped and "pair" in checks[ENGINE_CHECK].seen
     assert "moved at token" in checks["migration"].seen

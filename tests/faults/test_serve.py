@@ -41,12 +41,12 @@ def home(tmp_path):
 
 
 def read_until(stream, text):
-    seen = ""
-    while text not in seen:
+    output = ""
+    while text not in output:
         line = stream.readline()
-        assert line, f"no {text!r} in {seen}"
-        seen += line
-    return seen
+        assert line, f"no {text!r} in {output}"
+        output += line
+    return output
 
 
 def test_the_readme_and_chat_stream_over_a_killed_scheduler(home):
@@ -99,9 +99,15 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
             assert "set INFCTL_API_KEY" in home.run("chat", stdin="Hi\n", **trust).stderr
             assert home.infctl("chat", "--max-tokens", "4", stdin="Hi\nAnd?\n", INFCTL_API_KEY=KEY, **trust).strip()
 
-            seen = [started.stdout, started.stderr, *(f"{p.cmdline()} {p.environ()}" for p in home.processes())]
-            seen += [str(path.read_bytes()[: 2**20]) for path in (tmp_path / "state").rglob("*") if path.is_file()]
-            assert not [text for text in seen if KEY in text]
+            visible_texts = [
+                started.stdout,
+                started.stderr,
+                *(f"{p.cmdline()} {p.environ()}" for p in home.processes()),
+            ]
+            visible_texts += [
+                str(path.read_bytes()[: 2**20]) for path in (tmp_path / "state").rglob("*") if path.is_file()
+            ]
+            assert not [text for text in visible_texts if KEY in text]
 
     async with hub_serving("org/tiny") as hub:
         hub.push(model(tmp_path / "model"), {"model.safetensors": bytes(11 * 2**20)})
@@ -122,7 +128,7 @@ def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
             read_until(serve.stdout, "stop with Ctrl-C")
             home.infctl("drain", "group/demo-0", "--yes", "-m", "test")
             records = json.loads((tmp_path / "state/infctl/serve/0/processes.json").read_text())
-            os.kill(next(one["pid"] for one in records if one["name"] == "gateway"), signal.SIGKILL)
+            os.kill(next(record["pid"] for record in records if record["name"] == "gateway"), signal.SIGKILL)
             read_until(serve.stdout, "gateway exited; restarting")
         finally:
             serve.send_signal(signal.SIGINT)
@@ -179,15 +185,15 @@ def test_the_pool_is_scaled_rolled_out_and_deleted(home, tmp_path):
 async def until_only_generations_are_left(endpoint):
     async def gone():
         prefixes = (Keys().pools, Keys().groups, Keys().endpoints, Keys().disruptions)
-        left[:] = [kv.key for prefix in prefixes for kv in (await store.range(prefix)).kvs]
-        return all(key.endswith("/generation") for key in left)
+        leftovers[:] = [kv.key for prefix in prefixes for kv in (await store.range(prefix)).kvs]
+        return all(key.endswith("/generation") for key in leftovers)
 
-    left = []
+    leftovers = []
     async with store_on(endpoint) as store:
         try:
             await until(gone, 60, "the pool's keys are gone", every=0.2)
         finally:
-            print(left)
+            print(leftovers)
 
 
 def test_a_failed_start_says_why_and_leaves_nothing(home):

@@ -9,7 +9,7 @@ from infctl.domain.causes import Cause
 from infctl_daemon.controller.metrics import CONTROLLER_METRICS
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
-from infctl_daemon.runtime.exposition import OURS
+from infctl_daemon.runtime.exposition import EXPOSITION_METRICS
 from infctl_daemon.runtime.metrics import Catalogue
 from infctl_daemon.runtime.process_metrics import PROCESS
 
@@ -19,7 +19,7 @@ PARTS: dict[str, list[Catalogue]] = {
     "The gateway": [GATEWAY],
     "The node daemon": [NODE],
     "The controller": [CONTROLLER_METRICS],
-    "Every process": [PROCESS, OURS],
+    "Every process": [PROCESS, EXPOSITION_METRICS],
 }
 
 
@@ -35,8 +35,8 @@ def tables() -> str:
     for title, catalogues in PARTS.items():
         lines += ["", f"## {title}", "", "| metric | type | labels | unit | meaning |", "|---|---|---|---|---|"]
         for metric in (metric for catalogue in catalogues for metric in catalogue):
-            labels = "; ".join(map(describe_label, metric.labels, metric.words))
-            lines.append(f"| `{metric.shown}` | {metric.kind} | {labels} | {metric.unit} | {metric.meaning} |")
+            labels = "; ".join(map(describe_label, metric.labels, metric.label_values))
+            lines.append(f"| `{metric.exported_name}` | {metric.kind} | {labels} | {metric.unit} | {metric.meaning} |")
     return "\n".join(lines) + "\n"
 
 

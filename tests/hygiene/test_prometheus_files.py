@@ -12,7 +12,7 @@ import yaml
 from infctl_daemon.controller.metrics import CONTROLLER_METRICS
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
-from infctl_daemon.runtime.exposition import OURS
+from infctl_daemon.runtime.exposition import EXPOSITION_METRICS
 from infctl_daemon.runtime.metrics import Metric, MetricKind
 from infctl_daemon.runtime.process_metrics import PROCESS
 from tests.support.monitoring.promtool import promtool
@@ -27,7 +27,7 @@ NAME = re.compile(r"\binfctl[_:][a-z0-9_:]+")
 def samples(metric: Metric) -> set[str]:
     if metric.kind is MetricKind.HISTOGRAM:
         return {f"{metric.name}_{part}" for part in ("bucket", "sum", "count")}
-    return {metric.shown}
+    return {metric.exported_name}
 
 
 def rules() -> list[dict[str, Any]]:
@@ -35,7 +35,7 @@ def rules() -> list[dict[str, Any]]:
 
 
 def test_queries_use_only_exported_or_recorded_series() -> None:
-    catalogues = (GATEWAY, NODE, CONTROLLER_METRICS, PROCESS, OURS)
+    catalogues = (GATEWAY, NODE, CONTROLLER_METRICS, PROCESS, EXPOSITION_METRICS)
     exported = {name for catalogue in catalogues for metric in catalogue for name in samples(metric)}
     exported |= {rule["record"] for rule in rules() if "record" in rule}
     queried = {name for text in (*PANEL_QUERIES, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}

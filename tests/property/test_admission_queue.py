@@ -14,7 +14,7 @@ from infctl.domain.routing.admission import (
     AdmissionLimits,
     Priority,
     Saturation,
-    free,
+    count_free,
     may_wait,
 )
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
@@ -68,12 +68,12 @@ def test_long_wait_is_rejected_with_retry_after() -> None:
     ],
 )
 def test_room_is_kept_for_recovery_and_for_interactive_requests(priority: Priority, load: int, room: int) -> None:
-    assert free([endpoint(80, 20)], {"a-1": load}, priority, BOUNDS) == room
+    assert count_free([endpoint(80, 20)], {"a-1": load}, priority, BOUNDS) == room
 
 
 def test_small_and_overfull_groups() -> None:
-    assert free([endpoint(8, 4)], {}, Priority.BATCH, BOUNDS) == 12
-    assert free([endpoint(8, 4), endpoint(8, 4, "b-1")], {"a-1": 40}, Priority.BATCH, BOUNDS) == 12
+    assert count_free([endpoint(8, 4)], {}, Priority.BATCH, BOUNDS) == 12
+    assert count_free([endpoint(8, 4), endpoint(8, 4, "b-1")], {"a-1": 40}, Priority.BATCH, BOUNDS) == 12
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(1, 50)), min_size=2, max_size=5))

@@ -21,8 +21,8 @@ def cast_votes(*votes: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = 
     outcomes = []
     for group, ids in votes:
         verdict = count_vote(quorum, Vote(group, ids), operator)
-        quorum = verdict.answers
-        outcomes.append((verdict.heard, verdict.right))
+        quorum = verdict.quorum
+        outcomes.append((verdict.effect, verdict.right))
     return outcomes
 
 
@@ -65,21 +65,21 @@ def test_operator_answer_overrides_votes() -> None:
     ]
     confirmed = Quorum(Y, confirmed=True, voices=(Vote("a", Y), Vote("b", Y)))
     verdict = count_vote(confirmed, Vote("a", X), operator=X)
-    assert (verdict.heard, verdict.right, verdict.answers.by_operator) == (VoteEffect.RECORDED, True, True)
+    assert (verdict.effect, verdict.right, verdict.quorum.by_operator) == (VoteEffect.RECORDED, True, True)
 
 
 def test_removed_operator_answer_is_forgotten() -> None:
-    by_operator = count_vote(None, Vote("a", X), operator=X).answers
+    by_operator = count_vote(None, Vote("a", X), operator=X).quorum
     verdict = count_vote(by_operator, Vote("b", Y))
-    assert (verdict.heard, verdict.right, verdict.answers.ids) == (VoteEffect.RECORDED, True, Y)
+    assert (verdict.effect, verdict.right, verdict.quorum.ids) == (VoteEffect.RECORDED, True, Y)
 
 
 def test_legacy_answer_needs_two_votes() -> None:
     old = Quorum(X)
     assert "no longer known" in old.source
     first = count_vote(old, Vote("a", X))
-    assert (first.heard, first.answers.confirmed) == (VoteEffect.NOTHING, False)
-    assert count_vote(first.answers, Vote("b", X)).answers.confirmed
+    assert (first.effect, first.quorum.confirmed) == (VoteEffect.NOTHING, False)
+    assert count_vote(first.quorum, Vote("b", X)).quorum.confirmed
 
 
 class Pool(RuleBasedStateMachine):
@@ -95,18 +95,18 @@ class Pool(RuleBasedStateMachine):
         before = self.quorum
         verdict = count_vote(before, Vote(group, ids))
         self.last[group] = ids
-        self.quorum = verdict.answers
-        assert verdict.right == (verdict.answers.ids == ids)
-        assert (verdict.heard is VoteEffect.RECORDED) == (before is None)
+        self.quorum = verdict.quorum
+        assert verdict.right == (verdict.quorum.ids == ids)
+        assert (verdict.effect is VoteEffect.RECORDED) == (before is None)
         if before is not None and before.confirmed:
-            assert (verdict.answers.ids, verdict.answers.confirmed) == (before.ids, True)
-            assert verdict.answers.voices == before.voices
-        if verdict.heard is VoteEffect.CONFIRMED:
+            assert (verdict.quorum.ids, verdict.quorum.confirmed) == (before.ids, True)
+            assert verdict.quorum.voices == before.voices
+        if verdict.effect is VoteEffect.CONFIRMED:
             assert before is not None and not before.confirmed
             # confirmed by the last words of at least two groups, at this moment
-            assert sum(answer == verdict.answers.ids for answer in self.last.values()) >= VOTES_TO_CONFIRM
+            assert sum(answer == verdict.quorum.ids for answer in self.last.values()) >= VOTES_TO_CONFIRM
         again = count_vote(self.quorum, Vote(group, ids))
-        assert (again.answers, again.heard, again.right) == (self.quorum, VoteEffect.NOTHING, verdict.right)
+        assert (again.quorum, again.effect, again.right) == (self.quorum, VoteEffect.NOTHING, verdict.right)
 
     @invariant()
     def each_group_has_one_vote(self) -> None:
@@ -128,5 +128,5 @@ TestPool = Pool.TestCase
 def test_refused_votes_are_bounded(votes: list[tuple[int, int]]) -> None:
     quorum = None
     for group, answer in votes:
-        quorum = count_vote(quorum, Vote(f"g{group}", (answer,))).answers
+        quorum = count_vote(quorum, Vote(f"g{group}", (answer,))).quorum
         assert len(quorum.refused) <= MAX_REFUSED_VOTES

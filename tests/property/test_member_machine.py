@@ -92,10 +92,10 @@ class MemberModel(LaunchStoreModel):
         self.restart_watches()
         self.seen: set[Key] = set()
         context: Any = SimpleNamespace(
-            node="me", world=ClusterSnapshot(), state=SimpleNamespace(read=lambda _: self.recorded)
+            node="me", cluster=ClusterSnapshot(), state=SimpleNamespace(read=lambda _: self.recorded)
         )
         self.members = MemberRegistry(context)
-        self.cluster: ClusterSnapshot = context.world
+        self.cluster: ClusterSnapshot = context.cluster
         loop: Any = SimpleNamespace(post=self.posted.append)
         self.members.loops["g"] = loop
 

@@ -7,7 +7,14 @@ from dataclasses import dataclass, field
 import hypothesis.strategies as st
 from hypothesis import given
 
-from infctl.domain.request.poison import ALONE, MIN_COHORT_SIZE, TRIED, blame, may_board, proven
+from infctl.domain.request.poison import (
+    MARKS_FOR_SOLO_TRIAL,
+    MARKS_FOR_TRIAL,
+    MIN_COHORT_SIZE,
+    blame,
+    is_cleared,
+    may_join,
+)
 
 ANSWER_TOKENS = 40
 
@@ -49,15 +56,15 @@ def test_poison_is_found_within_four_crashes(
             waiting.append(len(generated) - 1)
         for stream in list(waiting):
             count = marks.get(names[stream], 0)
-            suspects = sum(count >= TRIED for count in marks.values())
-            free = [w for w in fleet if may_board(count, [marks[names[s]] for s in w.trial], suspects)]
+            suspects = sum(count >= MARKS_FOR_TRIAL for count in marks.values())
+            free = [w for w in fleet if may_join(count, [marks[names[s]] for s in w.trial], suspects)]
             if not free:
                 continue
             worker = min(free, key=lambda w: len(w.streams))
             worker.streams[stream] = 0
-            if count >= TRIED:
+            if count >= MARKS_FOR_TRIAL:
                 worker.trial.add(stream)
-                alone = [s for s in worker.trial if marks[names[s]] >= ALONE]
+                alone = [s for s in worker.trial if marks[names[s]] >= MARKS_FOR_SOLO_TRIAL]
                 assert len(worker.trial) <= MIN_COHORT_SIZE and (not alone or len(worker.trial) == 1)
             waiting.remove(stream)
         for worker in fleet:
@@ -78,7 +85,7 @@ def test_poison_is_found_within_four_crashes(
             for stream in list(worker.streams):
                 worker.streams[stream] += 1
                 generated[stream] += 1
-                if stream in worker.trial and proven(worker.streams[stream], before[stream]):
+                if stream in worker.trial and is_cleared(worker.streams[stream], before[stream]):
                     worker.trial.discard(stream)
                     marks[names[stream]] = 1
                 if generated[stream] >= ANSWER_TOKENS and stream != guilty:

@@ -7,7 +7,7 @@ from hypothesis import given
 
 from infctl.sdk.errors import BY_TYPE, DeadlinePassed, GatewayError, Unreachable, refused
 from infctl.sdk.session import StreamRequest, StreamSession
-from tests.support.fakes.scripted_gateway import STREAM, SURFACES, Said
+from tests.support.fakes.scripted_gateway import STREAM, SURFACES, StreamScript
 
 HEADERS = {"x-infctl-request-id": STREAM, "x-infctl-recovery": "continuable"}
 tokens = st.lists(st.integers(0, 150_000), max_size=12)
@@ -27,7 +27,7 @@ pieces = st.sampled_from((1, 7, 100, 5000))  # bytes that are read at once
 def test_resume_has_no_gap_or_repeat(
     surface: str, answers: list[list[int]], cuts: list[float], groups: list[int], piece: int
 ) -> None:
-    script = Said(surface, answers)
+    script = StreamScript(surface, answers)
     session = StreamSession(["http://a", "http://b"], StreamRequest("/v1/x", b"{}"), until=1e9, retries=len(cuts))
     ids: dict[int, list[int]] = {i: [] for i in range(len(answers))}
     text = dict.fromkeys(ids, "")
@@ -59,11 +59,11 @@ def test_resume_has_no_gap_or_repeat(
 @given(st.sampled_from(SURFACES), st.lists(st.integers(0, 9), min_size=2, max_size=12), st.data())
 def test_mismatched_tokens_are_never_yielded(surface: str, answer: list[int], data: st.DataObject) -> None:
     """A frame is lost, or tokens are changed on the way: what is shown stays a beginning of the answer."""
-    script = Said(surface, [answer])
+    script = StreamScript(surface, [answer])
     frames = script.frames()
     first = next(i for i, frame in enumerate(frames) if b"\nid: " in frame)
     lost = data.draw(st.integers(first, first + len(answer) - 2))
-    body = Said(surface, [[token + 10 for token in answer]]).frames()[lost].partition(b"\nid: ")[0]
+    body = StreamScript(surface, [[token + 10 for token in answer]]).frames()[lost].partition(b"\nid: ")[0]
     changed = body + b"\nid: " + frames[lost].partition(b"\nid: ")[2]
     broken = [*frames[:lost], *data.draw(st.sampled_from(([], [changed]))), *frames[lost + 1 :]]
     session = StreamSession(["http://a"], StreamRequest("/v1/x", b"{}"), until=1e9, retries=3)
@@ -111,7 +111,7 @@ def test_retries_respect_budget_and_deadline(
     errors: list[tuple[GatewayError, int]], retries: int, resume: bool, rewind: bool
 ) -> None:
     """Each connection brings some new tokens, and then its error."""
-    script = Said("completion", [list(range(50))])
+    script = StreamScript("completion", [list(range(50))])
     session = StreamSession(
         ["http://a", "http://b"], StreamRequest("/v1/x", b"{}", {}, resume, rewind), until=300.0, retries=retries
     )

@@ -61,7 +61,7 @@ def test_systemd_is_preferred(systemd: RealSystemd) -> None:
 
 
 async def test_cgroup_is_chosen_without_systemd(cgroups: Path, tmp_path: Path) -> None:
-    need("PID 1 is systemd here" if not drivers.systemd_here() else "")
+    need("PID 1 is systemd here" if not drivers.find_systemd_problem() else "")
     choice = await drivers.choose(tmp_path / "state", tmp_path / "run")
     assert choice.text == "cgroup (no systemd: PID 1 is not systemd)"
     assert list(tmp_path.rglob("*.log")) == list(tmp_path.rglob("*.order")) == []

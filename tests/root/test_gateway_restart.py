@@ -38,7 +38,7 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
         return (await asyncio.to_thread(systemd.run, "systemctl", verb, UNIT, check=False, timeout=120)).returncode
 
     async def is_registered(version: str) -> bool:
-        record = await cluster.one(cluster.keys.gateway("edge"), GatewayRecord)
+        record = await cluster.read_record(cluster.keys.gateway("edge"), GatewayRecord)
         if not isinstance(record, GatewayRecord) or record.version != version:
             return False
         return bool((await cluster.get(f"{record.stats['admin']}/v1/status"))["routable"])

@@ -74,13 +74,13 @@ async def dashboard(
     feed: Feed | None = None,
     *,
     size: tuple[int, int] = (80, 24),
-    place: ClusterTarget | None = NOWHERE,
+    target: ClusterTarget | None = NOWHERE,
     **settings: Any,
 ) -> AsyncIterator[Driver]:
     """Over the written cluster, unless there is another feed."""
-    app = Dashboard(feed or FakeFeed(), Settings(place=place, **settings))
+    app = Dashboard(feed or FakeFeed(), Settings(target=target, **settings))
     async with app.run_test(size=size, notifications=True) as pilot:
         driver = Driver(app, pilot)
-        await driver.until(lambda: app.beat is not None, what="a first picture")
+        await driver.until(lambda: app.last_update is not None, what="a first picture")
         await driver.settle()
         yield driver

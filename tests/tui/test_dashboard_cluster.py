@@ -35,7 +35,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 def open_dashboard(cluster: Cluster, record: Path | None = None, **settings: object):  # type: ignore[no-untyped-def]
     place = ClusterTarget(endpoints=tuple(cluster.etcd.endpoints), cluster="default", origin="--endpoints")
     flags = ("--endpoints", ",".join(cluster.etcd.endpoints))
-    return dashboard(ClusterFeed(place, record), place=place, cluster=flags, size=(150, 45), **settings)
+    return dashboard(ClusterFeed(place, record), target=place, cluster=flags, size=(150, 45), **settings)
 
 
 async def start(cluster: Cluster, group: str, tokens: int = 20_000) -> tuple[Seen, asyncio.Task[Seen]]:
@@ -57,15 +57,15 @@ async def act(driver: Driver, key: str) -> str:
     await driver.until(lambda: not driver.app.jobs.running, COMMAND_S, "the command's end")
     job = driver.app.jobs.all[-1]
     assert job.code == 0, "\n".join(job.lines)
-    assert command == f"$ infctl {' '.join(job.words)}"
+    assert command == f"$ infctl {' '.join(job.arguments)}"
     await driver.press("escape")
-    return " ".join(job.words[:2])
+    return " ".join(job.arguments[:2])
 
 
 async def test_a_killed_rank_and_its_moved_stream_are_shown(cluster: Cluster) -> None:
     seen, task = await start(cluster, "a")
     async with open_dashboard(cluster, view="events") as driver:
-        await driver.until(lambda: driver.app.beat.age is not None, what="the first complete snapshot")
+        await driver.until(lambda: driver.app.last_update.age is not None, what="the first complete snapshot")
         (await cluster.rank("a", 0)).kill()
         await until(lambda: cluster.events("stream.resumed"), 60, "the stream goes on elsewhere")
         await driver.until("stream.resumed")

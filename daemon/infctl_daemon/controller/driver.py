@@ -27,8 +27,8 @@ from infctl_daemon.controller.writes import Writes, build_event
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.metrics import Metric, MetricStore, Rows
 
-REST = (0.1, 5.0)  # least and most seconds between plans while the cluster changes
-TICK = 1.0  # further seconds until the next plan if nothing changes
+REST_SECONDS = (0.1, 5.0)  # least and most seconds between plans while the cluster changes
+IDLE_PLAN_SECONDS = 1.0  # further seconds until the next plan if nothing changes
 MAX_WRITE_SECONDS = 2.0  # seconds after which the remaining actions are left to the next plan
 DRAIN_RETRY_SECONDS = 5.0  # a daemon may refuse a drain at once
 
@@ -83,10 +83,10 @@ class Driver:
                 await self._apply(snapshot, decision)
                 if not self._pools and not any(pool.roles for pool in snapshot.pools.values()):
                     return
-            min_rest, max_rest = REST
+            min_rest, max_rest = REST_SECONDS
             await asyncio.sleep(min(max(min_rest, 3 * plan_seconds), max_rest))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TICK):
+                async with asyncio.timeout(IDLE_PLAN_SECONDS):
                     await self._reader.changed.wait()
 
     async def _read(self) -> Snapshot:

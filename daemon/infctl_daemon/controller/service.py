@@ -20,7 +20,7 @@ from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected,
 from infctl_daemon.runtime.log import Logger, error_fields
 from infctl_daemon.runtime.metrics import Family, Metric, MetricStore, Rows
 
-RETRY = 0.5
+RETRY_SECONDS = 0.5
 ERROR_BACKOFF_SECONDS = 10.0  # so that another daemon, perhaps of another version, takes the lead
 
 
@@ -55,7 +55,7 @@ class Controller:
         """Run until cancelled, which releases the lead."""
         while True:
             await self.registered.wait()
-            pause = RETRY
+            pause = RETRY_SECONDS
             try:
                 async with elected(self._store, self._keys, self._node, self._ttl) as leadership:
                     await self._lead(leadership)
@@ -86,7 +86,7 @@ class Controller:
     async def _keep_driving(self, leadership: Leadership) -> None:
         while True:
             await self._drive(leadership)
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def _drive(self, leadership: Leadership) -> None:
         """Wait for work, and do it until there is none or the view of the store breaks."""

@@ -155,11 +155,11 @@ class Canary:
         )
         self._emit_vote_event(verdict, vote)
         if not verdict.right:
-            setting = "answer" if verdict.answers.by_operator else "prompt"
-            mismatch = self._describe_mismatch(ids, verdict.answers.ids, verdict.answers.source)
+            setting = "answer" if verdict.quorum.by_operator else "prompt"
+            mismatch = self._describe_mismatch(ids, verdict.quorum.ids, verdict.quorum.source)
             return WrongAnswer(f"{mismatch}; if new settings explain that, change the pool's spec.canary.{setting}")
         self._answer_location = (store, key)
-        self._adopt(verdict.answers)
+        self._adopt(verdict.quorum)
         return None
 
     def resume(self, expected: tuple[int, ...], store: Store, keys: Keys) -> None:
@@ -177,10 +177,10 @@ class Canary:
         return f"{subject}answered {list(ids)}, the pool's known answer is {list(known)}, {source}"
 
     def _emit_vote_event(self, verdict: VoteResult, vote: Vote) -> None:
-        kind = known_answer.event_of(verdict.heard)
+        kind = known_answer.event_of(verdict.effect)
         if not kind or self.emit is None:
             return
-        known = verdict.answers
+        known = verdict.quorum
         message = f"{list(known.ids)}, {known.source}"
         if not verdict.right:
             message = f"group/{vote.group} answered {list(vote.ids)}, the known answer is {message}"

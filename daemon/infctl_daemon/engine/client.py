@@ -127,7 +127,7 @@ class EngineClient:
             raise NotReady(f"{path}: {type(error).__name__}: {error}") from None
         return status, raw
 
-    async def answers(self, timeout: float = 1.0) -> int:
+    async def ready_status(self, timeout: float = 1.0) -> int:
         """Return the status of `/ready`; `/health` would wait for a generation on rank 0. Raises NotReady."""
         return (await self._request("GET", "/ready", timeout))[0]
 

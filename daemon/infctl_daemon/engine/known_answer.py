@@ -114,15 +114,15 @@ async def record_vote(
         known = from_record(previous) if previous else None
         aligned_vote = await _align(vote, candidate_answers(known, vote.group, operator), matches)
         verdict = count_vote(known, aligned_vote, operator)
-        if own_entry and verdict.answers == known:
+        if own_entry and verdict.quorum == known:
             return verdict
         recorded_by = writer
         recorded_at = now_text()
-        if previous and tuple(previous.output_ids) == verdict.answers.ids:
+        if previous and tuple(previous.output_ids) == verdict.quorum.ids:
             # the answer is unchanged
             recorded_by = previous.recorded_by
             recorded_at = previous.recorded_at
-        entry = to_record(verdict.answers, request, recorded_by, recorded_at)
+        entry = to_record(verdict.quorum, request, recorded_by, recorded_at)
         record = replace(entry, revisions=_put_first(entry, entries)[:MAX_ANSWERS])
         value = stored.encode(record) if stored is not None else encode(record)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)

@@ -39,7 +39,7 @@ def remove_sockets(run_dir: Path, launch: str) -> None:
         socket.unlink(missing_ok=True)
 
 
-def wanted(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
+def should_publish(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
     """Check whether the launch should publish events, and can."""
     group_flags = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
     has_remote_caches = len(spec.placement) > 1 and count_caches(spec) > 1  # the sockets are on the first host
@@ -54,7 +54,7 @@ def wanted(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path])
     )
 
 
-def blamed(log: bytes) -> bool:
+def is_in_traceback(log: bytes) -> bool:
     """Check whether an engine failed in its code for events, which for some models compiles a hash function."""
     return _IN_TRACEBACK.search(log) is not None
 

@@ -77,6 +77,6 @@ def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
     return flags if value_of(spec.engine_args, "--page-size") else (*flags, "--page-size", str(PAGE_TOKENS))
 
 
-def blamed(log: bytes) -> bool:
+def is_in_traceback(log: bytes) -> bool:
     """Check whether an engine failed in its hierarchical cache, for example for lack of host memory."""
     return _IN_TRACEBACK.search(log) is not None

@@ -12,11 +12,11 @@ _PREFIXES = ("sglang::", "sim::")
 _RANKS = ("sglang::scheduler", "sim::scheduler")
 
 
-def serves(title: str, parent: str = "") -> bool:
+def is_serving_process(title: str, parent: str = "") -> bool:
     """Check whether a process with this title and parent title is a serving process."""
     return title.startswith(_PREFIXES) and not parent.startswith(_RANKS)
 
 
-def ranks(titles: Iterable[str]) -> int:
+def count_ranks(titles: Iterable[str]) -> int:
     """Count the ranks (schedulers) among these titles."""
     return sum(t.startswith(_RANKS) for t in titles)

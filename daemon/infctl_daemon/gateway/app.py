@@ -195,8 +195,8 @@ class Gateway:
         self.request_store: RequestStore = self._valkey.store if self._valkey else store
         self.own_lease = HeldLease(store, context.limits.lease_ttl)
         self._live_lease = LeasePool(self.request_store, context.limits.resume_window, on_new=self._record_all)
-        self.expiring_lease = RotatingLease(self.request_store, ttl=_retention(context.limits), every=LEASE_ROTATION)
-        self._impact_lease = RotatingLease(store, ttl=RETENTION, every=LEASE_EVERY)
+        self.expiring_lease = RotatingLease(self.request_store, ttl=_retention(context.limits), interval=LEASE_ROTATION)
+        self._impact_lease = RotatingLease(store, ttl=RETENTION, interval=LEASE_EVERY)
         etcd_lease = self._valkey.etcd_lease if self._valkey else self.expiring_lease
         leases = self._leases = Leases(self._live_lease, self.expiring_lease.current, etcd_lease.current)
         self.journal = JournalWriter(self.request_store, fence_all=self._valkey is not None)
@@ -207,7 +207,7 @@ class Gateway:
         )
         self.records = RecordPublisher(
             context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
-            token_log=self.token_log, leases=leases, held_against=self._held_against,
+            token_log=self.token_log, leases=leases, get_crash_marks=self._held_against,
         )  # fmt: skip
         self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
@@ -342,7 +342,7 @@ class Gateway:
         )  # fmt: skip
         self.takeover = Takeover(
             context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
-            restorer=self.restorer, peers=peers, leases=self._leases, taken=self._intents.recheck, guard=guard,
+            restorer=self.restorer, peers=peers, leases=self._leases, on_taken=self._intents.recheck, guard=guard,
         )  # fmt: skip
         keys = IdempotencyKeys(
             context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
@@ -417,7 +417,7 @@ class Gateway:
             self.records.state_changed(stream)
 
     def _held_against(self, stream: Stream) -> tuple[int, int]:
-        return self.replays.held_against(stream)
+        return self.replays.get_crash_marks(stream)
 
     def _on_fault(self, notice: FaultNotice) -> None:
         if self.table.record(notice.launch) is not None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from infctl.config.security.access import Access, check_access
-from infctl.config.security.tls_files import from_words
+from infctl.config.security.tls_files import from_settings
 
 if TYPE_CHECKING:
     from infctl.config.daemons.gateway import GatewayConfig
@@ -48,7 +48,7 @@ def find_access(arguments: argparse.Namespace, config: GatewayConfig, listen: st
             access,
             keys_file=_absolute(arguments.keys_file) or access.keys_file,
             anonymous=access.anonymous or bool(arguments.anonymous),
-            tls=from_words(tls_paths) or access.tls,
+            tls=from_settings(tls_paths) or access.tls,
             admin_token_file=_absolute(arguments.admin_token_file) or access.admin_token_file,
         ),
         listen,

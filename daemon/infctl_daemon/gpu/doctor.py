@@ -180,7 +180,7 @@ async def _run_canaries(
 
 
 def _busy_reason(sample: NodeSample) -> str:
-    for device in devices.every(sample.gpus):
+    for device in devices.list_devices(sample.gpus):
         owners = (device.mig or device.gpu).owners
         if owners is None:
             return f"NVML does not report the processes on {device.gpu.pci}"

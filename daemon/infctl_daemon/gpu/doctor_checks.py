@@ -206,7 +206,7 @@ def _memory_checks(gpu: GpuSample, known_pids: Collection[int]) -> list[DoctorCh
 def _start_checks(gpu: GpuSample) -> list[DoctorCheck]:
     """Tell whether the memory in use would make a new group wait, with the default settings."""
     checks = []
-    for device in devices.every([gpu]):
+    for device in devices.list_devices([gpu]):
         if (device.mig or gpu).owners is None:
             continue
         name = f"{device.name}: " if device.mig else ""

@@ -223,7 +223,7 @@ class Agent:
         store = self._store
         keys = self._keys
         watcher = NodeWatcher(store, keys, context.node, self._log, self._watch_handler.changed, self._running_groups)
-        context.world.watched = watcher.groups
+        context.cluster.watched = watcher.groups
         self._start_tasks(spare_lease.maintain(), context.events.run(), context.status.run(), self._membership.run())
         self._start_tasks(
             context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys)
@@ -295,7 +295,7 @@ class Agent:
 
     async def _watch_store(self, watcher: NodeWatcher) -> None:
         revision = await watcher.list()
-        self._context.world.listed = True
+        self._context.cluster.listed = True
         self.synced.set()
         for loop in self._loops.values():
             loop.executor.hosts_changed(loop.state.launch)
@@ -318,7 +318,7 @@ class Agent:
     def _end_unwanted(self) -> None:
         """Stop adopted groups that the store no longer assigns to this node."""
         keys = self._keys
-        specs = self._context.world.specs
+        specs = self._context.cluster.specs
         for group, loop in self._loops.items():
             if group not in specs and keys.group_spec(group) not in self._watch_handler.unreadable:
                 loop.post(ev.SpecDeleted(Cause.DELETED))
@@ -349,16 +349,16 @@ class Agent:
             return
         loop = self._ensure_loop(spec.name, restart_policy(spec))
         loop.adopt_policy(restart_policy(spec))
-        if (hold := self._context.world.holds.get(spec.name)) is not None:
+        if (hold := self._context.cluster.holds.get(spec.name)) is not None:
             loop.post(ev.GroupHeld(hold.state))
             reason = f": {hold.reason}" if hold.reason else ""
             loop.hold(f"{hold.state} by {hold.actor}{reason}")
             return
-        cordoned = [host.node for host in spec.placement if host.node in self._context.world.cordons]
+        cordoned = [host.node for host in spec.placement if host.node in self._context.cluster.cordons]
         if cordoned and not loop.begun:
             loop.hold(f"waiting: node/{cordoned[0]} is cordoned")
             return
-        if spec.pool not in self._context.world.pools:
+        if spec.pool not in self._context.cluster.pools:
             loop.hold(f"waiting for pool {spec.pool}, which does not exist")
             return
         if obstacle := why_unsupported(spec):
@@ -380,7 +380,7 @@ class Agent:
             labels=self._settings.labels,
             cpus=os.cpu_count() or 0,
             memory_bytes=psutil.virtual_memory().total,
-            groups=sorted(self._context.world.specs),
+            groups=sorted(self._context.cluster.specs),
             pulls=self._pulls.statuses,
             conditions=setup.conditions(self._settings.gpu, self._gpus),
         )

@@ -77,7 +77,7 @@ class NodeContext:
     recorder: Recorder
     log: Logger
     lease: Callable[[], int]
-    world: ClusterSnapshot = field(default_factory=ClusterSnapshot)
+    cluster: ClusterSnapshot = field(default_factory=ClusterSnapshot)
     containers: DriverChoice = field(default_factory=lambda: DriverChoice(SessionDriver(), {}))
     ports: dict[str, int] = field(default_factory=dict)
     cores: dict[str, Share] = field(default_factory=dict)  # of the groups whose cores the daemon has chosen
@@ -105,7 +105,7 @@ class NodeContext:
 
     def log_of(self, group: str, launch: str = "", generation: int = 0) -> Logger:
         """Return a logger bound to the group and, where known, its pool, launch and generation."""
-        spec = self.world.specs.get(group)
+        spec = self.cluster.specs.get(group)
         fields = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
         return self.log.bind(**{name: value for name, value in fields.items() if value})
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.domain.causes import named
+from infctl.domain.causes import parse_cause
 from infctl.domain.group import events as ev
 from infctl.domain.group import health_events as health
 from infctl.domain.group.machine import ALIVE, Group, Phase
@@ -26,7 +26,7 @@ class NodeCounters:
         store = self.metrics
         if before.phase in ALIVE and after.phase not in ALIVE:
             self._ended_at[after.name] = now
-            fault = str(named(after.end_reason))
+            fault = str(parse_cause(after.end_reason))
             store.count(metrics.ENDED_LAUNCHES, fault)
             if isinstance(event, ev.ProcessExited):
                 store.count(metrics.FAILED_PROCESSES, fault)

@@ -73,11 +73,11 @@ class WatchHandler:
                 case ("nodes", node, "status"):
                     self._on_node_status(node, value)
                 case ("policy",):
-                    self._context.world.policy = decode(Policy, value) if value is not None else Policy()
+                    self._context.cluster.policy = decode(Policy, value) if value is not None else Policy()
                     self._on_policy_changed()
                 case ("groups", group, "ranks", launch, node):
                     part = decode(RankPart, value) if value is not None else None
-                    self._context.world.set_part(launch, node, part)
+                    self._context.cluster.set_part(launch, node, part)
                     if group in self._loops:
                         self._loops[group].hosts_changed(launch)
                         self._context.gpus.remote_suspicion_changed(group, launch)
@@ -99,7 +99,7 @@ class WatchHandler:
             self.unreadable.discard(key)
 
     def _on_group_spec(self, group: str, value: bytes | None, revision: int) -> None:
-        cluster = self._context.world
+        cluster = self._context.cluster
         spec = decode(GroupSpec, value) if value is not None else None
         if spec is None:
             cluster.owners.pop(group, None)
@@ -121,18 +121,18 @@ class WatchHandler:
         self._apply(spec)
 
     def _on_hold(self, group: str, value: bytes | None) -> None:
-        holds = self._context.world.holds
+        holds = self._context.cluster.holds
         if value is None:
             holds.pop(group, None)
             self.release_group(group)
             return
         holds[group] = decode(Hold, value)
-        if group in self._context.world.specs:
-            self._apply(self._context.world.specs[group][0])
+        if group in self._context.cluster.specs:
+            self._apply(self._context.cluster.specs[group][0])
             self._publish_node_status()  # a drained replica's GPUs are free
 
     def _on_node_spec(self, node: str, value: bytes | None) -> None:
-        cluster = self._context.world
+        cluster = self._context.cluster
         if value is not None and decode(NodeSpec, value).cordoned:
             cluster.cordons.add(node)
         elif node in cluster.cordons:
@@ -142,7 +142,7 @@ class WatchHandler:
                     self.release_group(group)
 
     def _on_node_lease(self, node: str, value: bytes | None) -> None:
-        nodes = self._context.world.nodes
+        nodes = self._context.cluster.nodes
         if value is None:
             nodes.pop(node, None)
         else:
@@ -154,23 +154,23 @@ class WatchHandler:
         if node == self._context.node:
             return
         gpus = decode(NodeStatus, value).gpus if value is not None else []
-        if gpus != self._context.world.gpus.get(node, []):
-            self._context.world.gpus[node] = gpus
+        if gpus != self._context.cluster.gpus.get(node, []):
+            self._context.cluster.gpus[node] = gpus
             self._release_groups_waiting_for(node)
 
     def _release_groups_waiting_for(self, member: str) -> None:
-        for group, (spec, _) in list(self._context.world.specs.items()):
+        for group, (spec, _) in list(self._context.cluster.specs.items()):
             has_begun = group in self._loops and self._loops[group].begun
             if not has_begun and member in {host.node for host in spec.placement[1:]}:
                 self.release_group(group)
 
     def release_group(self, group: str) -> None:
         """Apply the group's specification again after a hold is lifted."""
-        if (spec_entry := self._context.world.specs.get(group)) is not None:
+        if (spec_entry := self._context.cluster.specs.get(group)) is not None:
             self._apply(spec_entry[0])
 
     def _on_pool_spec(self, pool: str, value: bytes | None) -> None:
-        cluster = self._context.world
+        cluster = self._context.cluster
         if value is None:
             cluster.pools.pop(pool, None)  # running groups continue; new launches wait for the pool
             return
@@ -182,7 +182,7 @@ class WatchHandler:
                     self._apply(spec)
 
     def _on_suspicion(self, group: str, launch: str, gateway: str, value: bytes | None) -> None:
-        suspicions = self._context.world.suspicions
+        suspicions = self._context.cluster.suspicions
         if value is None:
             suspicions.get((group, launch), {}).pop(gateway, None)
             if not suspicions.get((group, launch)):

@@ -48,7 +48,7 @@ class DriverChoice:
         return f"{self.driver.kind} ({reasons})" if reasons else self.driver.kind
 
 
-def systemd_here() -> str:
+def find_systemd_problem() -> str:
     """Return why systemd cannot be used, or ""."""
     if not Path("/run/systemd/system").is_dir():
         return "PID 1 is not systemd"
@@ -121,7 +121,7 @@ def mark_of(state_dir: Path) -> str:
 def _create_driver(kind: Kind, state_dir: Path, folder: Path) -> ContainerDriver | str:
     mark = mark_of(state_dir)
     if kind == "systemd":
-        return systemd_here() or SystemdDriver(folder, "" if state_dir == DEFAULT_STATE else mark)
+        return find_systemd_problem() or SystemdDriver(folder, "" if state_dir == DEFAULT_STATE else mark)
     if kind == "cgroup":
         parent = cgroup_parent()
         return parent if isinstance(parent, str) else CgroupDriver(parent, mark, folder)

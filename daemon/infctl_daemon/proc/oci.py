@@ -173,7 +173,7 @@ class OciRuntime:
         self._abandoned.add(folder)
         deadline = time.monotonic() + EXIT_DEADLINE
         # `run` may still be creating the container. Killing it instead could leave half of one.
-        while processes := await asyncio.to_thread(procfs.marked, MARK, folder.name):
+        while processes := await asyncio.to_thread(procfs.find_by_env, MARK, folder.name):
             is_late = time.monotonic() > deadline
             if targets := frozenset(process for process in processes if is_late or procfs.is_init(process.pid)):
                 await asyncio.to_thread(kill.kill_recorded, _NOBODY, targets)
@@ -224,7 +224,7 @@ async def read_exit_status(client: Container) -> ExitStatus:
 
 def list_processes(name: str) -> list[procfs.Stat]:
     """Return the living processes of the named container, without its pid 1. Blocking."""
-    for process in procfs.marked(MARK, name):
+    for process in procfs.find_by_env(MARK, name):
         if procfs.is_init(process.pid):
             members = procfs.members(procfs.snapshot(), process)
             return [member for member in members if member.ident != process and member.state not in ("Z", "X")]

@@ -32,7 +32,7 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
     return True
 
 
-def is_ours(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Check that the address currently belongs to this host."""
     return is_free(0, host)
 

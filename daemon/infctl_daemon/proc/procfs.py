@@ -160,7 +160,7 @@ def members(processes: list[Stat], main: ProcessId, known: frozenset[ProcessId] 
     return [process for process in processes if process.ident in idents]
 
 
-def marked(variable: str, value: str) -> list[ProcessId]:
+def find_by_env(variable: str, value: str) -> list[ProcessId]:
     """Find processes that still have `variable=value` in their initial environment."""
     return _search("environ", f"{variable}={value}")
 

@@ -52,7 +52,7 @@ class BearerTokens:
             return "this API requires a token: send Authorization: Bearer TOKEN"
         return "" if self._look_up(token) is not None else "invalid token"
 
-    def is_viewers(self, headers: Mapping[str, str]) -> bool:
+    def is_viewer(self, headers: Mapping[str, str]) -> bool:
         """Check whether the caller has the viewer role, which may not read prompts or output."""
         return self._path is not None and self._look_up(bearer(headers)) is not False
 

@@ -44,7 +44,7 @@ class ConnectionLimiter:
         self.open = 0
         self.refused = 0
 
-    def opened(self, server: Callable[[], asyncio.Protocol] | None) -> Callable[[], asyncio.Protocol]:
+    def protocol_factory(self, server: Callable[[], asyncio.Protocol] | None) -> Callable[[], asyncio.Protocol]:
         """Return a protocol factory for `create_server`; `server` creates the protocols of accepted connections."""
         assert server is not None
 

@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from infctl.config.security.tls_files import VARIABLES, check_files, from_environment, from_words
+from infctl.config.security.tls_files import VARIABLES, check_files, from_environment, from_settings
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
 
@@ -42,7 +42,7 @@ def find_etcd(arguments: argparse.Namespace, config: NodeConfig | GatewayConfig 
             hint="set --endpoints, INFCTL_ENDPOINTS or endpoints: in the --config file",
         )
     choices = (
-        (from_words((arguments.etcd_ca, arguments.etcd_cert, arguments.etcd_key, "")), "--etcd-ca, --etcd-cert"),
+        (from_settings((arguments.etcd_ca, arguments.etcd_cert, arguments.etcd_key, "")), "--etcd-ca, --etcd-cert"),
         (from_environment(), "INFCTL_ETCD_CA, INFCTL_ETCD_CERT"),
         (config.etcd_tls.files() if config else None, f"etcdTls in {arguments.config}"),
     )

@@ -1,6 +1,6 @@
 """Serves `/metrics` in Prometheus text format 0.0.4, or OpenMetrics 1.0 on request.
 
-prometheus-client is not used because its encoder needs ten times the CPU. A response has at most `MOST_SERIES` series
+prometheus-client is not used because its encoder needs ten times the CPU. A response has at most `MAX_SERIES` series
 and reports how many were dropped. Encoding yields to the event loop between slices, so that it delays no token frame by
 more than one slice.
 """
@@ -15,18 +15,20 @@ from aiohttp import web
 
 from infctl_daemon.runtime.metrics import Catalogue, Family, Histogram, Metric, MetricKind, Value
 
-MOST_SERIES = 3000
+MAX_SERIES = 3000
 SERIES_PER_SLICE = 250  # series
 TEXT_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS_CONTENT_TYPE = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-OURS = Catalogue("infctl_metrics_")
-LEFT_OUT = OURS.gauge("left_out_series", f"Series dropped because a process exports at most {MOST_SERIES}.")
+EXPOSITION_METRICS = Catalogue("infctl_metrics_")
+LEFT_OUT = EXPOSITION_METRICS.gauge(
+    "left_out_series", f"Series dropped because a process exports at most {MAX_SERIES}."
+)
 
 
 async def metrics_response(request: web.Request, families: Iterable[Family]) -> web.Response:
     openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
     pieces = []
-    for piece in written(families, openmetrics=openmetrics):
+    for piece in encode_metrics(families, openmetrics=openmetrics):
         pieces.append(piece)
         await asyncio.sleep(0)
     body = "".join(pieces).encode()
@@ -35,7 +37,7 @@ async def metrics_response(request: web.Request, families: Iterable[Family]) -> 
     )
 
 
-def written(families: Iterable[Family], *, openmetrics: bool, max_series: int = MOST_SERIES) -> Iterator[str]:
+def encode_metrics(families: Iterable[Family], *, openmetrics: bool, max_series: int = MAX_SERIES) -> Iterator[str]:
     """Yield the text in slices. `families` is read lazily; series beyond `max_series` are dropped from the end."""
     room = max_series - 1
     left_out = 0
@@ -60,7 +62,7 @@ def written(families: Iterable[Family], *, openmetrics: bool, max_series: int = 
 
 
 def _format_header(metric: Metric, *, openmetrics: bool) -> str:
-    name = metric.name if openmetrics else metric.shown
+    name = metric.name if openmetrics else metric.exported_name
     unit = f"# UNIT {name} {metric.unit}\n" if openmetrics and metric.unit else ""
     return f"# HELP {name} {metric.meaning}\n# TYPE {name} {metric.kind}\n{unit}"
 
@@ -68,7 +70,7 @@ def _format_header(metric: Metric, *, openmetrics: bool) -> str:
 def _format_series(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
     pairs = _format_labels(metric.labels, labels) if labels else ""
     if not isinstance(value, Histogram):
-        return f"{metric.shown}{{{pairs}}} {value}\n" if pairs else f"{metric.shown} {value}\n"
+        return f"{metric.exported_name}{{{pairs}}} {value}\n" if pairs else f"{metric.exported_name} {value}\n"
     name = metric.name
     bucket_prefix = f"{pairs}," if pairs else ""
     label_set = f"{{{pairs}}}" if pairs else ""
@@ -80,7 +82,7 @@ def _format_series(metric: Metric, labels: tuple[str, ...], value: Value) -> str
     return "".join(lines) + f"{name}_sum{label_set} {value.total}\n{name}_count{label_set} {count}\n"
 
 
-@lru_cache(2 * MOST_SERIES)  # label sets rarely change between scrapes
+@lru_cache(2 * MAX_SERIES)  # label sets rarely change between scrapes
 def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
     return ",".join([f'{name}="{_escape(text)}"' for name, text in zip(names, values, strict=True)])
 

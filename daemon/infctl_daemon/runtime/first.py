@@ -7,9 +7,9 @@ for a fifth of a gateway's start-up time.
 from __future__ import annotations
 
 from infctl_daemon.runtime import log
-from infctl_daemon.runtime.memory import no_authorities
+from infctl_daemon.runtime.memory import skip_ca_bundle
 
-with no_authorities():
+with skip_ca_bundle():
     import aiohttp
 
 __all__ = ["aiohttp", "log"]

@@ -32,7 +32,7 @@ def hide_module(module: str) -> Iterator[None]:
 
 
 @contextmanager
-def no_authorities() -> Iterator[None]:
+def skip_ca_bundle() -> Iterator[None]:
     """Keep TLS contexts created inside the block from loading the CA bundle (about 150 certificates).
 
     They still look up CAs on demand where the system has a hashed directory, as Debian does.

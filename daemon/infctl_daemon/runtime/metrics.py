@@ -26,7 +26,7 @@ class MetricKind(StrEnum):
 class Metric:
     """A metric family. Counters are exported with `_total` appended; `bounds` are upper bucket bounds.
 
-    `words` lists each label's possible values, or none if they are unbounded. Known series are exported from the start,
+    `label_values` lists each label's possible values, or none if they are unbounded. Known series are exported from the start,
     because Prometheus misses the first increase of a series that appears late.
     """
 
@@ -34,19 +34,19 @@ class Metric:
     kind: MetricKind
     meaning: str
     labels: tuple[str, ...] = ()
-    words: tuple[tuple[str, ...], ...] = ()
+    label_values: tuple[tuple[str, ...], ...] = ()
     unit: str = ""
     bounds: tuple[float, ...] = ()
 
     @property
-    def shown(self) -> str:
+    def exported_name(self) -> str:
         """The exported name."""
         return f"{self.name}_total" if self.kind is MetricKind.COUNTER else self.name
 
-    def began(self) -> dict[tuple[str, ...], Value]:
+    def initial_series(self) -> dict[tuple[str, ...], Value]:
         """Return every series that is known in advance, at zero."""
         is_histogram = self.kind is MetricKind.HISTOGRAM
-        return {values: Histogram(self.bounds) if is_histogram else 0 for values in product(*self.words)}
+        return {values: Histogram(self.bounds) if is_histogram else 0 for values in product(*self.label_values)}
 
 
 class Histogram:
@@ -124,4 +124,4 @@ class MetricStore:
         recorded: Rows = (
             self._histograms.get(metric, {}) if metric.kind is MetricKind.HISTOGRAM else self._counts.get(metric, {})
         )
-        return {**metric.began(), **recorded}
+        return {**metric.initial_series(), **recorded}

@@ -22,10 +22,10 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 
 from infctl import __version__
 
-MOST_WAITING = 8192  # spans; one has about a kilobyte
+MAX_QUEUED_SPANS = 8192  # spans; one has about a kilobyte
 BATCH = 256  # small, because the loop gets the GIL only every 5 ms while the thread encodes
-EVERY = 1000.0  # ms
-LAST_WORDS = 2.0  # seconds to flush at shutdown
+EXPORT_INTERVAL_MS = 1000.0  # ms
+FLUSH_SECONDS = 2.0  # seconds to flush at shutdown
 _SAMPLED = TraceFlags(TraceFlags.SAMPLED)
 _SCOPE = InstrumentationScope("infctl", __version__)
 _UNSET_STATUS = Status(StatusCode.UNSET)
@@ -100,7 +100,10 @@ class OtlpExporter:
         )
         self._counting = _CountingExporter(OTLPSpanExporter(endpoint=endpoint), endpoint)
         self._processor = BatchSpanProcessor(
-            self._counting, max_queue_size=MOST_WAITING, max_export_batch_size=BATCH, schedule_delay_millis=EVERY
+            self._counting,
+            max_queue_size=MAX_QUEUED_SPANS,
+            max_export_batch_size=BATCH,
+            schedule_delay_millis=EXPORT_INTERVAL_MS,
         )
         self._queued = self._dropped = 0
 
@@ -115,7 +118,7 @@ class OtlpExporter:
     def take(self, trace: str, spans: Sequence[ExportedSpan]) -> None:
         """Queue all of the spans, or drop all of them. Call from the event loop."""
         counting = self._counting
-        if self._queued - counting.sent - counting.lost + len(spans) > MOST_WAITING - BATCH:
+        if self._queued - counting.sent - counting.lost + len(spans) > MAX_QUEUED_SPANS - BATCH:
             self._dropped += len(spans)
             return
         self._queued += len(spans)
@@ -153,7 +156,7 @@ class OtlpExporter:
 
         threading.Thread(target=flush, name="last-traces", daemon=True).start()
         try:
-            async with asyncio.timeout(LAST_WORDS):
+            async with asyncio.timeout(FLUSH_SECONDS):
                 await done.wait()
         except TimeoutError:
             log.warning("traces.left", spans=self._queued - self.sent - self._counting.lost)

@@ -94,7 +94,7 @@ class EtcdStore:
         return self._cluster_id
 
     @property
-    def held(self) -> bool:
+    def is_replaced(self) -> bool:
         """Whether the database was replaced, so that all calls fail."""
         return self._replaced is not None
 

@@ -78,7 +78,7 @@ def dashboard(
         "--cluster": cluster_flags.cluster,
     }
     settings = Settings(
-        place=cluster_target,
+        target=cluster_target,
         cluster=tuple(word for flag, value in flag_values.items() if value for word in (flag, value)),
         view=view,
         locked=read_only,
@@ -110,8 +110,8 @@ def _run(app: Dashboard, *, once: bool) -> None:
         if app.failure is not None:
             raise app.failure
         for job in app.jobs.all:
-            if job.words[0] == "drain" and job.code not in (0, None):
-                io.err(io.printable(f"the drain may still be running: infctl drain {job.words[1]} --monitor"))
+            if job.arguments[0] == "drain" and job.code not in (0, None):
+                io.err(io.printable(f"the drain may still be running: infctl drain {job.arguments[1]} --monitor"))
         if app.return_code:
             raise typer.Exit(app.return_code)
         return
@@ -127,7 +127,7 @@ def _run(app: Dashboard, *, once: bool) -> None:
     except TimeoutError:
         from infctl.domain.errors import StoreUnavailable
 
-        outage = app.beat.away if app.beat else ""
+        outage = app.last_update.away if app.last_update else ""
         raise StoreUnavailable(
             f"etcd did not respond within {ONCE_TIMEOUT_S:g} s{f': {outage}' if outage else ''}"
         ) from None

@@ -106,8 +106,8 @@ def up(
     model = parse_model(model, engine_kind)
     if etcd not in (None, 1, 3):
         raise UsageError(f"unsupported number of etcd members: {etcd}", hint="one of: 1, 3")
-    if gateways is not None and not 1 <= gateways <= dev.MOST_GATEWAYS:
-        raise UsageError(f"unsupported number of gateways: {gateways}", hint=f"from 1 to {dev.MOST_GATEWAYS}")
+    if gateways is not None and not 1 <= gateways <= dev.MAX_GATEWAYS:
+        raise UsageError(f"unsupported number of gateways: {gateways}", hint=f"from 1 to {dev.MAX_GATEWAYS}")
     if gpus and engine_kind.value != "sim":
         raise UsageError("--gpus requires the simulated engine", hint="infctl dev up --engine sim --gpus")
     if engine_kind.value == "sim":

@@ -161,10 +161,10 @@ def run(
     async def run_on_cluster() -> int:
         from dataclasses import replace
 
-        from infctl.client.drill.history import alone
-        from infctl.client.drill.target import dev_ground, fresh_ground, is_dev, live_ground
+        from infctl.client.drill.history import hold_drill_lock
+        from infctl.client.drill.target import is_dev, open_dev_target, open_fresh_target, open_live_target
 
-        with alone(", ".join(drill.name for drill in drills)):
+        with hold_drill_lock(", ".join(drill.name for drill in drills)):
             if fresh:
                 code = 0
                 # the relays that simulate network faults would disturb the other drills, and so would a controller
@@ -173,14 +173,16 @@ def run(
                 for options in sorted({tuple(need.items()) for need in needs}):
                     batch = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
                     if code != EXIT_INTERRUPTED:
-                        async with fresh_ground(engine_kind, _print_note, **dict(options)) as target:
+                        async with open_fresh_target(engine_kind, _print_note, **dict(options)) as target:
                             code = max(code, await _run_drills(batch, target, seed, output == "json"))
                 return code
             cluster_target = cluster_flags.resolve()
             live = not is_dev(cluster_target)
             harmless = all(drill.parity for drill in drills)
             async with (
-                live_ground(cluster_target, pool, harmless=harmless) if live else dev_ground(cluster_target) as target
+                open_live_target(cluster_target, pool, harmless=harmless)
+                if live
+                else open_dev_target(cluster_target) as target
             ):
                 if live or dry_run:
                     await _show_targets(drills, target, seed or 0)
@@ -204,12 +206,12 @@ async def _show_targets(drills: list[Drill], target: DrillTarget, seed: int) -> 
     """Print what each fault would hit now. Raises Conflict if a fault cannot be injected."""
     from infctl.cli import io
     from infctl.client.drill.inventory import read_inventory
-    from infctl.domain.drill.plan import PlanRefusal, aim, drawn
+    from infctl.domain.drill.plan import PlanRefusal, aim, draw_faults
     from infctl.domain.errors import Conflict
 
     inventory = await read_inventory(target)
     for drill in drills:
-        for fault in drawn(drill, seed):
+        for fault in draw_faults(drill, seed):
             hit = aim(fault, inventory, drill.limits.groups)
             if isinstance(hit, PlanRefusal):
                 raise Conflict(f"drill {drill.name}: {hit.why}", reason="DrillRefused", hint=hit.hint)
@@ -301,11 +303,11 @@ def report(
     check_output(output, "text", "json", "junit", "html")
     from infctl.cli import io
     from infctl.cli.output.data import print_json
-    from infctl.client.drill.history import last_of_each, load_all, one
+    from infctl.client.drill.history import find_report, last_of_each, load_all
     from infctl.view.documents.build import as_document, as_list
 
     all_reports = load_all()
-    reports = [one(all_reports, name)] if name else last_of_each(all_reports)
+    reports = [find_report(all_reports, name)] if name else last_of_each(all_reports)
     if output == "json":
         print_json(
             as_list(None, [as_document(drill_report) for drill_report in reports], None) | {"kind": "DrillReportList"}
@@ -344,18 +346,18 @@ def abort() -> None:
     import time
 
     from infctl.cli import io
-    from infctl.client.drill.history import running
+    from infctl.client.drill.history import find_running_drill
     from infctl.client.local.processes import send
     from infctl.domain.errors import DeadlineExceeded
 
-    runner = running()
+    runner = find_running_drill()
     if runner is None:
         io.out("no drill is running")
         return
     send(runner.process, signal.SIGTERM)
     io.err(f"stopping drill {runner.drill} and reverting its fault")
     deadline = time.monotonic() + ABORT_TIMEOUT_S
-    while running() is not None:
+    while find_running_drill() is not None:
         if time.monotonic() > deadline:
             raise DeadlineExceeded(f"drill {runner.drill} did not stop within {ABORT_TIMEOUT_S:g} s")
         time.sleep(0.1)

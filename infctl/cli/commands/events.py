@@ -114,14 +114,14 @@ async def _show_audit_log(
     from infctl.client.connect import open_cluster
     from infctl.client.state.read import read_prefixes
     from infctl.view.documents.build import as_document, as_list
-    from infctl.view.reports.audit import HEADS, deeds, row
+    from infctl.view.reports.audit import HEADS, list_actions, row
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("intents", "events"))
     actions = [
         action
-        for action in deeds(snapshot)
+        for action in list_actions(snapshot)
         if (not address or action.status.target == address) and (action.metadata.created_at or "") >= oldest
     ]
     documents = [as_document(action) for action in actions]

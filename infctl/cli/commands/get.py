@@ -88,7 +88,7 @@ async def show_kinds(
     from infctl.cli import io
     from infctl.client.connect import open_cluster
     from infctl.client.query.positions import update_positions
-    from infctl.client.state.read import first_of, pick, read_snapshot, unreadable_warning
+    from infctl.client.state.read import combine_not_found, pick, read_snapshot, unreadable_warning
     from infctl.view.documents.build import as_list, documents
 
     gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
@@ -99,7 +99,7 @@ async def show_kinds(
         io.err(io.printable(note))
     picked = {kind: pick(documents(snapshot, kind), kind, names) for kind, names in kinds.items()}
     by_kind = {kind: of_kind for kind, (of_kind, _) in picked.items()}
-    missing = first_of(error for _, error in picked.values())
+    missing = combine_not_found(error for _, error in picked.values())
     if keep is not None:
         by_kind = {kind: [document for document in of_kind if keep(document)] for kind, of_kind in by_kind.items()}
     for key in snapshot.unreadable:

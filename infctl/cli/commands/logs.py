@@ -65,7 +65,7 @@ async def _logs(
     from infctl.cli import io
     from infctl.client.api.daemon import open_daemon
     from infctl.client.connect import open_cluster
-    from infctl.client.query.logs import choose_launch, find_source, sentence
+    from infctl.client.query.logs import choose_launch, find_source, summarize_launch
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
@@ -75,7 +75,7 @@ async def _logs(
     async with open_daemon(source.lease, cluster_target) as api:
         launch_info = await choose_launch(api, source, previous=previous, launch=launch)
         location = f"{launch_info.log} on node/{source.node}" if launch_info.log else "no output"
-        io.err(io.printable(f"{sentence(launch_info)}; {location}"))
+        io.err(io.printable(f"{summarize_launch(launch_info)}; {location}"))
         warned = False
         async for text, cut in api.log(group, launch_info.launch, lines, follow=follow):
             if cut and not warned:
@@ -87,4 +87,4 @@ async def _logs(
         if follow:
             final_info = await choose_launch(api, source, launch=launch_info.launch)
             if final_info.state == "ended" and final_info != launch_info:
-                io.err(io.printable(sentence(final_info)))
+                io.err(io.printable(summarize_launch(final_info)))

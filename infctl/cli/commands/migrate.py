@@ -108,7 +108,7 @@ async def _migrate(
     from infctl.domain.errors import NotFound
     from infctl.domain.operations.bulk import Fate, Outcome
     from infctl.domain.operations.intents import IntentKind
-    from infctl.view.streams.migration import seats
+    from infctl.view.streams.migration import migration_options
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
@@ -116,7 +116,7 @@ async def _migrate(
         if to and to not in snapshot.groups:
             raise NotFound(f"group/{to} not found", hint="infctl get groups")
         streams = find_streams(snapshot, stream_filter)
-        migrations = seats(snapshot, streams, to)
+        migrations = migration_options(snapshot, streams, to)
         _show_cost(snapshot, migrations)
         if dry_run or not streams:
             plan = [
@@ -140,7 +140,7 @@ async def _migrate(
 def _show_cost(snapshot: Snapshot, migrations: list[MigrationOptions]) -> None:
     """Print the cost of the migration and the capacity of each target group."""
     from infctl.cli import io
-    from infctl.view.streams.migration import places
+    from infctl.view.streams.migration import free_slots
 
     movable = [migration for migration in migrations if migration.groups]
     recomputed = sum(migration.stream.prompt_tokens + migration.stream.committed for migration in movable)
@@ -149,4 +149,4 @@ def _show_cost(snapshot: Snapshot, migrations: list[MigrationOptions]) -> None:
         f"at least {recomputed} tokens to recompute; {len(migrations) - len(movable)} will stay"
     )
     for group in sorted({group for migration in movable for group in migration.groups}):
-        io.err(f"  group/{group}: capacity for {places(snapshot, group)} more")
+        io.err(f"  group/{group}: capacity for {free_slots(snapshot, group)} more")

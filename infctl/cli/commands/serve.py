@@ -33,9 +33,9 @@ MOST_REPLICAS = 32  # what fits into the daemon's port range
 
 
 def command() -> Any:
-    made = leaf("serve", serve, HELP)
-    made.context_settings["ignore_unknown_options"] = True
-    return made
+    serve_command = leaf("serve", serve, HELP)
+    serve_command.context_settings["ignore_unknown_options"] = True
+    return serve_command
 
 
 def serve(
@@ -92,7 +92,7 @@ def serve(
         io.err(io.printable(line))
 
     def plan(layout: Layout) -> ServePlan:
-        made = make_plan(
+        plan = make_plan(
             arguments,
             kind,
             python,
@@ -104,15 +104,15 @@ def serve(
             has_image=bool(image),
         )
         if image:
-            add_image(made, image, mounts or ())
+            add_image(plan, image, mounts or ())
         if kv_store is not None:
-            add_kv_store(made, kv_store, dry_run=dry_run)
-        for note in made.notes:
+            add_kv_store(plan, kv_store, dry_run=dry_run)
+        for note in plan.notes:
             show_progress(f"note: {note}")
-        return made
+        return plan
 
-    def announce(made: ServePlan, url: str, task: str) -> None:
-        _print_url(made, url, task)
+    def announce(plan: ServePlan, url: str, task: str) -> None:
+        _print_url(plan, url, task)
         show_progress(
             f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
         )

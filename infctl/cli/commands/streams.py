@@ -163,7 +163,7 @@ async def _ls(
         )
     for note in await update_positions(snapshot, cluster_target):
         io.err(io.printable(note))
-    records = stream_filter.chosen(snapshot, now)
+    records = stream_filter.select(snapshot, now)
     if sort_by in ("tokens", "moves"):
         records.sort(key=lambda r: -(r.committed if sort_by == "tokens" else r.migrations))
     elif sort_by != "age":

@@ -149,7 +149,7 @@ class Demo:
         finally:
             await observer.stop()
         observations.events = observer.events
-        observations.noticed = observer.noticed
+        observations.noticed = observer.notices
         observations.request_counts = request_counts
         return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, observations)
 
@@ -174,7 +174,7 @@ class Demo:
         observations = Observations(self._arrivals, self._verdict, before, injected)
         if injected is not None:
             subject = f"stream/{self._arrivals[0].id}"
-            await observer.until(lambda: before.launch in observer.noticed, 30.0)
+            await observer.until(lambda: before.launch in observer.notices, 30.0)
             observations.dispatched_at_notice = await fetch_dispatches(addresses.admin)
             await observer.until(lambda: first_event(observer.events, "stream.resumed", subject) is not None, 30.0)
             await asyncio.sleep(1.0)

@@ -50,7 +50,7 @@ class Target:
             return InjectedFault(f"SIGKILL to {title} (pid {rank.pid})", at, at_ms)
         at = time.monotonic()
         at_ms = time.time() * 1000.0
-        for process in self._tree.every:
+        for process in self._tree.processes:
             with contextlib.suppress(psutil.Error):
                 process.send_signal(signal.SIGKILL)
-        return InjectedFault(f"SIGKILL to all {len(self._tree.every)} processes", at, at_ms)
+        return InjectedFault(f"SIGKILL to all {len(self._tree.processes)} processes", at, at_ms)

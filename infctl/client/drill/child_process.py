@@ -60,7 +60,7 @@ class ChildProcess:
 
 
 @asynccontextmanager
-async def companion(
+async def run_child(
     name: str, module: str, on_message: Callable[[dict[str, Any]], None], exit_timeout: float
 ) -> AsyncIterator[ChildProcess]:
     """Run a module as a child. On exit, close its stdin and kill it after `exit_timeout` seconds."""

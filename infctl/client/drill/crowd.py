@@ -123,7 +123,7 @@ class LoadGenerator:
                 emit(
                     kind="beat",
                     running=len(self._running),
-                    asked=self._started_count,
+                    started_at=self._started_count,
                     tokens=self._tokens_by_bucket.total(),
                 )
 

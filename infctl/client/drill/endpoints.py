@@ -14,7 +14,7 @@ from infctl.store.records import EndpointRecord
 
 
 class EndpointWatcher:
-    """By group: `launches` has the launch of its ready endpoint, and `written` the revision of its last publication."""
+    """By group: `launches` has the launch of its ready endpoint, and `revisions` the revision of its last publication."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -22,7 +22,7 @@ class EndpointWatcher:
         self._changed = asyncio.Event()  # replaced after each change
         self._task: asyncio.Task[None] | None = None
         self.launches: dict[str, str] = {}
-        self.written: dict[str, int] = {}
+        self.revisions: dict[str, int] = {}
 
     async def start(self) -> None:
         listing = await self._store.range(self._keys.endpoints)
@@ -68,4 +68,4 @@ class EndpointWatcher:
                 record = decode(EndpointRecord, value)
                 if record.state == "ready":
                     self.launches[group] = record.launch
-                    self.written[group] = revision
+                    self.revisions[group] = revision

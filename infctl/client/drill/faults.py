@@ -46,16 +46,16 @@ class FaultContext:
 
     store: Store
     keys: Keys
-    crowd: ChildProcess
-    standing: EndpointWatcher
+    load_generator: ChildProcess
+    endpoints: EndpointWatcher
     folder: Path | None
     reason: str
 
 
-async def strike(hit: Hit, context: FaultContext) -> str:
+async def inject_fault(hit: Hit, context: FaultContext) -> str:
     """Inject the fault and return evidence of it. Raises Conflict if the target is gone, or InfctlError."""
     if hit.order is not None:
-        return await by_daemon(context.store, context.keys, hit.order, context.reason)
+        return await inject_by_daemon(context.store, context.keys, hit.order, context.reason)
     if hit.source and context.folder:
         return await _inject_during_transfer(hit, context, Layout(context.folder))
     blocked = await cut(context.folder, hit.lines, hit.ways) if hit.lines and context.folder else 0
@@ -76,7 +76,7 @@ async def strike(hit: Hit, context: FaultContext) -> str:
         case Act.FREEZE:
             return await _signal(hit, signal.SIGSTOP, "T", "stopped")
         case Act.LEAVE | Act.BURST:
-            context.crowd.send(do=str(hit.fault.act), count=hit.fault.count)
+            context.load_generator.send(do=str(hit.fault.act), count=hit.fault.count)
         case Act.FULL_DISK:
             for process in hit.processes:
                 _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
@@ -140,7 +140,7 @@ def _to_record(process: Process) -> ProcessRecord:
 
 async def _restart(group: str, context: FaultContext) -> None:
     """Restart the group as `infctl restart` does, and wait until it serves again."""
-    old_launch = context.standing.launches.get(group, "")
+    old_launch = context.endpoints.launches.get(group, "")
     parameters = {"deadline_s": RESTART_S, "below_min": False, "now": False}
     written = await write_intent(
         context.store, context.keys, IntentKind.RESTART, f"group/{group}", reason="drill", parameters=parameters
@@ -149,10 +149,10 @@ async def _restart(group: str, context: FaultContext) -> None:
         async for status in follow(context.store, context.keys, written):
             if status.state in (State.FAILED, State.EXPIRED):
                 raise InfctlError(f"group/{group} was not restarted: {status.message}", reason="DrillFailed")
-        await context.standing.until(lambda: context.standing.launches.get(group, old_launch) != old_launch)
+        await context.endpoints.until(lambda: context.endpoints.launches.get(group, old_launch) != old_launch)
 
 
-async def by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -> str:
+async def inject_by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -> str:
     """Have a daemon inject the fault, wait until it is reverted and return the daemon's message. Raises InfctlError.
 
     A cancelled caller also waits. The daemon reverts the fault by itself even if the caller dies.

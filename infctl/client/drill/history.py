@@ -53,7 +53,7 @@ def last_of_each(reports: Iterable[DrillReportView]) -> list[DrillReportView]:
     return sorted(latest.values(), key=lambda report: report.metadata.created_at or "")
 
 
-def one(reports: Sequence[DrillReportView], name: str) -> DrillReportView:
+def find_report(reports: Sequence[DrillReportView], name: str) -> DrillReportView:
     """Find a report by name, or the latest report of a drill. Raises NotFound."""
     matches = [r for r in reports if r.metadata.name == name] or [r for r in reports if r.spec.drill == name]
     if not matches:
@@ -70,7 +70,7 @@ class Runner:
 
 
 @contextlib.contextmanager
-def alone(drill: str) -> Iterator[None]:
+def hold_drill_lock(drill: str) -> Iterator[None]:
     """Hold the drill lock. Raises Conflict if another drill has it."""
     folder().mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(folder() / "running", "a+", encoding="utf-8") as file:
@@ -90,7 +90,7 @@ def alone(drill: str) -> Iterator[None]:
             file.truncate(0)
 
 
-def running() -> Runner | None:
+def find_running_drill() -> Runner | None:
     """Return the holder of the drill lock, if any."""
     try:
         with open(folder() / "running", encoding="utf-8") as file:

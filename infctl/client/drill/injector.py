@@ -14,7 +14,7 @@ from typing import Any
 
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
-from infctl.client.drill.faults import TRANSFER_S, FaultContext, strike
+from infctl.client.drill.faults import TRANSFER_S, FaultContext, inject_fault
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.replicas import wait_for_replacement
 from infctl.client.drill.target import DrillTarget
@@ -31,7 +31,7 @@ UNDO_S = 40.0
 
 
 class FaultInjector:
-    """`hits` are the injected faults, `felt` the evidence for each, and `expected` the launches they should end.
+    """`hits` are the injected faults, `evidence` the evidence for each, and `expected` the launches they should end.
 
     Simultaneous faults all select their targets before the first is injected.
     """
@@ -47,10 +47,10 @@ class FaultInjector:
         self._barriers = {after: asyncio.Barrier(count) for after, count in faults_by_time.items()}
         self.hits: list[Hit] = []
         self.expected: set[str] = set()
-        self.felt: list[str] = []
+        self.evidence: list[str] = []
         self.problems: list[str] = []
 
-    def aimed(self, fault: Fault, inventory: ClusterLayout) -> Hit:
+    def select_target(self, fault: Fault, inventory: ClusterLayout) -> Hit:
         """Select the fault's target. Raises Conflict if there is none."""
         return self._require_target(aim(fault, inventory, self._drill.limits.groups))
 
@@ -73,7 +73,7 @@ class FaultInjector:
         keeper.send(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **settings)
         await keeper.until(self._ready, READY_S, "cannot start the drill")
 
-    async def make(self, number: int, fault: Fault, keeper: ChildProcess, context: FaultContext) -> None:
+    async def inject(self, number: int, fault: Fault, keeper: ChildProcess, context: FaultContext) -> None:
         """Inject the fault at its scheduled time, and revert it after its duration."""
         await asyncio.sleep(fault.after)
         try:
@@ -84,18 +84,18 @@ class FaultInjector:
         await self._barriers[fault.after].wait()
         self.expected.update(hit.launches)
         self._mark(f"{fault.act}: {hit.what}")
-        evidence = await strike(hit, context)
+        evidence = await inject_fault(hit, context)
         index = len(self.hits)
         self.hits.append(hit)
-        self.felt.append(evidence)
+        self.evidence.append(evidence)
         is_frozen_launch = bool(hit.launches) and hit.undo is Undo.THAW  # it is killed, not thawed
         if number in self._held and not is_frozen_launch:
             if hit.unlisted:
-                self.felt[index] = ""  # the cut alone proves nothing
-                self.felt[index] = await _wait_for_expiry(frozenset(hit.unlisted), context.standing, fault.lasts)
+                self.evidence[index] = ""  # the cut alone proves nothing
+                self.evidence[index] = await _wait_for_expiry(frozenset(hit.unlisted), context.endpoints, fault.lasts)
             elif hit.pool:
-                self.felt[index] = ""
-                self.felt[index] = await wait_for_replacement(
+                self.evidence[index] = ""
+                self.evidence[index] = await wait_for_replacement(
                     context.store, context.keys, hit.pool, hit.launches, fault.lasts
                 )
             else:
@@ -115,7 +115,7 @@ class FaultInjector:
             self._held.add(number)
         return hit
 
-    async def take_back(self, keeper: ChildProcess) -> None:
+    async def revert_all(self, keeper: ChildProcess) -> None:
         """Revert all faults that are still active."""
         for number in sorted(self._held, reverse=True):
             try:

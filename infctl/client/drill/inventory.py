@@ -55,14 +55,14 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
     gateways = [
         Gateway(name, _process(f"gateway/{name}", record), streams_by_gateway[name], lines.get(process, ()))
         for process, name in cluster.gateways.items()
-        if name in snapshot.gateways and (record := cluster.book.alive(process)) is not None
+        if name in snapshot.gateways and (record := cluster.processes.alive(process)) is not None
     ]
-    daemon = cluster.book.alive(NODED)
-    valkey = cluster.book.alive(VALKEY)
+    daemon = cluster.processes.alive(NODED)
+    valkey = cluster.processes.alive(VALKEY)
     nodes = [
         Node(name, _process(f"the daemon of node/{name}", record), lines.get(process, ()))
         for process, name in cluster.nodes.items()
-        if (record := cluster.book.alive(process)) is not None
+        if (record := cluster.processes.alive(process)) is not None
     ]
     return ClusterLayout(
         groups=tuple(
@@ -121,7 +121,7 @@ def _with_processes(snapshot: Snapshot, group: Group, lines: tuple[str, ...]) ->
         ranks = [
             live for process, title in process_tree.ranks if (live := _process_if_alive(title, process)) is not None
         ]
-        processes = [live for process in process_tree.every if (live := _process_if_alive("", process)) is not None]
+        processes = [live for process in process_tree.processes if (live := _process_if_alive("", process)) is not None]
     return replace(group, ranks=tuple(ranks), processes=tuple(processes), lines=lines)
 
 

@@ -22,7 +22,7 @@ REQUESTS = ("num_running_reqs", "num_waiting_reqs")
 KV_TOKENS = ("num_used_tokens",)  # without the prefix cache, which may be evicted
 
 
-async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
+async def find_surviving_processes(processes: Sequence[Process]) -> tuple[str, ...]:
     """Return the processes that are still alive after `LEFT_S`."""
     boot = boot_id()
     deadline = asyncio.get_running_loop().time() + LEFT_S
@@ -33,7 +33,7 @@ async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
         await asyncio.sleep(_POLL_S)
 
 
-async def busy(store: Store, keys: Keys, timeout: float, fields: Sequence[str] = REQUESTS) -> int | None:
+async def wait_until_idle(store: Store, keys: Keys, timeout: float, fields: Sequence[str] = REQUESTS) -> int | None:
     """Wait up to `timeout` seconds for the engines to go idle; return their sum of `fields`, or None if unknown."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout

@@ -93,7 +93,7 @@ class LoadClient:
         self._recomputed = 0
         self._reconnects = 0
         self._is_leaving = False
-        self.asked = time.monotonic()
+        self.started_at = time.monotonic()
 
     @property
     def tokens(self) -> int:
@@ -128,7 +128,7 @@ class LoadClient:
 
     @property
     def _last_progress_at(self) -> float:
-        return self._times[-1] if self._times else self.asked
+        return self._times[-1] if self._times else self.started_at
 
     async def _connect(self, http: httpx.AsyncClient) -> None:
         """Read from one connection until it breaks, or raise _Ended when the response ends."""
@@ -219,7 +219,7 @@ class LoadClient:
         verdict = compare(received, reference[: None if is_complete else len(received.ids)]) if reference else None
         return RequestResult(
             number=self._number,
-            at=round(self.asked - began, 3),
+            at=round(self.started_at - began, 3),
             end=round(time.monotonic() - began, 3),
             ended=outcome,
             type=error_type,

@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from infctl.client.drill.child_process import ChildProcess, companion
+from infctl.client.drill.child_process import ChildProcess, run_child
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import FaultContext
 from infctl.client.drill.injector import FaultInjector
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
-from infctl.client.drill.leftovers import KV_TOKENS, busy, left_of
+from infctl.client.drill.leftovers import KV_TOKENS, find_surviving_processes, wait_until_idle
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.observer import Observer
 from infctl.client.local.plan import DRILL_KEY
@@ -26,7 +26,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.abort import DrillState, EndedLaunch, stop
 from infctl.domain.drill.model import Drill, Part
 from infctl.domain.drill.outcome import Mark, Outcome
-from infctl.domain.drill.plan import ClusterLayout, drawn
+from infctl.domain.drill.plan import ClusterLayout, draw_faults
 from infctl.domain.drill.verdict import Observations, RequestResult, judge
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.request.events import ErrorType
@@ -57,7 +57,7 @@ class DrillRun:
         self._summary: dict[str, Any] = {}
         self._observer = Observer(target.store, target.keys)
         self._endpoints = EndpointWatcher(target.store, target.keys)
-        self._faults = drawn(drill, seed)
+        self._faults = draw_faults(drill, seed)
         self._injector = FaultInjector(drill, self._faults, target, self._mark)
 
     async def play(self) -> Outcome:
@@ -67,7 +67,7 @@ class DrillRun:
         """
         inventory = await self._wait_until_settled()
         for fault in self._faults:
-            self._injector.aimed(fault, inventory)
+            self._injector.select_target(fault, inventory)
         epoch = time.time()
         self._began = time.monotonic()
         await self._observer.start()
@@ -112,8 +112,8 @@ class DrillRun:
         stopped = ""
         interrupted = False
         async with (
-            companion("the keeper", "infctl.client.drill.keeper", injector.on_message, 60.0) as keeper,
-            companion("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as load_generator,
+            run_child("the keeper", "infctl.client.drill.keeper", injector.on_message, 60.0) as keeper,
+            run_child("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as load_generator,
         ):
             await self._start_load(load_generator)
             await injector.open(keeper)
@@ -138,7 +138,7 @@ class DrillRun:
                 await asyncio.gather(work, watch, return_exceptions=True)
             if stopped:
                 self._on_progress(f"{stopped}: reverting the faults")
-            await injector.take_back(keeper)
+            await injector.revert_all(keeper)
             load_generator.send(do="end", patience=1.0 if stopped else REST_S)
             with contextlib.suppress(InfctlError):  # missing results fail the verdict
                 await load_generator.until(self._load_ended, REST_S + 10.0, "the clients did not finish")
@@ -171,8 +171,10 @@ class DrillRun:
         target = self._target
         folder = target.cluster.layout.root if target.cluster else None
         context = FaultContext(target.store, target.keys, load_generator, self._endpoints, folder, target.reason)
-        initial_revisions = dict(self._endpoints.written)
-        await asyncio.gather(*(self._injector.make(n, fault, keeper, context) for n, fault in enumerate(self._faults)))
+        initial_revisions = dict(self._endpoints.revisions)
+        await asyncio.gather(
+            *(self._injector.inject(n, fault, keeper, context) for n, fault in enumerate(self._faults))
+        )
         injected_at = time.monotonic()
         while True:
             await self._endpoints.until(lambda: self._has_recovered(initial_launches, initial_revisions))
@@ -189,7 +191,7 @@ class DrillRun:
         After a daemon was killed, endpoints must also be republished, since the old ones outlive it by a lease.
         """
         launches = self._endpoints.launches
-        revisions = self._endpoints.written
+        revisions = self._endpoints.revisions
         must_renew = any(hit.renews for hit in self._injector.hits)
         renewed = not must_renew or all(revisions[group] > initial_revisions[group] for group in initial_launches)
         all_replaced = self._injector.expected.isdisjoint(launches.values())
@@ -207,7 +209,7 @@ class DrillRun:
         budget_checked_at = 0.0
         while True:
             await self._endpoints.change(POLL_S)
-            noticed = self._observer.noticed
+            noticed = self._observer.notices
             if self._target.cluster is None and time.monotonic() >= budget_checked_at + BURN_S:
                 spent = await self._exhausted_budget()
                 budget_checked_at = time.monotonic()
@@ -265,11 +267,13 @@ class DrillRun:
             ready_after=ready_after,
             replaced=replaced,
             kept=frozenset(initial_launches.values()) & launches,
-            left=await left_of(ended),
-            busy=await busy(store, keys, IDLE_S) if local else None,
-            kv_used=await busy(store, keys, IDLE_S, KV_TOKENS) if local and self._drill.promise.kv_released else None,
+            left=await find_surviving_processes(ended),
+            busy=await wait_until_idle(store, keys, IDLE_S) if local else None,
+            kv_used=await wait_until_idle(store, keys, IDLE_S, KV_TOKENS)
+            if local and self._drill.promise.kv_released
+            else None,
             kv_left=await left_in_store(local.layout, keys.cluster) if local and self._drill.kv_store else None,
-            felt=tuple(self._injector.felt),
+            felt=tuple(self._injector.evidence),
             undone=tuple(self._injector.problems),
             stopped=stopped,
         )

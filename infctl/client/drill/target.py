@@ -58,7 +58,7 @@ def is_dev(cluster_target: ClusterTarget) -> bool:
 
 
 @asynccontextmanager
-async def dev_ground(cluster_target: ClusterTarget) -> AsyncIterator[DrillTarget]:
+async def open_dev_target(cluster_target: ClusterTarget) -> AsyncIterator[DrillTarget]:
     """Target the dev cluster."""
     cluster = dev_cluster()
     store = EtcdStore(cluster_target.endpoints)
@@ -69,7 +69,7 @@ async def dev_ground(cluster_target: ClusterTarget) -> AsyncIterator[DrillTarget
 
 
 @asynccontextmanager
-async def live_ground(
+async def open_live_target(
     cluster_target: ClusterTarget, pool: str, *, harmless: bool = False
 ) -> AsyncIterator[DrillTarget]:
     """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound.
@@ -101,7 +101,7 @@ async def live_ground(
 
 
 @asynccontextmanager
-async def fresh_ground(
+async def open_fresh_target(
     engine: Engine,
     on_progress: Callable[[str], None],
     *,

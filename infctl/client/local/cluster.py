@@ -39,14 +39,14 @@ from infctl.client.local.plan import (
     Engine,
     Layout,
     Profile,
-    breakable,
     documents,
+    drill_policy,
     profile,
     read_json,
     replicated_pool,
     write_json,
 )
-from infctl.client.local.processes import ProcessRegistry, launched, send, wait_gone
+from infctl.client.local.processes import ProcessRegistry, read_engine_processes, send, wait_gone
 from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.specs import Spec, to_specs
 from infctl.config.documents.load import load_documents
@@ -118,7 +118,7 @@ class LocalCluster:
     ) -> None:
         self.layout = layout
         self.keys = Keys(cluster)
-        self.book = ProcessRegistry(layout.processes_file)
+        self.processes = ProcessRegistry(layout.processes_file)
         self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
         suffixes = ["", *(f"-{number}" for number in range(2, gateways + 1))]
         self.gateways = {GATEWAYD + suffix: GATEWAY + suffix for suffix in suffixes}  # gateway name by process name
@@ -142,7 +142,7 @@ class LocalCluster:
         if engine is Engine.SIM:
             await self.write_sim_model()
         if self.wired:
-            wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
+            wires.write_links(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
         ports = wires.ports_of(self.layout.root) if self.wired else None
         spec_documents = documents(engine_profile, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
         if self.single:
@@ -159,7 +159,7 @@ class LocalCluster:
             if self.replicated:
                 return await self._launch_replicas(store, endpoints, engine_profile)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
-                spec_documents.insert(0, breakable())
+                spec_documents.insert(0, drill_policy())
             groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, engine_profile.start_deadline)
             return await self.launch(store, endpoints, specs_of(spec_documents), groups)
         finally:
@@ -204,19 +204,19 @@ class LocalCluster:
         """Stop the cluster and return the names of what was running. Idempotent."""
         stopped: list[str] = []
         states = [self._state_dir(name) for name in self.nodes]
-        engines = [r for state in states for r in launched(state) if r.alive]
-        gateways = [name for name in self.book.read() if name.startswith(GATEWAYD)]
+        engines = [r for state in states for r in read_engine_processes(state) if r.alive]
+        gateways = [name for name in self.processes.read() if name.startswith(GATEWAYD)]
         names = (*self.nodes, *gateways)
         again_after = 0.1 if hurry else 3.0
         were_running = await asyncio.gather(
-            *(self.book.stop(name, timeout=20.0, again_after=again_after) for name in self.nodes),
-            *(self.book.stop(name, timeout=10.0) for name in gateways),
+            *(self.processes.stop(name, timeout=20.0, again_after=again_after) for name in self.nodes),
+            *(self.processes.stop(name, timeout=10.0) for name in gateways),
         )
-        await self.book.stop(RELAY, timeout=5.0)
-        await self.book.stop(valkey.VALKEY, timeout=5.0)
+        await self.processes.stop(RELAY, timeout=5.0)
+        await self.processes.stop(valkey.VALKEY, timeout=5.0)
         stopped += [name for name, ran in zip(names, were_running, strict=True) if ran]
         # daemons stop their own groups; kill whatever they left
-        recorded_now = [record for state in states for record in launched(state)]
+        recorded_now = [record for state in states for record in read_engine_processes(state)]
         survivors = [record for record in {*engines, *recorded_now} if record.alive]
         for record in survivors:
             send(record, signal.SIGKILL)
@@ -226,7 +226,7 @@ class LocalCluster:
         stopped += await self.etcd.stop()
         if engines:
             stopped.append(f"{len(engines)} engine processes")
-        self.book.forget()
+        self.processes.forget()
         return stopped
 
     def log_tail(self, name: str, lines: int = 12) -> str:
@@ -234,22 +234,22 @@ class LocalCluster:
 
     def _spawn(self, endpoints: tuple[str, ...]) -> None:
         root = self.layout.root
-        if self.wired and self.book.alive(RELAY) is None:
+        if self.wired and self.processes.alive(RELAY) is None:
             argv = [sys.executable, "-m", "infctl.client.local.relay", str(root)]
-            self.book.spawn(RELAY, argv, self.layout.logs / f"{RELAY}.log")
+            self.processes.spawn(RELAY, argv, self.layout.logs / f"{RELAY}.log")
         gateway_options = self._options.gateway
         if self.request_store:
             argv, config = valkey.configure(root)
             gateway_options += ("--config", str(config))
-            if self.book.alive(valkey.VALKEY) is None:
-                self.book.spawn(valkey.VALKEY, argv, self.layout.logs / f"{valkey.VALKEY}.log")
+            if self.processes.alive(valkey.VALKEY) is None:
+                self.processes.spawn(valkey.VALKEY, argv, self.layout.logs / f"{valkey.VALKEY}.log")
 
         def etcd_flags(process: str) -> list[str]:
             etcd_endpoints = wires.etcd_of(root, process) if self.wired else endpoints
             return ["--endpoints", ",".join(etcd_endpoints), "--cluster", self.keys.cluster]
 
         for process, node in self.nodes.items():
-            if self.book.alive(process) is not None:
+            if self.processes.alive(process) is not None:
                 continue
             argv = [*program("infctl-noded", "infctl_daemon.node.main"), *etcd_flags(process), "--node", node]
             argv += ["--stop-groups-on-exit", "--read-api", "127.0.0.1:0", "--state-dir", str(self._state_dir(process))]
@@ -257,9 +257,9 @@ class LocalCluster:
             argv += ["--simulated-gpus", str(RANKS * len(GROUPS))] if self.gpus else []
             argv += ["--advertise", wires.FAR] if self.wired else []
             argv += self._options.node
-            self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
+            self.processes.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
         for process, name in self.gateways.items():
-            if self.book.alive(process) is not None:
+            if self.processes.alive(process) is not None:
                 continue
             state = self.layout.gateway_state
             argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *etcd_flags(process), "--name", name]
@@ -269,7 +269,7 @@ class LocalCluster:
                 entry = {"name": DRILL_KEY, "sha256": hashlib.sha256(DRILL_KEY.encode()).hexdigest()}
                 write_json(self.layout.drill_keys, {"keys": [entry]})
                 argv += ["--keys-file", str(self.layout.drill_keys), "--anonymous"]
-            self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
+            self.processes.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
 
     def _state_dir(self, process: str) -> Path:
         """Return a daemon's state folder."""
@@ -330,7 +330,7 @@ class LocalCluster:
     def _check_alive(self, endpoints: tuple[str, ...]) -> None:
         """Raise StartFailed if a process has exited. A gateway that lost its port is restarted once on another."""
         for name in (*self.nodes, *self.gateways):
-            if self.book.alive(name) is not None:
+            if self.processes.alive(name) is not None:
                 continue
             log = self.log_tail(name)
             is_port_taken = name in self.gateways and "reason: PortTaken" in log

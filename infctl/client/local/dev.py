@@ -12,7 +12,7 @@ from infctl.config.context import Context, remove_context, save_context, state_h
 from infctl.domain.errors import Conflict
 
 CONTEXT = "dev"
-MOST_GATEWAYS = 4
+MAX_GATEWAYS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ def dev_cluster(on_progress: OnProgress = lambda _: None, *, listen: str = "127.
 
 def _gateway_count(facts: dict[str, Any]) -> int:
     count = facts.get("gateways")
-    return count if isinstance(count, int) and 1 <= count <= MOST_GATEWAYS else 1
+    return count if isinstance(count, int) and 1 <= count <= MAX_GATEWAYS else 1
 
 
 def _has_gpus(facts: dict[str, Any]) -> bool:
@@ -78,14 +78,14 @@ async def up(
     cluster = LocalCluster(
         layout, on_progress, listen=free_or_any(8080), etcd_members=members, gateways=gateway_count, gpus=has_gpus
     )
-    if has_gpus != _has_gpus(facts) and cluster.book.alive(NODED) is not None:
+    if has_gpus != _has_gpus(facts) and cluster.processes.alive(NODED) is not None:
         raise Conflict(
             f"a dev cluster with{'out' if has_gpus else ''} GPUs is already running",
             reason="OtherGpus",
             hint="run infctl dev down first",
         )
     if members != previous_members and (
-        LocalCluster(layout, on_progress, etcd_members=previous_members).etcd.running or cluster.book.alive(NODED)
+        LocalCluster(layout, on_progress, etcd_members=previous_members).etcd.running or cluster.processes.alive(NODED)
     ):
         raise Conflict(
             f"a dev cluster with {previous_members} etcd member{'s' if previous_members > 1 else ''} "
@@ -94,13 +94,13 @@ async def up(
             hint="run infctl dev down first",
         )
     previous_engine = facts.get("engine")
-    if previous_engine not in (None, engine.value) and cluster.book.alive(NODED) is not None:
+    if previous_engine not in (None, engine.value) and cluster.processes.alive(NODED) is not None:
         raise Conflict(
             f"a dev cluster with engine {previous_engine} is already running",
             reason="OtherEngine",
             hint="run infctl dev down first",
         )
-    if facts.get("model", "") != model and cluster.book.alive(NODED) is not None:
+    if facts.get("model", "") != model and cluster.processes.alive(NODED) is not None:
         raise Conflict(
             "a dev cluster with another model is already running",
             reason="OtherEngine",
@@ -134,7 +134,7 @@ def status() -> list[DevProcess]:
         member = etcds.get(name)
         processes.append(DevProcess(name, member.pid if member else None, member.endpoint if member else ""))
     for name in (NODED, *cluster.gateways):
-        record = cluster.book.alive(name)
+        record = cluster.processes.alive(name)
         url = f"http://{ports[name]}" if name in ports and record else ""
         processes.append(DevProcess(name, record.pid if record else None, url))
     return processes

@@ -14,7 +14,7 @@ from infctl.store.records import EventRecord, FaultNotice
 
 
 class Observer:
-    """Collects from `start` onwards. `noticed` maps a launch to (notice, epoch ms when it was received)."""
+    """Collects from `start` onwards. `notices` maps a launch to (notice, epoch ms when it was received)."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -22,7 +22,7 @@ class Observer:
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
         self.events: list[EventRecord] = []
-        self.noticed: dict[str, tuple[FaultNotice, float]] = {}
+        self.notices: dict[str, tuple[FaultNotice, float]] = {}
 
     async def start(self) -> None:
         listing = await self._store.range(self._keys.faults)
@@ -71,4 +71,4 @@ class Observer:
                 notice = decode(FaultNotice, event.value)
             except BadRecord:
                 return
-            self.noticed.setdefault(notice.launch, (notice, time.time() * 1000.0))
+            self.notices.setdefault(notice.launch, (notice, time.time() * 1000.0))

@@ -13,7 +13,7 @@ from typing import Any
 
 from infctl.client.local.interpreter import candidates, executables, has_sglang, sglang_python
 from infctl.config.context import cache_home
-from infctl.config.documents.policy import THE_ONE
+from infctl.config.documents.policy import POLICY_NAME
 from infctl.domain.engine import cores
 from infctl.domain.errors import ConfigError
 
@@ -211,12 +211,12 @@ def _placement(node: str, number: int | None) -> dict[str, Any]:
     return {"hosts": [{"node": node, "gpus": [str(number * RANKS + rank) for rank in range(RANKS)]}]}
 
 
-def breakable() -> dict[str, Any]:
+def drill_policy() -> dict[str, Any]:
     """Return a policy that enables drills."""
     return {
         "apiVersion": "infctl/v1",
         "kind": "Policy",
-        "metadata": {"name": THE_ONE},
+        "metadata": {"name": POLICY_NAME},
         "spec": {"drills": {"enabled": True}},
     }
 

@@ -142,7 +142,7 @@ async def wait_gone(records: Sequence[ProcessRecord], timeout: float) -> bool:
     return True
 
 
-def launched(state_dir: Path) -> list[ProcessRecord]:
+def read_engine_processes(state_dir: Path) -> list[ProcessRecord]:
     """Return the engine processes listed in a daemon's state files, which outlive a killed daemon."""
     records: list[ProcessRecord] = []
     for path in state_dir.rglob("groups/*.json"):

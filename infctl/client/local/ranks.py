@@ -16,7 +16,7 @@ _RANK = "::scheduler"  # `sglang::scheduler_TP0`, `sim::scheduler_TP0`
 class Tree:
     """All processes (main first) and the ranks in order. psutil checks start times, so signals are safe."""
 
-    every: tuple[psutil.Process, ...]
+    processes: tuple[psutil.Process, ...]
     ranks: tuple[tuple[psutil.Process, str], ...]
 
 

@@ -74,7 +74,7 @@ class Pair:
 
     def apply_state(self) -> None:
         """Forward or withhold data and closes, according to the current state."""
-        blocked = self._wire.silent
+        blocked = self._wire.blocked
         caller, upstream = self.ends
         if upstream.transport is None:
             if caller.gone:
@@ -107,11 +107,11 @@ class Pair:
 
 
 class Wire:
-    """One listener. `silent` holds the blocked directions."""
+    """One listener. `blocked` holds the blocked directions."""
 
     def __init__(self, line: Line) -> None:
         self.line = line
-        self.silent: frozenset[str] = frozenset()
+        self.blocked: frozenset[str] = frozenset()
         self.pairs: set[Pair] = set()
 
     async def listen(self) -> asyncio.Server:
@@ -124,7 +124,7 @@ class Wire:
 
     def cut(self, ways: Collection[str]) -> int:
         """Block exactly these directions; return the number of connections on the link."""
-        self.silent = frozenset(ways)
+        self.blocked = frozenset(ways)
         for pair in tuple(self.pairs):
             pair.apply_state()
         return len(self.pairs)

@@ -50,7 +50,7 @@ def lines_of(folder: Path) -> dict[str, tuple[str, ...]]:
     return names_by_end
 
 
-def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups: Iterable[str]) -> None:
+def write_links(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups: Iterable[str]) -> None:
     """Choose and record the ports of all links. Raises StartFailed."""
     lines = []
     for process in processes:

@@ -178,7 +178,7 @@ def _forecast_streams(
     running = [
         RunningStream(
             age=(now - ms_of(stream.started_at)) / 1000.0,
-            asked=stream.max_tokens,
+            max_tokens=stream.max_tokens,
             prompt=stream.prompt_tokens,
             left=(ms_of(stream.deadline) - now) / 1000.0 if stream.deadline else math.inf,
             movable=stream.contract in CONTINUED,

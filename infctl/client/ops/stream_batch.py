@@ -24,7 +24,7 @@ from infctl.store.intent_records import IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl.store.stream_intents import KEPT, about_streams
+from infctl.store.stream_intents import INTENT_TTL_SECONDS, build_stream_intent
 
 OUTCOME_TIMEOUT_S = 60.0  # a gateway abandons a migration after 15 s and retries its status write
 INTENTS_PER_LEASE = 64  # each also gets a status; with roles on, newer servers check all keys of a lease on a put
@@ -97,9 +97,9 @@ async def carry_out(
             puts = []
             for record in starting:
                 if not intent_count % INTENTS_PER_LEASE:
-                    lease = (await store.grant(KEPT)).id
+                    lease = (await store.grant(INTENT_TTL_SECONDS)).id
                 intent_count += 1
-                intent = about_streams(
+                intent = build_stream_intent(
                     batch.kind, record.stream, [record], by=actor(), reason=batch.reason, parameters=batch.parameters
                 )
                 puts.append(Put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease))

@@ -8,7 +8,14 @@ from datetime import datetime
 
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.positions import update_positions
-from infctl.client.state.read import EVERYTHING, first_of, pick, read_available, read_prefixes, unreadable_warning
+from infctl.client.state.read import (
+    EVERYTHING,
+    combine_not_found,
+    pick,
+    read_available,
+    read_prefixes,
+    unreadable_warning,
+)
 from infctl.domain.errors import NotFound
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -44,4 +51,4 @@ async def describe(
         picked, missing = pick(documents(snapshot, kind), kind, names)
         errors.append(missing)
         pages.extend(DESCRIBE[kind](ctx, str(d["metadata"]["name"])) for d in picked)
-    return Described(pages, warnings, first_of(errors))
+    return Described(pages, warnings, combine_not_found(errors))

@@ -14,7 +14,7 @@ from infctl.view.streams.gateway_models import StreamInfo
 MAX_LOG_LINES = 500
 
 
-async def stream_now(snapshot: Snapshot, cluster_target: ClusterTarget, stream: str) -> StreamInfo | None:
+async def fetch_stream_info(snapshot: Snapshot, cluster_target: ClusterTarget, stream: str) -> StreamInfo | None:
     """Query the stream's gateway; return None if it is unavailable."""
     record = snapshot.streams.get(stream)
     gateway = snapshot.gateways.get(record.owner) if record else None
@@ -27,7 +27,7 @@ async def stream_now(snapshot: Snapshot, cluster_target: ClusterTarget, stream: 
         return None
 
 
-async def launches_of(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> list[LaunchInfo]:
+async def fetch_launches(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> list[LaunchInfo]:
     """Return a group's recent launches, newest first; empty if its daemon is unavailable."""
     status = snapshot.group_status.get(group)
     lease = snapshot.node_leases.get(status.node) if status else None
@@ -40,7 +40,7 @@ async def launches_of(snapshot: Snapshot, cluster_target: ClusterTarget, group: 
         return []
 
 
-async def log_of(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> AsyncIterator[str]:
+async def follow_log(snapshot: Snapshot, cluster_target: ClusterTarget, group: str) -> AsyncIterator[str]:
     """Yield the tail of the newest launch's log, then follow it. Raises NotFound or the daemon API's errors."""
     status = snapshot.group_status.get(group)
     lease = snapshot.node_leases.get(status.node) if status else None

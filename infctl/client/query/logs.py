@@ -100,7 +100,7 @@ async def choose_launch(api: DaemonApi, source: LogSource, *, previous: bool = F
     return launches[0]
 
 
-def sentence(info: LaunchInfo) -> str:
+def summarize_launch(info: LaunchInfo) -> str:
     """Summarise a launch in one line."""
     # only the owner knows the generation
     identity = f"node-rank {info.node_rank}" if info.node_rank else f"generation {info.generation}"

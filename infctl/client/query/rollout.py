@@ -41,8 +41,8 @@ async def follow_pool(
             lines = [
                 f"controller: {problem.text} ({problem.command})" for problem in controller_problems(live.snapshot)
             ]
-            if live.away:
-                lines.append(f"etcd is unreachable: {live.away}")
+            if live.outage:
+                lines.append(f"etcd is unreachable: {live.outage}")
             if not progress.over:
                 suffix = f" ({progress.hint})" if progress.hint else ""
                 lines.append(f"{address} {progress.text}{suffix}")

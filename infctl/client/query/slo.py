@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from infctl.client.ops.policy import read_policy
 from infctl.client.state.read import read_prefixes
-from infctl.domain.operations.slo import FaultImpact, ObjectiveResult, measure, merged
+from infctl.domain.operations.slo import FaultImpact, ObjectiveResult, measure, merge_impacts
 from infctl.ports.store import Store
-from infctl.store.fault_impact import damage_of
+from infctl.store.fault_impact import impact_of
 from infctl.store.keys import Keys
 from infctl.store.stamp import ms_of, now_ms
 
@@ -29,7 +29,7 @@ async def read_slo(store: Store, keys: Keys, *, since_ms: float = 0.0) -> SloMea
     policy = (await read_policy(store, keys)).policy
     snapshot = await read_prefixes(store, keys, ("gateways", "events"))
     now = now_ms()
-    impacts = merged(impact for event in snapshot.events.values() if (impact := damage_of(event)) is not None)
+    impacts = merge_impacts(impact for event in snapshot.events.values() if (impact := impact_of(event)) is not None)
     # data starts at the earliest recorded fault or the earliest start of a running gateway
     start_times = [impact.at_ms for impact in impacts]
     start_times += [ms_of(gateway.started_at) for gateway in snapshot.gateways.values() if gateway.started_at]

@@ -79,10 +79,10 @@ class TextCursor:
     delivered: int = 0
     received: int = 0  # characters from the current gateway
 
-    def another(self) -> None:
+    def restart(self) -> None:
         self.received = 0
 
-    def fresh(self, piece: str) -> str:
+    def take_new(self, piece: str) -> str:
         repeated = max(0, self.delivered - self.received)
         self.received += len(piece)
         self.delivered = max(self.delivered, self.received)
@@ -111,11 +111,11 @@ async def follow(
             return
         try:
             async with open_gateway(await owner_of(store, keys, record), cluster_target) as api:
-                cursor.another()
+                cursor.restart()
                 async for update in api.follow(record.stream, content=content):
                     last_update = update
                     if update.owned:
-                        yield record, msgspec.structs.replace(update, text=cursor.fresh(update.text))
+                        yield record, msgspec.structs.replace(update, text=cursor.take_new(update.text))
             if last_update is not None and last_update.owned:
                 return
         except InfctlError:

@@ -42,7 +42,7 @@ async def sample_loads(
             errors: dict[str, str] = {}
             if kind in ASKS_DAEMONS:
                 samples, errors = await fetch_gpu_samples(live.snapshot, cluster_target)
-            yield TopSample(loads(live.snapshot, kind, samples), live.snapshot.revision, errors, live.away)
+            yield TopSample(loads(live.snapshot, kind, samples), live.snapshot.revision, errors, live.outage)
             await asyncio.sleep(interval)
 
 

@@ -9,7 +9,7 @@ from infctl.client.state.watch import following
 from infctl.domain.errors import DeadlineExceeded, InfctlError, NotFound
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.view.explain.wait_condition import WaitCondition, exists, standing
+from infctl.view.explain.wait_condition import WaitCondition, evaluate, exists
 from infctl.view.humanize import duration
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
@@ -46,8 +46,8 @@ async def wait_for(
                 raise NotFound(f"{kind.value}/{name} not found", hint=f"infctl get {kind.plural}")
         deadline = asyncio.get_running_loop().time() + timeout
         while unmet := _find_unmet(live.snapshot, conditions):
-            if live.away:
-                unmet = dict.fromkeys(unmet, f"etcd is unreachable: {live.away}")
+            if live.outage:
+                unmet = dict.fromkeys(unmet, f"etcd is unreachable: {live.outage}")
             for (kind, name), reason in unmet.items():
                 if reason != reported.get((kind, name)):
                     on_progress(f"{kind.value}/{name} is not yet {conditions[kind, name]}: {reason}")
@@ -71,7 +71,7 @@ def _find_unmet(
     for (kind, name), condition in conditions.items():
         if condition.what != "deleted" and not exists(snapshot, kind, name):
             raise InfctlError(f"{kind.value}/{name} was deleted and will not become {condition}", reason="Gone")
-        state = standing(snapshot, kind, name, condition)
+        state = evaluate(snapshot, kind, name, condition)
         if state.never:
             raise InfctlError(
                 f"{kind.value}/{name} will not become {condition} without intervention: {state.why}",

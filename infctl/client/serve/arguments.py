@@ -69,8 +69,8 @@ class SglangArguments:
         """Return a flag's integer, which may have a suffix as in `32k` or `32Ki`. Raises UsageError."""
         if flag not in self.taken:
             return default
-        found = _NUMBER.fullmatch(self.taken[flag].strip())
-        value = round(float(found[1]) * _UNITS[found[2]], 3) if found and found[2] in _UNITS else -1.0
+        match = _NUMBER.fullmatch(self.taken[flag].strip())
+        value = round(float(match[1]) * _UNITS[match[2]], 3) if match and match[2] in _UNITS else -1.0
         if not (value.is_integer() and least <= value <= most):
             raise UsageError(f"{flag}: expected a whole number from {least} to {most}, not {self.taken[flag]!r}")
         return int(value)
@@ -97,10 +97,12 @@ def read_arguments(words: Sequence[str]) -> SglangArguments:
             "--tokenizer-path cannot be honoured: the gateway and the engines must share one tokenizer; "
             "copy its files into the model's folder"
         )
-    problems += [f"{why}; remove the flag, or use SGLang without infctl" for word in rest if (why := refusal(word))]
+    problems += [
+        f"{reason}; remove the flag, or use SGLang without infctl" for word in rest if (reason := refusal(word))
+    ]
     if problems:
         raise UsageError("\n".join(problems), reason="FlagRefused")
-    notes = tuple(f"{flag} is ignored: {why}" for flag, why in _NEEDLESS.items() if flag in taken)
+    notes = tuple(f"{flag} is ignored: {reason}" for flag, reason in _NEEDLESS.items() if flag in taken)
     return SglangArguments(taken, tuple(rest), notes)
 
 
@@ -109,10 +111,10 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     taken: dict[str, str] = {}
     rest: list[str] = []
     models: list[str] = []
-    left = list(words)
+    remaining = list(words)
     in_values = False
-    while left:
-        word = left.pop(0)
+    while remaining:
+        word = remaining.pop(0)
         name, equals, value = word.partition("=")
         flag = _taken_over(word)
         if not flag:
@@ -124,9 +126,9 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
             if equals:
                 raise UsageError(f"{name} takes no value")
         elif not equals:
-            if not left or left[0].startswith("--"):
+            if not remaining or remaining[0].startswith("--"):
                 raise UsageError(f"{name} needs a value")
-            value = left.pop(0)
+            value = remaining.pop(0)
         taken[flag] = value
     if models and len({*models, taken.setdefault("--model-path", models[0])}) > 1:
         raise UsageError(

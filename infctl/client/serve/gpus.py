@@ -23,15 +23,15 @@ def usable(
 
     `visible` is CUDA_VISIBLE_DEVICES; `first` and `step` are SGLang's `--base-gpu-id` and `--gpu-id-step`.
     """
-    gpus = devices.every(sample.gpus)
+    gpus = devices.list_devices(sample.gpus)
     if visible is not None:
         gpus = [_named(sample, name.strip()) for name in visible.split(",") if name]
     free: list[Device] = []
     notes = []
     for gpu in gpus[first::step]:
-        why = broken(gpu.gpu) or occupied(gpu, ours=allowed_pids).partition(" (to skip")[0]
-        if why := why or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
-            notes.append(f"GPU {_label(gpu)} is skipped: {why}")
+        problem = broken(gpu.gpu) or occupied(gpu, own_pids=allowed_pids).partition(" (to skip")[0]
+        if problem := problem or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
+            notes.append(f"GPU {_label(gpu)} is skipped: {problem}")
         elif gpu not in free:
             free.append(gpu)
     needed = replicas * ranks
@@ -53,7 +53,7 @@ def _label(device: Device) -> str:
 
 def _named(sample: NodeSample, name: str) -> Device:
     """Return the GPU or MIG instance with this index or UUID prefix. Raises ConfigError."""
-    found = devices.named(sample.gpus, name)
-    if found is None:
+    device = devices.find_device(sample.gpus, name)
+    if device is None:
         raise ConfigError(f"CUDA_VISIBLE_DEVICES: {name!r} does not name one of this machine's {len(sample.gpus)} GPUs")
-    return found
+    return device

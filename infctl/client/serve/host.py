@@ -23,16 +23,18 @@ class _NvmlLine(msgspec.Struct):
     sample: NodeSample | None = None
 
 
-def find_python(given: str) -> str:
+def find_python(requested_python: str) -> str:
     """Return the absolute path of `given`, or of the first interpreter that has SGLang. Raises ConfigError."""
-    given = os.path.expanduser(given)
-    tried = executables([os.path.join(given, "bin", "python"), given] if given else candidates())
+    requested_python = os.path.expanduser(requested_python)
+    tried = executables(
+        [os.path.join(requested_python, "bin", "python"), requested_python] if requested_python else candidates()
+    )
     if python := next(filter(has_sglang, tried), ""):
         return python
     raise ConfigError(
         f"SGLang is not installed in {', '.join(tried)}"
         if tried
-        else f"{given or 'INFCTL_SGLANG_ENV'} is no interpreter",
+        else f"{requested_python or 'INFCTL_SGLANG_ENV'} is no interpreter",
         reason="EngineNotInstalled",
         hint="activate SGLang's environment, or name its interpreter with --python; --engine sim needs no SGLang",
     )

@@ -136,10 +136,12 @@ def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
 
 def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:
     """Return the served name and the group's `modelPath`. Raises UsageError."""
-    given = arguments.text("--model-path")
-    folder = os.path.expanduser(given)
-    name = arguments.text("--served-model-name") or given
-    if ("://" in given and not repo_of(given)) or (given.endswith(".gguf") and not os.path.isdir(folder)):
+    flag_model = arguments.text("--model-path")
+    folder = os.path.expanduser(flag_model)
+    name = arguments.text("--served-model-name") or flag_model
+    if ("://" in flag_model and not repo_of(flag_model)) or (
+        flag_model.endswith(".gguf") and not os.path.isdir(folder)
+    ):
         raise UsageError(
             "GGUF files and object-store paths are not supported: infctl reads config.json and the tokenizer itself",
             hint="name a folder or the ID of a Hugging Face model",
@@ -148,18 +150,20 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
         raise UsageError(
             f"the model name {name!r} contains ':', which selects an adapter", hint="set --served-model-name"
         )
-    if os.path.isfile(os.path.join(folder, "config.json")) and given:
+    if os.path.isfile(os.path.join(folder, "config.json")) and flag_model:
         return name, os.path.abspath(folder)
     if os.path.exists(folder):
-        raise UsageError(f"{given} is not a folder with a config.json", hint="name the folder of a Hugging Face model")
-    if repo := repo_of(given):
-        return arguments.text("--served-model-name") or repo.id, given
+        raise UsageError(
+            f"{flag_model} is not a folder with a config.json", hint="name the folder of a Hugging Face model"
+        )
+    if repo := repo_of(flag_model):
+        return arguments.text("--served-model-name") or repo.id, flag_model
     if dry_run and os.path.isabs(folder):
         return name, folder
-    if engine is Engine.SIM and "/" not in given:
+    if engine is Engine.SIM and "/" not in flag_model:
         return name or "demo", str(layout.sim_model)
     raise UsageError(
-        f"{given!r} is neither a folder nor a Hugging Face ID" if given else "no model is given",
+        f"{flag_model!r} is neither a folder nor a Hugging Face ID" if flag_model else "no model is given",
         hint="put a folder or an ID of the form owner/name before the flags",
     )
 
@@ -241,8 +245,8 @@ def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str
             notes.append(f"{name} is not passed to the engine: download a draft model or an adapter first")
         if not _FOR_ENGINE.fullmatch(name) or name in _READ_BY_INFCTL:
             continue
-        if why := engine_env.refusal(name) or ("it contains a password" if re.search(r"://[^/]*@", value) else ""):
-            notes.append(f"{name} is not passed to the engine: {why}")
+        if reason := engine_env.refusal(name) or ("it contains a password" if re.search(r"://[^/]*@", value) else ""):
+            notes.append(f"{name} is not passed to the engine: {reason}")
         else:
             env[name] = value
     return env, notes

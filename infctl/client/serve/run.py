@@ -29,7 +29,7 @@ from infctl.client.serve.plan import ServePlan
 from infctl.client.state.read import read_prefixes
 from infctl.config.context import job_context
 from infctl.config.host_address import in_url
-from infctl.config.security.tls_files import check_files, from_words
+from infctl.config.security.tls_files import check_files, from_settings
 from infctl.domain.engine.embedding import task_of
 from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, UsageError
 from infctl.domain.operations.intents import CLOSED, IntentKind
@@ -187,7 +187,7 @@ def _find_owner(instance: Instance) -> ProcessRecord | None:
 
 def _list_running(instance: Instance) -> list[str]:
     cluster = LocalCluster(instance.layout, lambda _: None)
-    return [*(name for name in (NODED, GATEWAYD) if cluster.book.alive(name)), *cluster.etcd.running]
+    return [*(name for name in (NODED, GATEWAYD) if cluster.processes.alive(name)), *cluster.etcd.running]
 
 
 def _is_whole(instance: Instance) -> bool:
@@ -222,9 +222,9 @@ def _check_port(host: str, port: int) -> None:
     try:
         socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
     except (OSError, TypeError) as error:
-        why = str(getattr(error, "strerror", error)).partition(" (while")[0]
+        reason = str(getattr(error, "strerror", error)).partition(" (while")[0]
         hint = "choose another --port or --host"
-        raise ConfigError(f"cannot listen on {in_url(host)}:{port}: {why}", reason="PortTaken", hint=hint) from None
+        raise ConfigError(f"cannot listen on {in_url(host)}:{port}: {reason}", reason="PortTaken", hint=hint) from None
 
 
 def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) -> DaemonOptions:
@@ -242,7 +242,7 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         (layout.root / "keys.json").chmod(0o600)
         gateway += ["--keys-file", str(layout.root / "keys.json")]
     if plan.tls:
-        check_files(from_words(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
+        check_files(from_settings(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
     node: tuple[str, ...] = ()
     mounts = plan.document["spec"]["template"].get("mounts", [])
@@ -289,7 +289,7 @@ async def _supervise(
         await asyncio.sleep(_POLL)
         if terminated.is_set():
             return
-        gone = [name for name in (NODED, GATEWAYD) if cluster.book.alive(name) is None]
+        gone = [name for name in (NODED, GATEWAYD) if cluster.processes.alive(name) is None]
         if not cluster.etcd.running:
             gone.append("etcd")
         if gone:

@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass
 
-from infctl.client.state.read import first_of, pick
+from infctl.client.state.read import combine_not_found, pick
 from infctl.client.state.watch import following
 from infctl.domain.errors import NotFound
 from infctl.ports.store import Store
@@ -53,12 +53,12 @@ async def changes(
         for kind, names in kinds.items():
             only = frozenset(names)
             tracker = DocumentTracker(kind, live.snapshot, _build_filter(only, keep))
-            missing.append(pick(tracker.told, kind, names)[1])
+            missing.append(pick(tracker.reported, kind, names)[1])
             trackers.append(tracker)
-        if (error := first_of(missing)) is not None:
+        if (error := combine_not_found(missing)) is not None:
             raise error
         initial = [
-            Change(ChangeType.ADDED, tracker.kind, document) for tracker in trackers for document in tracker.told
+            Change(ChangeType.ADDED, tracker.kind, document) for tracker in trackers for document in tracker.reported
         ]
         yield ChangeBatch(initial, live.snapshot.revision, first=True)
         outage = ""
@@ -71,10 +71,10 @@ async def changes(
                 changed = frozenset((prefix,) for prefix in prefixes)
             began = time.process_time()
             batch = [change for tracker in trackers for change in tracker.take(live.snapshot, changed)]
-            if batch or (live.away or live.request_store_away) != outage:
-                outage = live.away or live.request_store_away
+            if batch or (live.outage or live.request_store_away) != outage:
+                outage = live.outage or live.request_store_away
                 if outage:
-                    store_name = "etcd" if live.away else "the request store"
+                    store_name = "etcd" if live.outage else "the request store"
                 yield ChangeBatch(batch, live.snapshot.revision, outage, store=store_name)
             await asyncio.sleep(max(MIN_PAUSE_S, (time.process_time() - began) / MAX_CPU_SHARE))
 

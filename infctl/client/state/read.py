@@ -115,7 +115,7 @@ def pick(documents: list[Doc], kind: Kind, names: list[str]) -> tuple[list[Doc],
     )
 
 
-def first_of(errors: Iterable[NotFound | None]) -> NotFound | None:
+def combine_not_found(errors: Iterable[NotFound | None]) -> NotFound | None:
     """Combine the errors into one, with the hint of the first."""
     present = [error for error in errors if error is not None]
     if not present:

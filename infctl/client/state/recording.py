@@ -122,7 +122,7 @@ class Recording:
             self.close()
             raise
 
-    def moments(self) -> Iterator[RecordingFrame]:
+    def frames(self) -> Iterator[RecordingFrame]:
         for number, line in enumerate(iter(lambda: self._file.readline(MAX_LINE_BYTES), b""), 2):
             if line.strip():
                 yield self._decode_line(number, line, RecordingFrame)

@@ -1,7 +1,7 @@
 """A snapshot that watches keep up to date.
 
 Invariant: every change after the initial read is applied, in order per key. Notifications are coalesced, so a slow
-reader builds up no queue. While etcd is unreachable the last state is kept and `away` gives the reason.
+reader builds up no queue. While etcd is unreachable the last state is kept and `outage` gives the reason.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class LiveSnapshot:
         self._error: BaseException | None = None
 
     @property
-    def away(self) -> str:
+    def outage(self) -> str:
         return next(iter(self._outages.values()), "")
 
     @property
@@ -54,7 +54,7 @@ class LiveSnapshot:
         return min(watched or self._synced_at.values(), default=0.0) if not self.missing else 0.0
 
     async def next_changes(self) -> frozenset[Parts]:
-        """Wait for a change of keys or of `away`, and return the changed keys as tuples of parts.
+        """Wait for a change of keys or of `outage`, and return the changed keys as tuples of parts.
 
         A single part stands for its whole prefix. Raises StoreError if a watch has failed for good.
         """
@@ -168,7 +168,7 @@ async def following(store: Store, keys: Keys, names: Sequence[str]) -> AsyncIter
 
 
 @asynccontextmanager
-async def gathering(
+async def load_and_watch(
     store: Store, keys: Keys, names: Sequence[str], tap: Tap | None = None
 ) -> AsyncIterator[LiveSnapshot]:
     """Start with an empty snapshot and load each prefix in the background; `next_changes` raises any errors."""

@@ -15,7 +15,7 @@ from infctl.config.validation.values import Metadata, PlainText
 from infctl.config.validation.yaml_source import Document, Problem
 from infctl.domain.gpu.types import FaultClass
 
-THE_ONE = "default"
+POLICY_NAME = "default"
 
 
 def _check_fault_class(text: str) -> str:
@@ -69,8 +69,8 @@ def policy_problems(document: Document) -> list[Problem]:
     """Find a wrong name and duplicate Xid rules, even if other keys are invalid."""
     problems = []
     name = _get_key(_get_key(document.data, "metadata"), "name")
-    if isinstance(name, str) and name != THE_ONE:
-        message = f"a cluster has one policy, which must be named {THE_ONE}, not {name}"
+    if isinstance(name, str) and name != POLICY_NAME:
+        message = f"a cluster has one policy, which must be named {POLICY_NAME}, not {name}"
         problems.append(document.problem(("metadata", "name"), message))
     rules = _get_key(_get_key(document.data, "spec"), "xids")
     first_indexes: dict[tuple[int, bool], int] = {}

@@ -7,11 +7,11 @@ from typing import Annotated
 from pydantic import Field
 
 from infctl.config.validation.check import Part
-from infctl.domain.operations.slo import DEFAULTS, LONGEST, Indicator
+from infctl.domain.operations.slo import DEFAULTS, RETENTION_SECONDS, Indicator
 
 _DEFAULT = {objective.aim: objective for objective in DEFAULTS}
 Target = Annotated[float, Field(ge=0.5, lt=1)]
-Window = Annotated[float, Field(ge=60, le=LONGEST)]
+Window = Annotated[float, Field(ge=60, le=RETENTION_SECONDS)]
 Within = Annotated[float, Field(gt=0, le=600)]
 
 
@@ -20,7 +20,7 @@ class ServiceRtoPart(Part):
 
     within_seconds: Within = _DEFAULT[Indicator.SERVICE_RTO].limit or 0.0
     target: Target = _DEFAULT[Indicator.SERVICE_RTO].target
-    window_seconds: Window = LONGEST
+    window_seconds: Window = RETENTION_SECONDS
 
 
 class RequestRtoPart(Part):
@@ -28,21 +28,21 @@ class RequestRtoPart(Part):
 
     within_seconds: Within = _DEFAULT[Indicator.REQUEST_RTO].limit or 0.0
     target: Target = _DEFAULT[Indicator.REQUEST_RTO].target
-    window_seconds: Window = LONGEST
+    window_seconds: Window = RETENTION_SECONDS
 
 
 class TokenRpoPart(Part):
     """Of the tokens delivered on streams affected by a fault, the share on streams that resumed."""
 
     target: Target = _DEFAULT[Indicator.TOKEN_RPO].target
-    window_seconds: Window = LONGEST
+    window_seconds: Window = RETENTION_SECONDS
 
 
 class RecoveryGoodputPart(Part):
     """The share of streams affected by a fault that resume within the time of `requestRto`."""
 
     target: Target = _DEFAULT[Indicator.GOODPUT].target
-    window_seconds: Window = LONGEST
+    window_seconds: Window = RETENTION_SECONDS
 
 
 class SloPart(Part):

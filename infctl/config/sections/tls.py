@@ -6,7 +6,7 @@ from typing import Self
 
 from pydantic import model_validator
 
-from infctl.config.security.tls_files import from_words, missing_half
+from infctl.config.security.tls_files import from_settings, missing_half
 from infctl.config.validation.check import Name, Part
 from infctl.ports.tls import TlsFiles
 
@@ -29,7 +29,7 @@ class ServerTlsPart(Part):
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.client_ca, self.cert, self.key, ""))
+        return from_settings((self.client_ca, self.cert, self.key, ""))
 
 
 class EtcdTlsPart(Part):
@@ -47,7 +47,7 @@ class EtcdTlsPart(Part):
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, self.server_name))
+        return from_settings((self.ca, self.cert, self.key, self.server_name))
 
 
 class EngineTlsPart(Part):
@@ -64,7 +64,7 @@ class EngineTlsPart(Part):
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, "")) if self.cert else None
+        return from_settings((self.ca, self.cert, self.key, "")) if self.cert else None
 
 
 class PeerTlsPart(EngineTlsPart):
@@ -74,4 +74,4 @@ class PeerTlsPart(EngineTlsPart):
     name: Name = GATEWAY
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, self.name)) if self.cert else None
+        return from_settings((self.ca, self.cert, self.key, self.name)) if self.cert else None

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from infctl.config.security.tls_files import check_files, from_words
+from infctl.config.security.tls_files import check_files, from_settings
 from infctl.domain.errors import ConfigError
 from infctl.ports.request_store import RequestStoreCredentials
 
@@ -16,7 +16,7 @@ def load_credentials(*, user: str, password_file: str, tls: Sequence[str], origi
     credentials = RequestStoreCredentials(
         user=user,
         password_file=Path(password_file).expanduser().absolute() if password_file else None,
-        tls=check_files(from_words([*tls, ""]), origin, "TLS for the request store"),
+        tls=check_files(from_settings([*tls, ""]), origin, "TLS for the request store"),
     )
     subject = f"the request store's password ({origin})"
     if user and not password_file:

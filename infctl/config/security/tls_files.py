@@ -15,7 +15,7 @@ from infctl.ports.tls import TlsFiles
 VARIABLES = ("INFCTL_ETCD_CA", "INFCTL_ETCD_CERT", "INFCTL_ETCD_KEY", "INFCTL_ETCD_SERVER_NAME")
 
 
-def from_words(settings: Sequence[str], folder: Path | None = None) -> TlsFiles | None:
+def from_settings(settings: Sequence[str], folder: Path | None = None) -> TlsFiles | None:
     """Build from CA, certificate, key and server name; None if all are empty. Paths are relative to `folder`."""
     ca, cert, key, server_name = settings
     if not (ca or cert or key or server_name):
@@ -29,7 +29,7 @@ def from_words(settings: Sequence[str], folder: Path | None = None) -> TlsFiles 
 
 
 def from_environment(environ: Mapping[str, str] = os.environ) -> TlsFiles | None:
-    return from_words([environ.get(name, "") for name in VARIABLES])
+    return from_settings([environ.get(name, "") for name in VARIABLES])
 
 
 def missing_half(cert: object, key: object) -> str:

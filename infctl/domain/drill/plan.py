@@ -162,7 +162,7 @@ NO_KV_STORE = PlanRefusal(
 NO_LINKS = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
 
 
-def drawn(drill: Drill, seed: int) -> tuple[Fault, ...]:
+def draw_faults(drill: Drill, seed: int) -> tuple[Fault, ...]:
     """Return the faults of one run: all of them, or a selection and order derived from the seed."""
     if not drill.draw:
         return drill.faults

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 _TLS = "use engineTls in node.yaml"
 
 # Flags that infctl sets, with the alternative or the reason. A second value would silently win or lose.
-OURS = {
+RESERVED = {
     "--model-path": "use spec.modelPath",
     "--model": "use spec.modelPath",
     "--served-model-name": "the pool sets the model name",
@@ -55,7 +55,7 @@ _ELASTIC = "the engine would continue with fewer ranks, but a dead rank must end
 _GRPC = "gateways use the HTTP API, and this opens a second entry point"
 _NO_TEXT = "it does not stream text token by token, so there is no committed prefix to resume from"
 
-BREAKS = {
+BREAKS_RECOVERY = {
     # frames and requests
     "--skip-tokenizer-init": "frames would carry no text and stop strings would not work",
     "--enable-custom-logit-processor": "it runs code that a client sends",
@@ -118,11 +118,11 @@ def spells(argument: str, flag: str) -> bool:
 
 
 def meanings(argument: str) -> list[str]:
-    """Return the flags of `OURS` and `BREAKS` that the argument may stand for; several if it is ambiguous.
+    """Return the flags of `RESERVED` and `BREAKS_RECOVERY` that the argument may stand for; several if it is ambiguous.
 
     A flag wins over those that it is a prefix of, which older engines may not have.
     """
-    matches = [flag for flag in (*OURS, *BREAKS) if spells(_SHORT.get(argument, argument), flag)]
+    matches = [flag for flag in (*RESERVED, *BREAKS_RECOVERY) if spells(_SHORT.get(argument, argument), flag)]
     return [flag for flag in matches if not any(other != flag and flag.startswith(other) for other in matches)]
 
 
@@ -133,7 +133,7 @@ def refusal(argument: str) -> str:
     for flag in meanings(argument):
         spelling = argument.split("=", 1)[0]
         full_name = "" if flag == flag_name(spelling) else f" ({flag})"
-        why = f"is set by infctl: {OURS[flag]}" if flag in OURS else f"breaks recovery: {BREAKS[flag]}"
+        why = f"is set by infctl: {RESERVED[flag]}" if flag in RESERVED else f"breaks recovery: {BREAKS_RECOVERY[flag]}"
         return f"{spelling}{full_name} {why}"
     return ""
 

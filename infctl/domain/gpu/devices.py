@@ -31,16 +31,16 @@ def of_gpu(gpu: GpuSample) -> Device:
     return Device(gpu, gpu.mig_instances[0] if gpu.mig_instances else None)
 
 
-def every(gpus: Sequence[GpuSample]) -> list[Device]:
+def list_devices(gpus: Sequence[GpuSample]) -> list[Device]:
     """List the whole GPUs, and the instances of those that are partitioned."""
     return [Device(gpu, mig) for gpu in gpus for mig in gpu.mig_instances or (None,)]
 
 
-def named(gpus: Sequence[GpuSample], name: str) -> Device | None:
+def find_device(gpus: Sequence[GpuSample], name: str) -> Device | None:
     """Find a device by index, PCI address, UUID or unique prefix of a UUID."""
     alias = name.strip().lower()
     if alias.startswith("mig-"):
-        matches = [device for device in every(gpus) if device.name.lower().startswith(alias)]
+        matches = [device for device in list_devices(gpus) if device.name.lower().startswith(alias)]
     elif alias.startswith("gpu-"):
         exact = [gpu for gpu in gpus if gpu.uuid.lower() == alias]
         matches = [of_gpu(gpu) for gpu in exact or gpus if gpu.uuid.lower().startswith(alias)]
@@ -61,5 +61,5 @@ def by_default(gpus: Sequence[GpuSample], visible: str | None) -> list[Device]:
     numbered = {str(number): of_gpu(gpu) for number, gpu in enumerate(gpus)}
     if visible is None:
         return list(numbered.values())
-    listed = (numbered.get(name.strip()) or named(gpus, name) for name in visible.split(","))
+    listed = (numbered.get(name.strip()) or find_device(gpus, name) for name in visible.split(","))
     return [device for device in takewhile(bool, listed) if device]

@@ -72,7 +72,7 @@ def chosen(sample: NodeSample, wanted: Sequence[str], ranks: int, rules: StartRu
     """Return the devices that a group's ranks will use here, without those that do not exist."""
     if not wanted:
         return devices.by_default(sample.gpus, rules.visible)[:ranks]
-    return [device for name in wanted if (device := devices.named(sample.gpus, name))]
+    return [device for name in wanted if (device := devices.find_device(sample.gpus, name))]
 
 
 def refuse(
@@ -81,14 +81,14 @@ def refuse(
     wanted: Sequence[str],
     *,
     ranks: int = 1,
-    ours: frozenset[int] = frozenset(),
+    own_pids: frozenset[int] = frozenset(),
     several: bool = False,
     fresh: bool = True,
     rules: StartRules = DEFAULTS,
 ) -> str:
     """Return why the group may not start, or "" if it may.
 
-    `wanted`: indexes, UUIDs or PCI addresses; if empty, the first `ranks` visible GPUs. `ours`: allowed pids.
+    `wanted`: indexes, UUIDs or PCI addresses; if empty, the first `ranks` visible GPUs. `own_pids`: allowed pids.
     `several`: the group spans GPUs. `fresh`: the sample is recent.
     """
     if unmonitored(sample, rules, fresh=fresh):
@@ -100,8 +100,8 @@ def refuse(
     if not sample.gpus:
         return lifted_by("NVML reports no GPU on this host", NVML)
     for name in wanted:
-        if devices.named(sample.gpus, name) is None:
-            present = ", ".join(map(str, devices.every(sample.gpus)))
+        if devices.find_device(sample.gpus, name) is None:
+            present = ", ".join(map(str, devices.list_devices(sample.gpus)))
             return f"GPU {name} is not on this host: it has {present} (correct spec.hosts[].gpus, or set {WATCH})"
     used = chosen(sample, wanted, ranks, rules)
     if not used:
@@ -112,7 +112,7 @@ def refuse(
             return f"{device} is requested twice (correct {'spec.hosts[].gpus' if wanted else 'CUDA_VISIBLE_DEVICES'})"
         fabric = rules.require_fabric and (several or len(used) > 1)
         why = _why_unhealthy(device.gpu, by_pci.get(normal_pci(device.gpu.pci)), fabric, rules)
-        why = why or occupied(device, rules, ours)
+        why = why or occupied(device, rules, own_pids)
         if fabric and not why:
             why = _why_fabric_unusable(device.gpu)
         if why:
@@ -128,7 +128,7 @@ def broken(gpu: GpuSample) -> str:
     return f"the driver requests recovery action {gpu.recovery_action}" if gpu.recovery_action else ""
 
 
-def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] = frozenset()) -> str:
+def occupied(device: Device, rules: StartRules = DEFAULTS, own_pids: frozenset[int] = frozenset()) -> str:
     """Return what holds too much of the device's memory, or ""."""
     part = device.mig or device.gpu
     owners = part.owners or ()
@@ -137,7 +137,7 @@ def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] 
     unowned = None
     if part.memory_used is not None and not unified:
         unowned = part.memory_used - sum(owner.memory or 0 for owner in owners)
-    foreign_owners = [owner for owner in owners if owner.pid not in ours]
+    foreign_owners = [owner for owner in owners if owner.pid not in own_pids]
     foreign = sum(owner.memory or 0 for owner in foreign_owners)
     if any(owner.memory is None for owner in foreign_owners):
         foreign += _ASSUMED_PROCESS_BYTES if unowned is None else unowned

@@ -12,7 +12,7 @@ from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.types import FaultClass, GpuState
 
-PERIODS = 3.0  # samples that may be missed
+MAX_MISSED_SAMPLES = 3.0  # samples that may be missed
 _ORDER = {state: weight for weight, state in enumerate(GpuState)}
 _STATES = {
     FaultClass.IGNORE: GpuState.OK,
@@ -55,17 +55,17 @@ class GpuView:
     check_due: bool = False
 
 
-def fresh(findings: Findings, pci: str, now_epoch: float) -> bool:
+def is_fresh(findings: Findings, pci: str, now_epoch: float) -> bool:
     """Check whether the GPU's last sample is recent enough to trust."""
     at = findings.seen.get(pci)
     if at is None or findings.silent or not findings.monitor_up:
         return False
-    return max(0.0, now_epoch - at) <= PERIODS * findings.period
+    return max(0.0, now_epoch - at) <= MAX_MISSED_SAMPLES * findings.period
 
 
 def state_of(findings: Findings, pci: str, now_epoch: float) -> GpuState:
     states = [_state_for(finding) for finding in findings.open.values() if finding.pci in ("", pci)]
-    if not fresh(findings, pci, now_epoch):
+    if not is_fresh(findings, pci, now_epoch):
         states.append(GpuState.UNKNOWN)
     return max(states, key=_ORDER.__getitem__, default=GpuState.OK)
 

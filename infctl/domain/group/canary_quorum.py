@@ -53,10 +53,10 @@ class VoteEffect(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class VoteResult:
-    """`answers` is the quorum to store; `right`: the vote matches the expected answer."""
+    """`quorum` is the quorum to store; `right`: the vote matches the expected answer."""
 
-    answers: Quorum
-    heard: VoteEffect
+    quorum: Quorum
+    effect: VoteEffect
     right: bool
 
 
@@ -83,7 +83,7 @@ def count_vote(quorum: Quorum | None, vote: Vote, operator: tuple[int, ...] = ()
         return VoteResult(Quorum(vote.ids, voices=(vote,)), VoteEffect.RECORDED, True)
     if vote.ids == quorum.ids:
         verdict = _count_agreeing(quorum, vote)
-        return replace(verdict, heard=VoteEffect.RECORDED) if is_new_answer else verdict
+        return replace(verdict, effect=VoteEffect.RECORDED) if is_new_answer else verdict
     return _count_differing(quorum, vote)
 
 

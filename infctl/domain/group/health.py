@@ -336,7 +336,7 @@ def suspicion(health: Health, now: float) -> tuple[Reason, str] | None:
     return None
 
 
-def bad(health: Health, now: float) -> bool:
+def looks_bad(health: Health, now: float) -> bool:
     """Check whether the launch counts towards the half of all groups that look bad."""
     return suspicion(health, now) is not None
 

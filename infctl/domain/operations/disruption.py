@@ -32,7 +32,7 @@ class DisruptionBlock:
 REPLACE_FIRST = DisruptionBlock(Rule.REPLACEMENT, "the controller first starts another group, if there is room")
 
 
-def strength(roles: Iterable[str]) -> int:
+def count_complete_workers(roles: Iterable[str]) -> int:
     """Count complete workers: a prefill and a decode group together make one."""
     count = Counter(map(group_role, roles))
     return count[Role.UNIFIED] + min(count[Role.PREFILL], count[Role.DECODE])

@@ -13,10 +13,10 @@ from infctl.domain.operations.drain import DrainSchedule
 
 @dataclass(frozen=True, slots=True)
 class RunningStream:
-    """Age in seconds, token limit (`asked`; 0: unknown), prompt tokens, and seconds `left` until its deadline."""
+    """Age in seconds, token limit (`max_tokens`; 0: unknown), prompt tokens, and seconds `left` until its deadline."""
 
     age: float
-    asked: int
+    max_tokens: int
     prompt: int
     left: float
     movable: bool
@@ -40,7 +40,9 @@ def forecast(streams: Sequence[RunningStream], instants: DrainSchedule, tokens: 
     finish = move = cut = replayed = 0
 
     def seconds_to_end(stream: RunningStream) -> float:
-        seconds_to_limit = (stream.asked - speed * stream.age) / speed if speed and stream.asked else stream.left
+        seconds_to_limit = (
+            (stream.max_tokens - speed * stream.age) / speed if speed and stream.max_tokens else stream.left
+        )
         return max(0.0, min(seconds_to_limit, stream.left))
 
     for stream in sorted(streams, key=seconds_to_end):

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-LONGEST = 7 * 86400.0  # seconds for which a fault's impact is retained
+RETENTION_SECONDS = 7 * 86400.0  # seconds for which a fault's impact is retained
 _LOG_BUCKET_RATIO = math.log(1.02)
 
 
@@ -47,10 +47,10 @@ class Objective:
 
 
 DEFAULTS = (
-    Objective(Indicator.SERVICE_RTO, 0.95, LONGEST, 1.0),
-    Objective(Indicator.REQUEST_RTO, 0.99, LONGEST, 5.0),
-    Objective(Indicator.TOKEN_RPO, 0.999, LONGEST),
-    Objective(Indicator.GOODPUT, 0.99, LONGEST),
+    Objective(Indicator.SERVICE_RTO, 0.95, RETENTION_SECONDS, 1.0),
+    Objective(Indicator.REQUEST_RTO, 0.99, RETENTION_SECONDS, 5.0),
+    Objective(Indicator.TOKEN_RPO, 0.999, RETENTION_SECONDS),
+    Objective(Indicator.GOODPUT, 0.99, RETENTION_SECONDS),
 )
 
 
@@ -59,7 +59,7 @@ class FaultImpact:
     """The impact of one fault on the streams of one gateway or, when merged, of all.
 
     `late`: seconds from the fault to the last new request sent to the launch; None if no launch ended. `gaps` counts
-    resumed streams by gap in milliseconds (see `step_of`); `ended` ones did not resume. `tokens` were delivered on all
+    resumed streams by gap in milliseconds (see `gap_bucket_ms`); `ended` ones did not resume. `tokens` were delivered on all
     of these, `lost` on the ended ones. `bound` streams were not recoverable.
     """
 
@@ -75,7 +75,7 @@ class FaultImpact:
     bound: int = 0
 
     @property
-    def went_on(self) -> int:
+    def resumed(self) -> int:
         return sum(self.gaps.values())
 
 
@@ -107,17 +107,17 @@ class ObjectiveResult:
         return self.bad / self.total / (1.0 - self.objective.target) if self.total else 0.0
 
     @property
-    def kept(self) -> bool:
+    def is_met(self) -> bool:
         return self.burn <= 1.0 + 1e-9
 
 
-def step_of(seconds: float) -> int:
+def gap_bucket_ms(seconds: float) -> int:
     """Round a gap up to its histogram bucket in milliseconds, the next power of 1.02."""
     ms = max(1.0, seconds * 1000.0)
     return math.ceil(math.exp(_LOG_BUCKET_RATIO * math.ceil(math.log(ms) / _LOG_BUCKET_RATIO - 1e-9)) - 1e-6)
 
 
-def merged(impacts: Iterable[FaultImpact]) -> list[FaultImpact]:
+def merge_impacts(impacts: Iterable[FaultImpact]) -> list[FaultImpact]:
     """Merge the gateways' reports into one per fault, newest first."""
     by_fault: dict[str, FaultImpact] = {}
     for impact in impacts:
@@ -162,13 +162,13 @@ def measure(objectives: Sequence[Objective], impacts: Sequence[FaultImpact], now
 def _count_units(objective: Objective, impact: FaultImpact) -> tuple[int, int]:
     """Return the total and the bad units of one fault."""
     limit = objective.limit if objective.limit is not None else math.inf
-    slow = sum(count for ms, count in impact.gaps.items() if ms > step_of(limit)) if limit < math.inf else 0
+    slow = sum(count for ms, count in impact.gaps.items() if ms > gap_bucket_ms(limit)) if limit < math.inf else 0
     match objective.aim:
         case Indicator.SERVICE_RTO:
             return (0, 0) if impact.late is None else (1, int(impact.late > limit))
         case Indicator.REQUEST_RTO:
-            return impact.went_on, slow
+            return impact.resumed, slow
         case Indicator.TOKEN_RPO:
             return impact.tokens, impact.lost
         case Indicator.GOODPUT:
-            return impact.went_on + impact.ended, impact.ended + slow
+            return impact.resumed + impact.ended, impact.ended + slow

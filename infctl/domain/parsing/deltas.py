@@ -15,7 +15,7 @@ StoredDelta = tuple[Literal["reasoning", "text", "call", "arguments", "whole"], 
 """As the engine plugin sends it: `whole` holds all the deltas of an answer that is not streamed."""
 
 
-def merged(deltas: list[Delta]) -> list[Delta]:
+def merge_deltas(deltas: list[Delta]) -> list[Delta]:
     """Join neighbours of the same kind."""
     if len(deltas) < 2:
         return deltas

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from infctl.domain.parsing.deltas import CallTracker, Delta, merged
+from infctl.domain.parsing.deltas import CallTracker, Delta, merge_deltas
 from infctl.domain.parsing.reasoning import FORMATS, ReasoningParser
 from infctl.domain.parsing.tool_calls import ToolCallParser
 from infctl.domain.parsing.tool_formats import FORCED, format_of
@@ -102,7 +102,7 @@ class OutputParser:
 
     def track(self, deltas: list[Delta]) -> list[Delta]:
         """Take output that is fully parsed, and return what can be emitted."""
-        return merged(deltas if self._tracker is None else self._tracker.take(deltas))
+        return merge_deltas(deltas if self._tracker is None else self._tracker.take(deltas))
 
     def flush(self) -> list[Delta]:
         """Parse the text that the reasoning parser holds at the end."""

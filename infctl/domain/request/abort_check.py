@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-KEPT = 512
+MAX_LATENCY_SAMPLES = 512
 ALARM_AFTER = 5.0
 
 
@@ -29,7 +29,7 @@ class Excess:
         return Excess(since, self.alarmed or alarm), alarm
 
 
-def fresh(before: tuple[float, ...], after: tuple[float, ...]) -> bool:
+def have_all_advanced(before: tuple[float, ...], after: tuple[float, ...]) -> bool:
     """Check whether every scheduler has updated its counts since `before`."""
     return bool(after) and len(before) == len(after) and all(a > b for a, b in zip(after, before, strict=True))
 
@@ -40,7 +40,7 @@ class AbortLatency:
 
     count: int = 0
     longest: float = 0.0
-    _samples: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT))
+    _samples: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     def add(self, seconds: float) -> None:
         self.count += 1
@@ -48,7 +48,7 @@ class AbortLatency:
         self._samples.append(seconds)
 
     def summary(self) -> dict[str, float]:
-        """Return percentiles of the last `KEPT` samples, and the count and maximum of all."""
+        """Return percentiles of the last `MAX_LATENCY_SAMPLES` samples, and the count and maximum of all."""
         ordered = sorted(self._samples)
         return {
             "count": self.count,

@@ -3,7 +3,7 @@ ended."""
 
 from __future__ import annotations
 
-from infctl.domain.causes import Cause, named
+from infctl.domain.causes import Cause, parse_cause
 from infctl.domain.request.events import Break
 
 _CAUSE_BY_BREAK = {
@@ -20,5 +20,5 @@ _CAUSE_BY_BREAK = {
 def cause_of(kind: Break | None, notice_reason: str = "") -> Cause:
     """Return the cause. `kind`: how the attempt ended; `notice_reason`: the fault notice's reason, or ""."""
     if notice_reason or kind is None:
-        return named(notice_reason)
+        return parse_cause(notice_reason)
     return _CAUSE_BY_BREAK.get(kind, Cause.OTHER)

@@ -25,7 +25,7 @@ from infctl.domain.request.phases import Phase as Phase
 from infctl.domain.value import replace, value
 
 FIRST_RETRY_SECONDS = 0.05
-RETRY_MOST = 1.0
+MAX_RETRY_SECONDS = 1.0
 ABORT_WAIT_SECONDS = 2.0
 # seconds until a failed launch is tried again; a dead one has left the routing table by then
 EXCLUSION_SECONDS = 5.0
@@ -91,7 +91,7 @@ Step = tuple[Request, tuple[RequestEffect, ...]]
 def step(request: Request, event: RequestEvent, now: float) -> Step:
     """Return the next state and its effects. An event that does not apply changes nothing."""
     if type(event) is ev.TokensArrived:
-        return _tokens(request, event, now)
+        return _on_tokens(request, event, now)
     if type(event) is ev.Started:  # every request has these, so test them before the match
         return _on_started(request, now)
     if type(event) is ev.WorkerChosen:
@@ -158,7 +158,7 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return replace(request, restartable=False), ()
         case ev.CancelRequested(by):
             return _cancel(request, by)
-        case ev.MigrateRequested(by, to) if movable(request):
+        case ev.MigrateRequested(by, to) if is_movable(request):
             return _move(request, by, to, now)
         case ev.AbortSettled(epoch) if request.phase is Phase.CANCELLING and epoch == request.epoch:
             return replace(request, phase=Phase.CANCELLED), (ev.Record(),)
@@ -215,7 +215,7 @@ def _is_searching(request: Request, epoch: Epoch) -> bool:
     return searching and epoch == request.epoch and not request.waiting
 
 
-def _tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
+def _on_tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
     """Handle a frame. This runs for every token: allocate only the new state and one effect."""
     phase = request.phase
     is_current_epoch = event.epoch is request.epoch or event.epoch == request.epoch
@@ -231,7 +231,7 @@ def _tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
             return request, ()
         return request, (ev.Drop("known", event.count),)
     if phase is Phase.DECODING and not request.excluded and not request.retries:
-        return grown(request, committed + new_tokens), (ev.Deliver(skip, new_tokens),)
+        return with_committed(request, committed + new_tokens), (ev.Deliver(skip, new_tokens),)
     decoding = replace(request, phase=Phase.DECODING, committed=committed + new_tokens, excluded=(), retries=0)
     if phase is not Phase.DECODING:
         if request.prefill:  # its response is still in flight
@@ -240,10 +240,10 @@ def _tokens(request: Request, event: ev.TokensArrived, now: float) -> Step:
     return decoding, (ev.Deliver(skip, new_tokens),)
 
 
-def straight(request: Request, epoch: Epoch, launch: str) -> bool:
+def can_skip_step(request: Request, epoch: Epoch, launch: str) -> bool:
     """Check whether more tokens of this attempt would change only the count, so that `step` can be skipped.
 
-    The caller may then deliver them directly and record them later with `grown`.
+    The caller may then deliver them directly and record them later with `with_committed`.
     """
     return (
         request.phase is Phase.DECODING
@@ -254,7 +254,7 @@ def straight(request: Request, epoch: Epoch, launch: str) -> bool:
     )
 
 
-def grown(request: Request, committed: int) -> Request:
+def with_committed(request: Request, committed: int) -> Request:
     """Return the request with a new committed count."""
     return replace(request, committed=committed)
 
@@ -331,7 +331,7 @@ def _abort(request: Request) -> ev.AbortAttempt:
     return ev.AbortAttempt(request.epoch, request.launch, request.prefill)
 
 
-def movable(request: Request) -> bool:
+def is_movable(request: Request) -> bool:
     """Check whether the stream is on a worker and could continue on another."""
     return request.phase in ON_WORKER and (request.replayable or not request.committed)
 
@@ -405,7 +405,7 @@ def _await_launch(request: Request, refusal: str, now: float) -> Step:
 def _retry_delay(request: Request) -> float:
     """Return an exponential backoff with per-request jitter."""
     jitter = 0.5 + 0.5 * (crc32(request.id.encode()) & 0xFF) / 0xFF
-    return jitter * min(RETRY_MOST, FIRST_RETRY_SECONDS * 2.0 ** min(request.retries, 10))
+    return jitter * min(MAX_RETRY_SECONDS, FIRST_RETRY_SECONDS * 2.0 ** min(request.retries, 10))
 
 
 def _complete(request: Request, reason: str) -> Step:

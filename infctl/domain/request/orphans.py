@@ -35,7 +35,7 @@ class EngineWork:
     launch: str
 
 
-def exact(work: EngineWork) -> bool:
+def has_full_rid(work: EngineWork) -> bool:
     """Check that the engine request id belongs to this stream and has its full length."""
     stream, dash, epoch = work.rid.rpartition("-")
     return dash == "-" and stream == work.stream and is_stream_id(stream) and _EPOCH.fullmatch(epoch) is not None
@@ -55,7 +55,7 @@ def judge(
 
     `back`: the same incarnation is registered again. `answers`: it just responded to a probe. Times are seconds.
     """
-    if not exact(abandoned) or abandoned.state not in RUNNING or back:
+    if not has_full_rid(abandoned) or abandoned.state not in RUNNING or back:
         return OrphanAction.LEAVE
     if recorded is not None:
         is_same = (recorded.owner, recorded.term, recorded.rid) == (abandoned.owner, abandoned.term, abandoned.rid)

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from math import isqrt
 
 MIN_COHORT_SIZE = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
-TRIED = 2  # marks
-ALONE = 3
+MARKS_FOR_TRIAL = 2  # marks
+MARKS_FOR_SOLO_TRIAL = 3
 PROOF_TOKENS = 8  # tokens required beyond the previous run
 SLOT_SECONDS = 0.5  # seconds; a gateway's report reaches its peers in half of that
 MAX_SLOTS = 8  # further gateways share slots, to bound the wait
-LONG = 64  # cap on the previous run's length, since others wait for their trial
+MAX_RUN_TOKENS = 64  # cap on the previous run's length, since others wait for their trial
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +48,23 @@ def blame(marks: Mapping[str, int], on_engine: Iterable[str], on_trial: Iterable
     if not suspects and not elsewhere:
         suspects = tuple(on_engine)
     new_marks = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
-    alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= ALONE
+    alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= MARKS_FOR_SOLO_TRIAL
     return Blame(new_marks, suspects[0] if alone else "")
 
 
-def may_board(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
+def may_join(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
     """Check whether a stream may join a worker whose streams on trial have the given marks.
 
     `suspects` counts all streams that need a trial.
     """
     others = tuple(on_trial)
-    if marks < TRIED or not others:
+    if marks < MARKS_FOR_TRIAL or not others:
         return True
-    return marks < ALONE and max(others) < ALONE and len(others) < max(MIN_COHORT_SIZE, isqrt(suspects))
+    return (
+        marks < MARKS_FOR_SOLO_TRIAL
+        and max(others) < MARKS_FOR_SOLO_TRIAL
+        and len(others) < max(MIN_COHORT_SIZE, isqrt(suspects))
+    )
 
 
 def trial_delay(now: float, number: int, gateways: int) -> float:
@@ -76,9 +80,9 @@ def trial_delay(now: float, number: int, gateways: int) -> float:
     return 0.0 if since < 0.5 else (slots - since) * SLOT_SECONDS
 
 
-def proven(generated: int, generated_before: int) -> bool:
+def is_cleared(generated: int, generated_before: int) -> bool:
     """Check whether a stream on trial has produced enough more tokens than in its crashed run to be cleared.
 
     It resumes where that run ended, so a content-dependent crash recurs soon.
     """
-    return generated >= min(generated_before, LONG) + PROOF_TOKENS
+    return generated >= min(generated_before, MAX_RUN_TOKENS) + PROOF_TOKENS

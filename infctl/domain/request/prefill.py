@@ -16,26 +16,26 @@ SAFETY_FACTOR = 1.5
 
 @dataclass(frozen=True, slots=True)
 class PrefillRate:
-    """The worker's prefill counters at the last measurement, and the seconds for `each` token."""
+    """The worker's prefill counters at the last measurement, and the seconds per token."""
 
     tokens: float = 0.0
     seconds: float = 0.0
-    each: float = 1 / 2000
+    seconds_per_token: float = 1 / 2000
 
     @property
     def rate(self) -> float | None:
         """Tokens per second; None until measured."""
-        return 1.0 / self.each if self.tokens >= MIN_SAMPLE_TOKENS and self.each > 0 else None
+        return 1.0 / self.seconds_per_token if self.tokens >= MIN_SAMPLE_TOKENS and self.seconds_per_token > 0 else None
 
-    def looked(self, tokens: float, seconds: float) -> PrefillRate:
+    def after_poll(self, tokens: float, seconds: float) -> PrefillRate:
         """Update with a new reading of the counters."""
         new_tokens = tokens - self.tokens
         if 0 <= new_tokens < MIN_SAMPLE_TOKENS:
             return self
         if new_tokens > 0:
             return PrefillRate(tokens, seconds, max(0.0, seconds - self.seconds) / new_tokens)
-        return PrefillRate(tokens, seconds, self.each)  # the counters were reset
+        return PrefillRate(tokens, seconds, self.seconds_per_token)  # the counters were reset
 
     def step(self, waiting: int) -> float:
         """Return the longest time that one step may take while `waiting` prompt tokens are pending."""
-        return min(MAX_STEP_SECONDS, SAFETY_FACTOR * self.each * min(waiting, CHUNK))
+        return min(MAX_STEP_SECONDS, SAFETY_FACTOR * self.seconds_per_token * min(waiting, CHUNK))

@@ -39,10 +39,10 @@ class WorkerActivity:
         silent_since = now if self.streams == 0 and count > 0 else self.last_token
         return replace(self, streams=count, last_token=silent_since, asked_at=None if count == 0 else self.asked_at)
 
-    def asked(self, now: float) -> WorkerActivity:
+    def start_probe(self, now: float) -> WorkerActivity:
         return replace(self, asked_at=now)
 
-    def beat(self, timestamp: float | None, now: float, stall: float) -> tuple[WorkerActivity, StallVerdict]:
+    def finish_probe(self, timestamp: float | None, now: float, stall: float) -> tuple[WorkerActivity, StallVerdict]:
         """A probe ended: `timestamp` is the newest `loads[].timestamp`, None when it did not answer in time."""
         activity = self if timestamp is None else replace(self, answered_at=now)
         if timestamp is not None and timestamp != self.heartbeat:
@@ -79,24 +79,24 @@ class FrameGap:
 class OutputStall:
     """Detects a worker whose scheduler decodes while its output path is frozen.
 
-    `steps` is the engine's count of decode steps, `heard` the time of its last frame. `unheard` counts consecutive
+    `steps` is the engine's count of decode steps, `frame_at` the time of its last frame. `unheard` counts consecutive
     polls in which it decoded or went idle but sent nothing; `usual` is the longest such run that ended in output.
     """
 
     steps: float = 0.0
-    heard: float = 0.0
+    frame_at: float = 0.0
     unheard: int = 0
     usual: int = 0
 
-    def looked(self, steps: float, frame_at: float, decoding: int, *, idle: bool = False) -> OutputStall:
+    def after_poll(self, steps: float, frame_at: float, decoding: int, *, idle: bool = False) -> OutputStall:
         """Update with a poll. `decoding` counts our streams that are decoding; `idle`: the engine has no requests."""
-        if frame_at != self.heard:
+        if frame_at != self.frame_at:
             return OutputStall(steps, frame_at, 0, max(self.usual, self.unheard))
         missed = decoding > 0 and (idle or steps > self.steps)
         return replace(self, steps=steps, unheard=self.unheard + 1 if missed else 0)
 
-    def muted(self, now: float, stall: float) -> bool:
-        return self.unheard >= 2 + 2 * self.usual and now - self.heard >= 1.5 * stall
+    def is_stalled(self, now: float, stall: float) -> bool:
+        return self.unheard >= 2 + 2 * self.usual and now - self.frame_at >= 1.5 * stall
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ class StreamStall:
     since: float
     looks: int = 0
 
-    def looked(self, committed: int, others: bool, now: float) -> StreamStall:
+    def after_poll(self, committed: int, others: bool, now: float) -> StreamStall:
         """Update with a poll. `others`: another stream advanced, and none is waiting for a slot in the batch."""
         if committed != self.committed:
             return StreamStall(committed, now)

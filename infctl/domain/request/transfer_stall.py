@@ -31,7 +31,7 @@ class TransferStall:
         """Start behind the `queued` tokens, for a prompt of `tokens`."""
         return cls(prefilled, prefilled + queued + tokens)
 
-    def looked(self, prefilled: float, running: int, now: float) -> TransferStall:
+    def after_poll(self, prefilled: float, running: int, now: float) -> TransferStall:
         """Update with a new snapshot of the prefill worker. One that computes nothing has nothing ahead either."""
         is_idle = prefilled == self.prefilled and not running
         is_past_prefill = self.looks or prefilled >= self.due or is_idle

@@ -64,28 +64,28 @@ class AdmissionLimits:
     for_recovery: float = 0.05
 
 
-def free(
+def count_free(
     endpoints: Iterable[Endpoint],
     load: Mapping[str, int],
     priority: Priority,
     bounds: AdmissionLimits,
-    ours: Mapping[str, int] | None = None,
+    own_load: Mapping[str, int] | None = None,
     enough: float = math.inf,
 ) -> int:
     """Count the new requests of this priority that the endpoints have room for; may stop early at `enough`.
 
-    `load` counts requests by launch, and `ours` those of this gateway, which may always fill its own share of a
+    `load` counts requests by launch, and `own_load` those of this gateway, which may always fill its own share of a
     group. A request on a pair takes a place in both workers, of one template.
     """
     unified_room = 0
     pair_room: dict[str, list[int]] = {}
     for endpoint in endpoints:
         room = _capacity_for(priority, endpoint.capacity, bounds) - load.get(endpoint.launch, 0)
-        if ours is not None:
+        if own_load is not None:
             room = max(
                 room,
                 _capacity_for(priority, share(endpoint.capacity, endpoint.gateways), bounds)
-                - ours.get(endpoint.launch, 0),
+                - own_load.get(endpoint.launch, 0),
             )
         if room <= 0:
             continue

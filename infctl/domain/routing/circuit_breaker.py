@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 FAILURES_TO_OPEN = 3
 SAME_FAILURE_SECONDS = 0.1  # failures this close count as one: a crash breaks all connections
-APART = 10.0  # failures this far apart are unrelated
+UNRELATED_SECONDS = 10.0  # failures this far apart are unrelated
 FIRST_OPEN_SECONDS = 1.0
 MAX_OPEN_SECONDS = 16.0
 TRIAL_SECONDS = 10.0
@@ -39,7 +39,7 @@ class CircuitBreaker:
         """Record a failure that the request itself did not cause."""
         if now - self.at < SAME_FAILURE_SECONDS and not self.on_trial:
             return self
-        failures = 1 if now - self.at > APART and not self.on_trial else self.failures + 1
+        failures = 1 if now - self.at > UNRELATED_SECONDS and not self.on_trial else self.failures + 1
         failed = replace(self, failures=failures, at=now)
         if failures < FAILURES_TO_OPEN and not self.on_trial:
             return failed
@@ -50,7 +50,7 @@ class CircuitBreaker:
         """Record a dispatch; after an open period it is the trial."""
         return replace(self, closed_until=now + TRIAL_SECONDS) if self.on_trial else self
 
-    def spoke(self) -> CircuitBreaker:
+    def after_first_token(self) -> CircuitBreaker:
         """Record a first token, which ends the trial but keeps the backoff."""
         return replace(self, failures=0, closed_until=-1e9, on_trial=False) if self.on_trial else self
 

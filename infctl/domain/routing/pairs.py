@@ -31,18 +31,18 @@ class PairState(Enum):
 
 @value
 class Route:
-    """`speaker` generates the tokens; `prefill` computes its prompt, or is None for a unified worker."""
+    """`decoder` generates the tokens; `prefill` computes its prompt, or is None for a unified worker."""
 
-    speaker: Endpoint
+    decoder: Endpoint
     prefill: Endpoint | None = None
 
     def is_busy(self, is_busy: IsBusy) -> bool:
-        return is_busy(self.speaker) or (self.prefill is not None and is_busy(self.prefill))
+        return is_busy(self.decoder) or (self.prefill is not None and is_busy(self.prefill))
 
     @property
     def checked(self) -> bool:
         """Whether it needs no KV transfer, or its pair has passed the canary."""
-        return self.prefill is None or _has_passed(self.prefill, self.speaker)
+        return self.prefill is None or _has_passed(self.prefill, self.decoder)
 
 
 def _has_passed(prefill: Endpoint, decode: Endpoint) -> bool:

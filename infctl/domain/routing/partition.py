@@ -1,6 +1,6 @@
 """Detects a gateway's own network failure: connections to many groups break at the same time (R6).
 
-The loss of a single host does not count. Workers get the benefit of the doubt for `HOLD` seconds and then not again for
+The loss of a single host does not count. Workers get the benefit of the doubt for `HOLD_SECONDS` seconds and then not again for
 a while, or unreachable groups would get requests forever.
 """
 
@@ -12,9 +12,9 @@ from math import inf
 
 from infctl.domain.routing.circuit_breaker import too_many
 
-AT_ONCE = 0.25  # seconds
-HOLD = 5.0
-APART = 60.0
+SIMULTANEOUS_SECONDS = 0.25  # seconds
+HOLD_SECONDS = 5.0
+COOLDOWN_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +29,9 @@ class PartitionDetector:
 
     def broke(self, group: str, now: float, hosts: Mapping[str, str]) -> PartitionDetector:
         """Record a failed connection to `group`; `hosts` maps every group to its host."""
-        recent = {name: at for name, at in self.lately.items() if now - at <= AT_ONCE and name in hosts}
+        recent = {name: at for name, at in self.lately.items() if now - at <= SIMULTANEOUS_SECONDS and name in hosts}
         recent[group] = now
         one_host = len({hosts.get(name) for name in recent}) == 1 and len(set(hosts.values())) > 1
-        if not too_many(len(recent), len(hosts)) or one_host or now < self.until + APART:
+        if not too_many(len(recent), len(hosts)) or one_host or now < self.until + COOLDOWN_SECONDS:
             return PartitionDetector(recent, self.until)
-        return PartitionDetector(recent, now + HOLD)
+        return PartitionDetector(recent, now + HOLD_SECONDS)

@@ -79,7 +79,7 @@ def in_the_way(peer_load: int, capacity: int, gateways: int) -> int:
     return min(peer_load, capacity - share(capacity, gateways))
 
 
-def soon(own_load: int, before: int, peer_load: int, busy: int) -> int:
+def predict_load(own_load: int, before: int, peer_load: int, busy: int) -> int:
     """Predict a group's load at the next report, assuming that busy peers added what we added since `before`.
 
     Otherwise all gateways would herd onto the group that was least loaded two seconds ago.

@@ -10,20 +10,20 @@ from typing import NamedTuple
 
 from infctl.domain.routing.admission import RANK, Priority
 
-FLOOR = 65_536  # tokens: a small load is never held back
+MIN_BUDGET_TOKENS = 65_536  # tokens: a small load is never held back
 SLACK = 1.25  # times the largest group's load, which grows while it is measured
-EACH = 64  # replays per group without a first token: enough to keep it busy
-LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
+REPLAYS_PER_GROUP = 64  # replays per group without a first token: enough to keep it busy
+MIN_SAMPLE_TOKENS = 1024  # tokens: a shorter prefill says nothing of a worker's speed
 MAX_SPEEDUP = 2.0  # a worker may be this much faster than ever measured
 MIN_SAMPLES = 3  # measurements before a rate counts: the first ones may include a compile
 RATE_TTL_SECONDS = 60.0  # seconds without a measurement, after which a rate is measured again
-WAVE = 0.5  # seconds for which queued replays are sent back to back
-EBB = 2.0  # longest wait for a wave to finish, in seconds
+WAVE_SECONDS = 0.5  # seconds for which queued replays are sent back to back
+WAVE_TIMEOUT_SECONDS = 2.0  # longest wait for a wave to finish, in seconds
 
 
 def budget(largest_load: int, of_pool: int) -> int:
     """Return how many tokens may be replayed at once; `of_pool` is the configured budget, 0 if unset."""
-    return of_pool or max(FLOOR, int(largest_load * SLACK))
+    return of_pool or max(MIN_BUDGET_TOKENS, int(largest_load * SLACK))
 
 
 def fits(cost: int, in_flight: int, allowed: int) -> bool:
@@ -31,21 +31,21 @@ def fits(cost: int, in_flight: int, allowed: int) -> bool:
     return not in_flight or in_flight + cost <= allowed
 
 
-def at_once(groups: int) -> int:
+def max_waiting_replays(groups: int) -> int:
     """Return how many replays may wait for their first token."""
-    return EACH * max(1, groups)
+    return REPLAYS_PER_GROUP * max(1, groups)
 
 
-def begins(cost: int, in_flight: int, replays: int, max_replays: int) -> bool:
+def can_start_soon(cost: int, in_flight: int, replays: int, max_replays: int) -> bool:
     """Check whether one more replay can start soon; short ones are not limited in number."""
-    return replays < max_replays or in_flight + cost <= FLOOR
+    return replays < max_replays or in_flight + cost <= MIN_BUDGET_TOKENS
 
 
 class Wave:
-    """Paces one model's replays: after `WAVE` seconds, those in flight must finish before more are sent.
+    """Paces one model's replays: after `WAVE_SECONDS` seconds, those in flight must finish before more are sent.
 
     Engines prefill before they decode, so continuous replays would stall their other streams. A stuck replay delays the
-    rest once, by `EBB`. Times are monotonic seconds.
+    rest once, by `WAVE_TIMEOUT_SECONDS`. Times are monotonic seconds.
     """
 
     def __init__(self) -> None:
@@ -62,12 +62,12 @@ class Wave:
 
     def admits(self, now: float, *, room: bool) -> bool:
         """Check whether one more replay may start; `room`: the budgets allow it."""
-        if self._since is not None and now >= self._since + WAVE + EBB:
+        if self._since is not None and now >= self._since + WAVE_SECONDS + WAVE_TIMEOUT_SECONDS:
             self._since = None
             self._in_flight.clear()
         if self._since is None and not room and self._in_flight:
             self._since = now
-        return room and (self._since is None or now < self._since + WAVE)
+        return room and (self._since is None or now < self._since + WAVE_SECONDS)
 
 
 def urgency(priority: Priority, tokens_left: int) -> tuple[int, int]:
@@ -80,7 +80,7 @@ def update_rate(rate: float, tokens: int, seconds: float) -> float:
 
     That time includes queueing, so keep the best rate seen and let it decay slowly.
     """
-    if tokens < LONG or seconds <= 0:
+    if tokens < MIN_SAMPLE_TOKENS or seconds <= 0:
         return rate
     measured = tokens / seconds
     return measured if measured > rate else rate + (measured - rate) * 0.02
@@ -95,7 +95,7 @@ class BestRate(NamedTuple):
 
     def measured(self, tokens: int, sent: float, now: float) -> BestRate:
         """Update with an attempt that was sent at `sent` and has its first token now."""
-        if tokens < LONG:
+        if tokens < MIN_SAMPLE_TOKENS:
             return self
         samples = self.samples if now - self.at < RATE_TTL_SECONDS else 0
         return BestRate(update_rate(self.rate, tokens, now - sent), samples + 1, now)

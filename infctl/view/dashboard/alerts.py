@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from infctl.domain.gpu.types import FaultClass
-from infctl.domain.operations.disruption import strength
+from infctl.domain.operations.disruption import count_complete_workers
 from infctl.store.gateway_workers import merge_workers
 from infctl.view.humanize import reason_and_message
-from infctl.view.state.drains import AT_REST, group_phase, node_phase, placed
+from infctl.view.state.drains import AT_REST, group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import class_weight, short_name
 from infctl.view.state.pool_problems import all_problems
 from infctl.view.state.snapshot import Snapshot
@@ -51,7 +51,7 @@ def _pool_alerts(snapshot: Snapshot) -> Iterator[Alert]:
             roles.setdefault(endpoint.pool, []).append(endpoint.role)
     pools_with_groups = {group.pool for group in snapshot.groups.values()}
     for name, pool in snapshot.pools.items():
-        ready = strength(roles.get(name, ()))
+        ready = count_complete_workers(roles.get(name, ()))
         needed = max(1, pool.min_ready)
         if name in pools_with_groups and ready < needed:
             tone = Tone.WARN if ready else Tone.BAD
@@ -59,7 +59,7 @@ def _pool_alerts(snapshot: Snapshot) -> Iterator[Alert]:
 
 
 def _node_alerts(snapshot: Snapshot) -> Iterator[Alert]:
-    groups_by_node = placed(snapshot)
+    groups_by_node = list_groups_by_node(snapshot)
     for name in {*snapshot.node_status, *snapshot.node_specs, *groups_by_node}:
         if name not in snapshot.node_leases:
             yield Alert(

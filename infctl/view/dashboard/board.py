@@ -46,7 +46,7 @@ class Board:
         """Return rows by name, or newest first for events."""
         if kind in self._row_caches:
             return self._row_caches[kind].rows
-        rows = [Row(("", str(document["metadata"]["name"])), document) for document in self._trackers[kind].told]
+        rows = [Row(("", str(document["metadata"]["name"])), document) for document in self._trackers[kind].reported]
         if kind is Kind.EVENT:
             return sorted(rows, key=lambda row: (row.of["metadata"]["createdAt"], row.name), reverse=True)
         return sorted(rows, key=lambda row: row.key)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
-from infctl.domain.operations.disruption import strength
+from infctl.domain.operations.disruption import count_complete_workers
 from infctl.store.records import EventRecord, FaultNotice, StreamRecord, Suspicion
 from infctl.view.describe.page import EventRow, Page
 from infctl.view.humanize import clock, duration, reason_and_message, seconds_since
@@ -107,13 +107,13 @@ class PageContext:
         return sorted(streams, key=lambda stream: (stream.started_at, stream.stream))
 
     def ready_in(self, pool: str) -> int:
-        """Return the pool's number of ready workers, as `strength` counts them."""
+        """Return the pool's number of ready workers, as `count_complete_workers` counts them."""
         ready = (
             endpoint
             for endpoint in self.snapshot.endpoints.values()
             if endpoint.pool == pool and endpoint.state == "ready"
         )
-        return strength(endpoint.role for endpoint in ready)
+        return count_complete_workers(endpoint.role for endpoint in ready)
 
 
 def is_live(stream: StreamRecord) -> bool:

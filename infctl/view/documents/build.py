@@ -21,9 +21,9 @@ from infctl.view.state.drains import (
     group_created,
     group_phase,
     group_restarts,
-    is_there,
+    is_listed,
+    list_groups_by_node,
     node_phase,
-    placed,
     why_held,
 )
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
@@ -61,7 +61,7 @@ def _meta(name: str, created: str | None = None) -> m.Metadata:
 
 
 def _node_views(snapshot: Snapshot) -> list[m.NodeView]:
-    groups = placed(snapshot)
+    groups = list_groups_by_node(snapshot)
     return [
         _node_view(snapshot, name, groups.get(name, []))
         for name in sorted({*snapshot.node_leases, *snapshot.node_status, *snapshot.node_specs})
@@ -199,7 +199,7 @@ def _group_views(snapshot: Snapshot) -> list[m.GroupView]:
     return [
         _group_view(snapshot, name)
         for name in sorted({*snapshot.groups, *snapshot.group_status})
-        if is_there(snapshot, name)
+        if is_listed(snapshot, name)
     ]
 
 

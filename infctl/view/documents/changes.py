@@ -72,7 +72,7 @@ class DocumentTracker:
         self._record_hosts(snapshot)
 
     @property
-    def told(self) -> list[Doc]:
+    def reported(self) -> list[Doc]:
         return list(self._reported.values())
 
     def take(self, snapshot: Snapshot, changed: Iterable[Parts]) -> list[Change]:

@@ -10,8 +10,8 @@ import math
 from collections.abc import Sequence
 from datetime import datetime
 
-from infctl.domain.operations.slo import FaultImpact, merged
-from infctl.store.fault_impact import damage_of
+from infctl.domain.operations.slo import FaultImpact, merge_impacts
+from infctl.store.fault_impact import impact_of
 from infctl.store.records import FaultNotice
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
@@ -101,7 +101,7 @@ def _add_streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset
     impacts = _find_impacts(ctx.snapshot, ids)
     if not affected:
         ended = sum(impact.ended + impact.bound for impact in impacts)
-        resumed_count = sum(impact.went_on for impact in impacts)
+        resumed_count = sum(impact.resumed for impact in impacts)
         facts = [
             f"{resumed_count + ended} affected",
             f"{resumed_count} resumed",
@@ -135,8 +135,8 @@ def _add_streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset
 
 def _find_impacts(snapshot: Snapshot, ids: frozenset[str]) -> list[FaultImpact]:
     """Return the gateways' fault impact records, which outlive per-stream events by days."""
-    return merged(
-        impact for event in snapshot.events.values() if event.fault_id in ids and (impact := damage_of(event))
+    return merge_impacts(
+        impact for event in snapshot.events.values() if event.fault_id in ids and (impact := impact_of(event))
     )
 
 

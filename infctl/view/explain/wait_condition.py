@@ -77,7 +77,7 @@ def exists(snapshot: Snapshot, kind: Kind, name: str) -> bool:
     return checks[kind]()
 
 
-def standing(snapshot: Snapshot, kind: Kind, name: str, condition: WaitCondition) -> WaitResult:
+def evaluate(snapshot: Snapshot, kind: Kind, name: str, condition: WaitCondition) -> WaitResult:
     """Evaluate the condition."""
     if condition.what == "deleted":
         return _check_deleted(snapshot, kind, name)

@@ -43,7 +43,7 @@ class AuditView(View, frozen=True, kw_only=True, tag_field="kind", tag="Audit"):
     status: AuditStatusView
 
 
-def deeds(snapshot: Snapshot) -> list[AuditView]:
+def list_actions(snapshot: Snapshot) -> list[AuditView]:
     """Return all operator actions, oldest first."""
     actions = [_intent_view(snapshot, intent) for intent in snapshot.intents.values() if intent.actor != CONTROLLER]
     intent_keys = {(intent.at, intent.target) for intent in snapshot.intents.values()}

@@ -21,10 +21,10 @@ from infctl.view.documents.build import Doc, as_document
 from infctl.view.documents.columns import Column
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
-from infctl.view.state.drains import placed
+from infctl.view.state.drains import list_groups_by_node
 from infctl.view.state.labels import nodes_with
 from infctl.view.state.snapshot import Snapshot
-from infctl.view.streams.migration import seats
+from infctl.view.streams.migration import migration_options
 
 WITHIN = 10.0  # seconds
 
@@ -82,7 +82,7 @@ def each_loss(snapshot: Snapshot, label: str = "") -> Iterator[Loss]:
     """
     for group in sorted(snapshot.endpoints):
         yield Loss(f"group/{group}", frozenset((group,)))
-    groups_by_node = placed(snapshot)
+    groups_by_node = list_groups_by_node(snapshot)
     for node in sorted(snapshot.node_leases):
         groups = frozenset(groups_by_node.get(node, ())) & snapshot.endpoints.keys()
         if len(groups) > 1:
@@ -158,7 +158,7 @@ def _list_lost_streams(snapshot: Snapshot, running: list[StreamRecord], lost: fr
     stream_counts = Counter(stream.launch for stream in running)
     reported_tokens = {launch: sum(load.tokens for load in _loads_of(snapshot, launch)) for launch in stream_counts}
     groups = {endpoint.launch: endpoint.group for endpoint in snapshot.endpoints.values()}
-    for options in seats(snapshot, running, fault=True):
+    for options in migration_options(snapshot, running, fault=True):
         record = options.stream
         tokens = record.prompt_tokens + max(
             record.committed, reported_tokens[record.launch] // stream_counts[record.launch]

@@ -91,7 +91,7 @@ def _objective_view(result: ObjectiveResult, since_ms: float | None, now_ms: flo
             target=objective.target, within_seconds=objective.limit, window_seconds=objective.window
         ),
         status=ObjectiveStatusView(
-            kept=None if since_ms is None else result.kept,
+            kept=None if since_ms is None else result.is_met,
             good=None if result.good is None else round(result.good, 6),
             unit=UNITS[objective.aim],
             total=result.total,

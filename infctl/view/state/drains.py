@@ -58,7 +58,7 @@ def group_restarts(snapshot: Snapshot, name: str) -> int | None:
     return generation.restarts if generation.created_at == group_created(snapshot, name) else 0
 
 
-def is_there(snapshot: Snapshot, name: str) -> bool:
+def is_listed(snapshot: Snapshot, name: str) -> bool:
     """Return whether to list the group. A deleted group is listed while any of it may still run."""
     status = snapshot.group_status.get(name)
     is_running = status is not None and (status.phase not in AT_REST or status.processes > 0)
@@ -66,7 +66,7 @@ def is_there(snapshot: Snapshot, name: str) -> bool:
 
 
 def node_phase(snapshot: Snapshot, name: str, groups: Iterable[str] | None = None) -> str:
-    """Return the phase of a responding node. Pass `groups` from `placed` to avoid a scan per node."""
+    """Return the phase of a responding node. Pass `groups` from `list_groups_by_node` to avoid a scan per node."""
     spec = snapshot.node_specs.get(name)
     if spec is None or not spec.cordoned:
         return "Ready"
@@ -83,7 +83,7 @@ def groups_on(snapshot: Snapshot, node: str) -> list[str]:
     return sorted(by_spec | (running & snapshot.groups.keys()))
 
 
-def placed(snapshot: Snapshot) -> dict[str, list[str]]:
+def list_groups_by_node(snapshot: Snapshot) -> dict[str, list[str]]:
     """Return `groups_on` for every node that has groups, in one pass."""
     by_node: dict[str, set[str]] = {}
     for name, group in snapshot.groups.items():

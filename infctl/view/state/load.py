@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from infctl.domain.operations.disruption import strength
+from infctl.domain.operations.disruption import count_complete_workers
 from infctl.domain.routing.trial import is_failing
 from infctl.view.state.snapshot import Snapshot
 
@@ -79,9 +79,9 @@ def failing_groups(snapshot: Snapshot, pool: str) -> list[str]:
 
 
 def count_serving(snapshot: Snapshot, pool: str) -> int:
-    """Count the pool's workers that are ready and do not fail their requests, as `strength` counts them."""
+    """Count the pool's workers that are ready and do not fail their requests, as `count_complete_workers` counts them."""
     failing = set(failing_groups(snapshot, pool))
     ready = (
         endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == pool and endpoint.state == "ready"
     )
-    return strength(endpoint.role for endpoint in ready if endpoint.group not in failing)
+    return count_complete_workers(endpoint.role for endpoint in ready if endpoint.group not in failing)

@@ -11,11 +11,11 @@ from infctl.store.kv_store import KvStore
 from infctl.store.pool_revisions import pool_for_revision
 from infctl.store.records import GroupSpec
 from infctl.store.spec_hash import launch_hash, template_hash
-from infctl.view.redact import GONE
+from infctl.view.redact import REDACTED
 from infctl.view.state.snapshot import Snapshot
 
 REVERTED = ("reverting", "reverted")
-_REDACTED = GONE.encode()  # in a recording, whose specs then no longer match their hashes
+_REDACTED = REDACTED.encode()  # in a recording, whose specs then no longer match their hashes
 
 
 def is_outdated(snapshot: Snapshot, name: str) -> bool:

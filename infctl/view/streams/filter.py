@@ -45,7 +45,7 @@ class StreamFilter:
         return not (self.names or self.groups or self.nodes or self.contracts or self.clients or self.older
                     or self.younger)  # fmt: skip
 
-    def chosen(self, snapshot: Snapshot, now: datetime) -> list[StreamRecord]:
+    def select(self, snapshot: Snapshot, now: datetime) -> list[StreamRecord]:
         """Return the matching streams, oldest first."""
         groups = self.places(snapshot)
         return sorted(

@@ -20,7 +20,7 @@ class MigrationOptions:
     stays: str = ""
 
 
-def seats(
+def migration_options(
     snapshot: Snapshot, streams: Sequence[StreamRecord], to: str = "", *, fault: bool = False
 ) -> list[MigrationOptions]:
     """Return the options of each stream; `to` restricts them to one group. After a `fault`, some may restart."""
@@ -29,7 +29,7 @@ def seats(
     ]
 
 
-def places(snapshot: Snapshot, group: str) -> int:
+def free_slots(snapshot: Snapshot, group: str) -> int:
     """Return the group's free request slots, according to the gateways' last reports."""
     endpoint = snapshot.endpoints[group]
     loads = [gateway.launches.get(endpoint.launch) for gateway in snapshot.gateways.values()]

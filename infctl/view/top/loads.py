@@ -17,7 +17,7 @@ from infctl.view.documents.build import Doc, as_document
 from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
-from infctl.view.state.drains import group_phase, node_phase, placed
+from infctl.view.state.drains import group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.load import GroupTraffic, group_traffic
 from infctl.view.state.snapshot import Snapshot
@@ -221,7 +221,7 @@ def _group_view(snapshot: Snapshot, name: str) -> GroupLoad:
 
 def _node_views(snapshot: Snapshot, live: Live) -> list[View]:
     views: list[View] = []
-    on_node = placed(snapshot)
+    on_node = list_groups_by_node(snapshot)
     owned: dict[str, list[GroupTraffic]] = {}
     for group, spec in snapshot.groups.items():
         owned.setdefault(spec.node, []).append(group_traffic(snapshot, group))

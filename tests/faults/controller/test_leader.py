@@ -82,7 +82,7 @@ async def test_leader_lease_expires_at_each_step(tmp_path: Path, how: signal.Sig
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="no openssl to make certificates with")
 async def test_daemon_role_can_run_controller(tmp_path: Path) -> None:
     async with secured(tmp_path) as (cluster, renewed, operator):
-        renewed.give()
+        renewed.install()
         cluster.start_daemon()
         cluster.env |= operator
         write_model(tmp_path / "model")

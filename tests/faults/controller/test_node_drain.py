@@ -61,7 +61,7 @@ async def test_node_drain_waits_for_controller_drain(tmp_path: Path) -> None:
         command = asyncio.create_task(cluster.cli("drain", "node/n1", "--yes"))
 
         async def has_begun() -> bool:
-            return command.done() or await cluster.one(cluster.keys.node_spec("n1"), NodeSpec) is not None
+            return command.done() or await cluster.read_record(cluster.keys.node_spec("n1"), NodeSpec) is not None
 
         await until(has_begun, SETTLE_S, "the node drain has begun")
         _, table, _ = await cluster.cli("get", "nodes")

@@ -31,7 +31,7 @@ BODY_SECONDS = 1.0
 SLOW_CLIENT_SECONDS = 2.0
 
 
-def keys(folder: Path, *entries: dict[str, Any]) -> Path:
+def write_keys_file(folder: Path, *entries: dict[str, Any]) -> Path:
     """The keys file: `key` is written as its digest."""
     file = folder / "keys.yaml"
     hashed = [
@@ -55,7 +55,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
     folder = tmp_path_factory.mktemp("access")
     times = {"headSeconds": HEAD_SECONDS, "bodySeconds": BODY_SECONDS, "slowClientSeconds": SLOW_CLIENT_SECONDS}
     config = folder / "gateway.yaml"
-    config.write_text(yaml.safe_dump({"keysFile": str(keys(folder, *ALL_KEYS)), "connections": times}))
+    config.write_text(yaml.safe_dump({"keysFile": str(write_keys_file(folder, *ALL_KEYS)), "connections": times}))
     gateway = [str(BIN / "infctl-gateway"), "--config", str(config)]
     slow = ["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"]
     async with running(folder, ("a",), tp=1, sim=slow, gateway=gateway) as cluster:
@@ -122,7 +122,7 @@ async def test_keys_and_limits_reload(cluster: Cluster) -> None:
 
         await until(has_status, 10, f"{key} gets a {status}", every=0.2)
 
-    keys(folder, *ALL_KEYS, {**AMY, "key": "amy-2"})
+    write_keys_file(folder, *ALL_KEYS, {**AMY, "key": "amy-2"})
     await wait_for_status("amy-2", 200)
     assert (await fetch(url, "amy-1"))[0] == 200, "both, while one replaces the other"
 
@@ -131,7 +131,9 @@ async def test_keys_and_limits_reload(cluster: Cluster) -> None:
     assert (await fetch(url, "amy-2"))[0] == 200, "and changes nothing"
 
     limits = {"requestsPerMinute": 4, "concurrent": 1, "models": ["other"]}
-    keys(folder, {**AMY, "key": "amy-2"}, {"name": "eve", "key": "eve-1", **limits}, {**BOB, "concurrent": 1})
+    write_keys_file(
+        folder, {**AMY, "key": "amy-2"}, {"name": "eve", "key": "eve-1", **limits}, {**BOB, "concurrent": 1}
+    )
     await wait_for_status("amy-1", 401)
     assert (await fetch(url, "eve-1"))[1]["data"] == []
     status, reply, _ = await fetch(f"{cluster.url}/v1/completions", "eve-1", "POST", json=short_request())
@@ -149,7 +151,7 @@ async def test_keys_and_limits_reload(cluster: Cluster) -> None:
         return (await fetch(f"{cluster.url}/v1/completions", "bob-1", "POST", json=short_request()))[0] == 200
 
     await until(is_served, 10, "its place is free once the stream has ended")
-    keys(folder, *ALL_KEYS)
+    write_keys_file(folder, *ALL_KEYS)
     await wait_for_status("amy-1", 200)
     assert not re.search(r"\b(amy|bob|boss|eve)-\d|worker streams", cluster.log("gateway")), "no key and no prompt"
 

@@ -72,7 +72,7 @@ async def wait_for_events(cluster, group, sender, follower):
 
 async def read_feed(cluster, group, key=None, query=""):
     endpoint = await cluster.endpoint(group)
-    secret = await cluster.one(cluster.keys.secret(group), Secret)
+    secret = await cluster.read_record(cluster.keys.secret(group), Secret)
     url = f"{endpoint.read_api}/v1/groups/{group}/launches/{endpoint.launch}/kv{query}"
     async with (
         aiohttp.ClientSession() as http,

@@ -249,7 +249,7 @@ async def test_cancel_to_idle_time_is_published(cluster: Cluster) -> None:
 
 
 async def idle_times(cluster: Cluster) -> dict[str, float]:
-    record = await cluster.one(cluster.keys.gateway("gw1"), GatewayRecord)
+    record = await cluster.read_record(cluster.keys.gateway("gw1"), GatewayRecord)
     assert isinstance(record, GatewayRecord)
     times: dict[str, float] = record.stats["cancel_to_idle"]
     return times

@@ -21,7 +21,7 @@ from infctl.store.records import EndpointRecord
 from infctl.store.stamp import ms_of
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
-from infctl_daemon.runtime.exposition import OURS
+from infctl_daemon.runtime.exposition import EXPOSITION_METRICS
 from infctl_daemon.runtime.process_metrics import PROCESS
 from tests.support.clients.readapi import address
 from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
@@ -104,8 +104,10 @@ async def test_failover_metrics_and_logs_hold_no_prompt(cluster: Cluster) -> Non
     await until(counted, 30, "the end of the stream and the restart are counted")
     gateway_now = await scrape(cluster.admin)
     node_now = await scrape(node)
-    assert {metric.name for metrics in (GATEWAY, PROCESS, OURS) for metric in metrics} <= gateway_now.families
-    assert {metric.name for metrics in (NODE, PROCESS, OURS) for metric in metrics} <= node_now.families
+    assert {
+        metric.name for metrics in (GATEWAY, PROCESS, EXPOSITION_METRICS) for metric in metrics
+    } <= gateway_now.families
+    assert {metric.name for metrics in (NODE, PROCESS, EXPOSITION_METRICS) for metric in metrics} <= node_now.families
     growth = gateway_now.since(gateway_then)
     moved = {key[1:]: grown for key, grown in growth.items() if key[0] == "infctl_gateway_migrations_total"}
     ((kind, outcome),) = moved

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import body, until
 from tests.support.clusters.cluster import BIN, running
 from tests.support.inputs.images import picture
@@ -43,7 +43,7 @@ async def site():
 async def http(tmp_path_factory, site):
     folder = tmp_path_factory.mktemp("limits")
     write_model(folder / "model", vision=True)
-    file = keys(folder, *({"name": name, "key": name, **limits} for name, limits in LIMITS.items()))
+    file = write_keys_file(folder, *({"name": name, "key": name, **limits} for name, limits in LIMITS.items()))
     gateway = [str(BIN / "infctl-gateway"), "--keys-file", str(file), "--media-url-hosts", site.host]
     async with (
         running(folder, ["a"], tp=1, sim=("--sim-decode-seconds", "0.05"), gateway=gateway) as cluster,

@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, running
 from tests.support.network.net import free_ports
@@ -34,7 +34,7 @@ def new_prompt(tokens):
 async def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("late")
     write_model(folder / "model", context=160_000)
-    file = keys(folder, *({"name": name, "key": name, "weight": weight} for name, weight in WEIGHTS.items()))
+    file = write_keys_file(folder, *({"name": name, "key": name, "weight": weight} for name, weight in WEIGHTS.items()))
     gateway = [str(BIN / "infctl-gateway"), "--keys-file", str(file)]
     ports = dict(zip("ab", free_ports(2), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
@@ -245,7 +245,7 @@ async def test_classes_hold_across_gateways(clients, cluster):
     url, admin = await cluster.spawn_gateway("gw2", "gw2", cluster.gateway_command)
 
     async def has_reported(gateway, streams):
-        record = await cluster.one(cluster.keys.gateway(gateway), GatewayRecord)
+        record = await cluster.read_record(cluster.keys.gateway(gateway), GatewayRecord)
         status = await cluster.get(admin + "/v1/status")
         return record and record.streams == streams and status["gateways"] == len(status["routable"]) == 2
 

@@ -62,7 +62,7 @@ async def test_every_answer_of_a_request_survives_a_killed_rank(cluster: Cluster
         whole = expected[number // 2]
         assert choices.ids[number] == whole.ids
         assert choices.text[number] == whole.text and choices.finish[number] == "length"
-        assert len(choices.told(number, "token_logprobs")) == TOKENS
+        assert len(choices.logprobs_of(number, "token_logprobs")) == TOKENS
     prompts = sum(whole.usage["prompt_tokens"] for whole in expected)  # type: ignore[index]
     assert choices.usage == {
         "prompt_tokens": prompts,
@@ -93,10 +93,10 @@ async def test_logprobs_survive_a_killed_rank(cluster: Cluster) -> None:
     await task
     assert choices.error is None and choices.broken == [] and choices.ids[0] == whole.ids[0]
     for name in ("tokens", "token_logprobs", "top_logprobs", "text_offset"):
-        assert choices.told(0, name) == whole.told(0, name), name
-    offsets = choices.told(0, "text_offset")
+        assert choices.logprobs_of(0, name) == whole.told(0, name), name
+    offsets = choices.logprobs_of(0, "text_offset")
     assert offsets == sorted(offsets) and offsets[0] == 0
-    assert all(max(top.values()) <= 0 for top in choices.told(0, "top_logprobs"))
+    assert all(max(top.values()) <= 0 for top in choices.logprobs_of(0, "top_logprobs"))
 
 
 async def test_generate_logprobs_survive_a_killed_rank(cluster: Cluster) -> None:
@@ -155,7 +155,7 @@ async def test_an_echoed_prompt_comes_with_its_own_log_probabilities(cluster: Cl
         assert "\ufffd" in token or choice["text"][offset : offset + len(token)] == token
     choices = await listen(cluster.url, {**request, "stream": True, "return_token_ids": True}, 1)
     assert choices.text[0] == choice["text"] and choices.broken == []
-    assert choices.told(0, "token_logprobs") == logprobs["token_logprobs"]
+    assert choices.logprobs_of(0, "token_logprobs") == logprobs["token_logprobs"]
     _, scored, _ = await post(cluster, "/v1/completions", {**request, "max_tokens": 0})
     (only,) = scored["choices"]
     assert only["text"] == PROMPTS[0] and only["finish_reason"] == "length"

@@ -94,7 +94,7 @@ async def test_overload_sheds_batch_and_serves_interactive(cluster: Cluster) -> 
 async def test_foreign_requests_do_not_fail_the_queue(cluster: Cluster, strangers: int, most: int) -> None:
     """The canary has a place of its own. Who takes another one costs a request a second, not all that wait."""
     (endpoint,) = await cluster.ready("a")
-    secret = await cluster.one(cluster.keys.secret("a"), Secret)
+    secret = await cluster.read_record(cluster.keys.secret("a"), Secret)
     assert secret is not None
     before = await count_engine_refusals(cluster)
     running = [Seen() for _ in range(CAPACITY // 2)]

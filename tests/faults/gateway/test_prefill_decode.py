@@ -53,7 +53,7 @@ async def cluster(shared: Cluster) -> AsyncIterator[Cluster]:
 async def queues(cluster: Cluster, group: str) -> tuple[int, int]:
     """Requests that an engine has, running or waiting, and computed ones that nobody has fetched yet."""
     endpoint = await cluster.endpoint(group)
-    secret = await cluster.one(cluster.keys.secret(group), Secret)
+    secret = await cluster.read_record(cluster.keys.secret(group), Secret)
     assert endpoint and secret
     headers = {"authorization": f"Bearer {secret.api_key}"}
     async with aiohttp.ClientSession(headers=headers) as http, http.get(f"{endpoint.url}/v1/loads") as answer:

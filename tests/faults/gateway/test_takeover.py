@@ -218,7 +218,7 @@ async def are_running(cluster: Cluster, count: int) -> bool:
     async with aiohttp.ClientSession() as http:
         for group in ("a", "b"):
             endpoint = await cluster.endpoint(group)
-            secret = await cluster.one(cluster.keys.secret(group), Secret)
+            secret = await cluster.read_record(cluster.keys.secret(group), Secret)
             assert endpoint and isinstance(secret, Secret)
             headers = {"authorization": f"Bearer {secret.api_key}"}
             async with http.get(endpoint.url + "/v1/loads", headers=headers) as answer:

@@ -71,15 +71,15 @@ async def test_a_killed_rank_is_a_migration_in_the_clients_own_trace(cluster: Cl
     seen = await through_a_fault(cluster, {"traceparent": f"00-{TRACE}-{PARENT}-01"})
     spans = await whole_trace(collector, TRACE)
     (stream,) = find_spans(spans, "stream")
-    assert stream.parent == PARENT and not stream.failed and stream.said["infctl.request_id"] == seen.stream
-    assert stream.said["gen_ai.usage.output_tokens"] == TOKENS and stream.said["infctl.migrations"] == 1
+    assert stream.parent == PARENT and not stream.failed and stream.attributes["infctl.request_id"] == seen.stream
+    assert stream.attributes["gen_ai.usage.output_tokens"] == TOKENS and stream.attributes["infctl.migrations"] == 1
     assert stream.service["service.name"] == "infctl-gateway" and stream.service["service.instance.id"] == "gw1"
     lost, last = find_spans(spans, "attempt", stream.id)
-    assert (lost.said["infctl.group"], last.said["infctl.group"]) == ("a", "b")
-    assert lost.failed and not last.failed and last.said["infctl.position"] >= 50
+    assert (lost.attributes["infctl.group"], last.attributes["infctl.group"]) == ("a", "b")
+    assert lost.failed and not last.failed and last.attributes["infctl.position"] >= 50
     (migration,) = find_spans(spans, "migration", stream.id)
     assert migration.links == [lost.id], "the migration names the attempt that failed"
-    assert (migration.said["infctl.from"], migration.said["infctl.to"]) == ("a", "b")
+    assert (migration.attributes["infctl.from"], migration.attributes["infctl.to"]) == ("a", "b")
     for attempt in (lost, last):
         (prefill,) = find_spans(spans, "prefill", attempt.id)
         (decode,) = find_spans(spans, "decode", attempt.id)

@@ -38,8 +38,8 @@ async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector):
 
     await until(lambda: len(spans("transfer")) == 2, 60, "the trace")
     sources, rooms = zip(*((record.transfer.group, str(record.transfer.room)) for record in (first, last)), strict=True)
-    assert {span.said["infctl.group"] for span in spans("prefill")} == set(sources)
-    assert {span.said["infctl.room"] for span in spans("transfer")} == set(rooms)
+    assert {span.attributes["infctl.group"] for span in spans("prefill")} == set(sources)
+    assert {span.attributes["infctl.room"] for span in spans("transfer")} == set(rooms)
     page = await pairs.explained(seen)
     assert f"Prefill group/{sources[1]}" in page and "Publish no shared KV store Transfer complete, 64 tokens" in page
 

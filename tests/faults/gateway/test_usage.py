@@ -8,7 +8,7 @@ import resource
 import pytest
 import pytest_asyncio
 
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
 from tests.support.fakes.scripted_engines import staged
 from tests.support.monitoring.scrape import scrape
@@ -29,7 +29,7 @@ async def shared(tmp_path_factory):
     entries = [{"name": name, "key": f"secret-{name}"} for name in ("amy", "marker", *MANY_KEYS)]
     limited = {"name": "bob", "key": "secret-bob", "requestsPerMinute": 2}
     expired = {"name": "old", "key": "secret-old", "expires": "2020-01-01"}
-    file = keys(folder, *entries, limited, expired)
+    file = write_keys_file(folder, *entries, limited, expired)
     async with staged(folder, f"keysFile: {file}\nanonymous: true\naccessLog: {folder}/access.log\n") as stage:
         yield stage
 

@@ -14,7 +14,7 @@ import pytest_asyncio
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
 from infctl.store.gateway_records import GatewayRecord
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.faults.gateway.test_restart import exit_code
 from tests.support.clients.openai_load import HELD_AT, LIMITS, LONG, LongStream, engines, steady_load
 from tests.support.clients.stream_client import Seen, body, come_back, until, watch
@@ -93,7 +93,9 @@ async def sims(tmp_path_factory):
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def edge(sims):
     service = Service(sims, "edge")
-    file = keys(sims.cluster.folder, *({"name": name, "key": name, **limits} for name, limits in KEYS.items()))
+    file = write_keys_file(
+        sims.cluster.folder, *({"name": name, "key": name, **limits} for name, limits in KEYS.items())
+    )
     await service.start("--keys-file", str(file), "--anonymous")
     await service.wait_for_workers()
     return service

@@ -12,7 +12,16 @@ import pytest_asyncio
 from infctl.adapters.weight_cache import MODULE
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.standby import process_tree, wait_gone, wait_standby
-from tests.support.gpu.gpu_cluster import FAST, SPEC, extra, give, gpu_is, looked, says, watching
+from tests.support.gpu.gpu_cluster import (
+    FAST,
+    SPEC,
+    apply_on_gpus,
+    extra_group,
+    gpu_is,
+    wait_for_message,
+    wait_for_sample,
+    watching,
+)
 from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
@@ -34,9 +43,9 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory, gpus: FakeGpus) -> A
 
 async def test_foreign_process_blocks_start(cluster: Cluster, gpus: FakeGpus) -> None:
     gpus.nvml.gpu(4, owner=f"4242 {3 << 30}")
-    await looked(cluster)
-    async with extra(cluster, "c", 4):
-        message = await says(cluster, "c", "waiting for node/n1", "GPU 4", "4242", "3.0 GiB")
+    await wait_for_sample(cluster)
+    async with extra_group(cluster, "c", 4):
+        message = await wait_for_message(cluster, "c", "waiting for node/n1", "GPU 4", "4242", "3.0 GiB")
         assert await cluster.endpoint("c") is None, message
         gpus.nvml.gpu(4, owner="")
         await cluster.ready("c")
@@ -45,18 +54,18 @@ async def test_foreign_process_blocks_start(cluster: Cluster, gpus: FakeGpus) ->
 
 async def test_unknown_gpu_blocks_start(cluster: Cluster) -> None:
     wrong = "GPU-deadbeef-0000-0000-0000-000000000000"
-    async with extra(cluster, "c", wrong):
-        await says(cluster, "c", wrong, "is not on this host", "GPU-00000000-0000-0000-0000-000000000005")
+    async with extra_group(cluster, "c", wrong):
+        await wait_for_message(cluster, "c", wrong, "is not on this host", "GPU-00000000-0000-0000-0000-000000000005")
         assert await cluster.endpoint("c") is None
-        await give(cluster, "c", ["GPU-00000000-0000-0000-0000-000000000005"])
+        await apply_on_gpus(cluster, "c", ["GPU-00000000-0000-0000-0000-000000000005"])
         await cluster.ready("c")
 
 
 async def test_pending_recovery_action_blocks_start(cluster: Cluster, gpus: FakeGpus) -> None:
     gpus.nvml.gpu(6, action=1)
     await gpu_is(cluster, 6, "reset")
-    async with extra(cluster, "c", 6):
-        await says(cluster, "c", "GPU 6", "recovery action 1")
+    async with extra_group(cluster, "c", 6):
+        await wait_for_message(cluster, "c", "GPU 6", "recovery action 1")
         gpus.nvml.gpu(6, action=0)
         await cluster.ready("c")
         assert (await gpu_is(cluster, 6, "ok")).held is False
@@ -64,11 +73,11 @@ async def test_pending_recovery_action_blocks_start(cluster: Cluster, gpus: Fake
 
 async def test_without_any_gpu_a_group_does_not_start_and_says_so(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
-    gpus.nvml.say(count=0)
-    await looked(cluster)
-    async with extra(cluster, "c", 4):
-        await says(cluster, "c", "reports no GPU on this host")
-        gpus.nvml.say(count=8)
+    gpus.nvml.configure(count=0)
+    await wait_for_sample(cluster)
+    async with extra_group(cluster, "c", 4):
+        await wait_for_message(cluster, "c", "reports no GPU on this host")
+        gpus.nvml.configure(count=8)
         await cluster.ready("c")
     assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
 
@@ -77,9 +86,9 @@ async def test_weight_cache_daemon_blocks_only_other_groups(cluster: Cluster, gp
     daemon = await asyncio.create_subprocess_exec("sh", "-c", "read line", MODULE, stdin=asyncio.subprocess.PIPE)
     try:
         gpus.nvml.gpu(4, owner=f"{daemon.pid} {30 << 30}")
-        await looked(cluster)
-        async with extra(cluster, "c", 4):
-            await says(cluster, "c", str(daemon.pid), "still using it")
+        await wait_for_sample(cluster)
+        async with extra_group(cluster, "c", 4):
+            await wait_for_message(cluster, "c", str(daemon.pid), "still using it")
             await cluster.apply_groups(["c"], tp=1, sim=["--weight-cache-mode", "client"], gpus={"c": [4]})
             await cluster.ready("c")
     finally:
@@ -92,7 +101,7 @@ async def test_standby_is_not_foreign_and_ends_for_a_reset(cluster: Cluster, gpu
     (endpoint,) = await cluster.ready("d")
     standby = await wait_standby(cluster, "d")
     gpus.nvml.gpu(7, owner=f"{process_tree(standby)[-1].pid} {3 << 30}")
-    await looked(cluster)
+    await wait_for_sample(cluster)
     (await cluster.rank("d", 0)).kill()
     (endpoint,) = await cluster.ready("d", above=endpoint.generation)
     assert endpoint.launch == standby.launch

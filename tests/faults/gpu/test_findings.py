@@ -28,19 +28,19 @@ from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.gpu.gpu_cluster import (
     FAST,
     SPEC,
-    ended,
-    extra,
+    extra_group,
     gpu_at,
     gpu_is,
     gpus_of,
-    heard,
     kill_daemon,
-    looked,
     next_daemon,
-    says,
-    shown,
+    read_fault_events,
+    run_cli,
     start,
-    told,
+    wait_for_daemon,
+    wait_for_end_reason,
+    wait_for_message,
+    wait_for_sample,
     watching,
 )
 from tests.support.gpu.gpus import FakeGpus, KernelLog
@@ -84,8 +84,8 @@ async def test_kernel_log_junk_is_logged_once(cluster: Cluster, gpus: FakeGpus) 
         gpus.kernel.raw(f"4,{gpus.kernel.number()},12".encode())
         gpus.kernel.raw(f"4,{gpus.kernel.number()},12,-;NVRM: Xid (PCI:0000:1".encode())
         gpus.kernel.raw(f"4,{gpus.kernel.number()},12,-;NVRM: Xid (PCI:0000:12:00): ".encode() + b"7" * 8192 + b"\n")
-        gpus.kernel.say(forged, facility=1)
-        gpus.kernel.say("NVRM: Xid (PCI:not:an:address): x, \udcff?".encode("utf-8", "replace").decode())
+        gpus.kernel.write(forged, facility=1)
+        gpus.kernel.write("NVRM: Xid (PCI:not:an:address): x, \udcff?".encode("utf-8", "replace").decode())
         await asyncio.sleep(0.1 * round_)
     gpus.kernel.xid(7, 63, "Row Remapper: New row marked for remapping")
 
@@ -108,8 +108,8 @@ async def test_changing_gpu_count_ends_no_launch(cluster: Cluster, gpus: FakeGpu
     before = await cluster.ready("a", "b")
     response, task = await start(cluster, 400, at=10, group="b")
     for count in (3, 8, 0, 8):
-        gpus.nvml.say(count=count)
-        await looked(cluster)
+        gpus.nvml.configure(count=count)
+        await wait_for_sample(cluster)
     await task
     assert response.error is None and len(response.ids) == 400
     record = await cluster.stream(response.stream)
@@ -122,18 +122,22 @@ async def test_changing_gpu_count_ends_no_launch(cluster: Cluster, gpus: FakeGpu
 async def test_fault_of_unknown_gpu_is_recorded(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
     pci = normal_pci(STRANGE)
-    gpus.kernel.say(f"NVRM: Xid (PCI:{STRANGE}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus.")
+    gpus.kernel.write(f"NVRM: Xid (PCI:{STRANGE}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus.")
 
     async def look() -> GpuRecord | None:
         return next((gpu for gpu in await gpus_of(cluster) if gpu.pci == pci and gpu.findings), None)
 
     record: GpuRecord = await until(look, 10, "a finding for an address that no GPU has")
     assert record.state == "lost" and record.held and record.index == -1
-    assert pci in await shown(cluster, "gpu", "ls", "-o", "wide") or record.name in await shown(cluster, "gpu", "ls")
+    assert pci in await run_cli(cluster, "gpu", "ls", "-o", "wide") or record.name in await run_cli(
+        cluster, "gpu", "ls"
+    )
     (finding,) = record.findings
-    assert [event.kind for event in await told(cluster, finding.id) if event.kind == "gpu.finding"] == ["gpu.finding"]
+    assert [event.kind for event in await read_fault_events(cluster, finding.id) if event.kind == "gpu.finding"] == [
+        "gpu.finding"
+    ]
     assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [endpoint.launch for endpoint in before]
-    await shown(cluster, "gpu", "clear", pci, "--reason", "the slot is empty")
+    await run_cli(cluster, "gpu", "clear", pci, "--reason", "the slot is empty")
 
 
 # a daemon that cannot hear
@@ -167,16 +171,16 @@ async def test_unreadable_kernel_log_fails_readiness(cluster: Cluster, tmp_path:
         process.terminate()
         await asyncio.to_thread(process.wait, 45)
         kernel.close()
-    assert (await ask(f"{await heard(cluster)}/ready"))[0] == 200
+    assert (await ask(f"{await wait_for_daemon(cluster)}/ready"))[0] == 200
 
 
 async def test_driver_mismatch_blocks_only_new_groups(cluster: Cluster, gpus: FakeGpus) -> None:
     before = await cluster.ready("a", "b")
     response, task = await start(cluster, 400, at=10, group="b")
-    gpus.nvml.say(init=18)
+    gpus.nvml.configure(init=18)
     await next_daemon(cluster, await kill_daemon(cluster))
-    async with extra(cluster, "c", 4):
-        await says(cluster, "c", "NVML cannot be used (18)")
+    async with extra_group(cluster, "c", 4):
+        await wait_for_message(cluster, "c", "NVML cannot be used (18)")
         await task
         assert response.error is None and len(response.ids) == 400
         assert [endpoint.launch for endpoint in await cluster.ready("a", "b")] == [
@@ -184,10 +188,10 @@ async def test_driver_mismatch_blocks_only_new_groups(cluster: Cluster, gpus: Fa
         ]
         # the kernel is heard all the same, and which GPU is whose is known from before
         gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
-        assert await ended(cluster, before[1].launch) == "device"
-        gpus.nvml.say(init=0)
+        assert await wait_for_end_reason(cluster, before[1].launch) == "device"
+        gpus.nvml.configure(init=0)
         await cluster.ready("c", timeout=45)
-    await shown(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
+    await run_cli(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
     (a, _) = await cluster.ready("a", "b")
     assert a.launch == before[0].launch
 
@@ -218,10 +222,10 @@ async def fall(cluster: Cluster, gpus: FakeGpus) -> LostGpu:
     gpus.kernel.xid(LOST, 79, "GPU has fallen off the bus.")
     await task
     assert response.error is None and len(response.ids) == 400
-    assert await ended(cluster, before.launch) == "device"
+    assert await wait_for_end_reason(cluster, before.launch) == "device"
     lost = await gpu_is(cluster, LOST, "lost")
     (finding,) = [finding for finding in lost.findings if finding.key == "xid-79"]
-    await says(cluster, "a", "GPU 0", "waiting for node/n1")
+    await wait_for_message(cluster, "a", "GPU 0", "waiting for node/n1")
     await until(lambda: _moved(cluster, response.stream), 10, "the record of the end")
     return LostGpu(finding.id, lost.name, response.stream, before.launch, key)
 
@@ -232,14 +236,14 @@ async def _moved(cluster: Cluster, stream: str) -> bool:
 
 
 async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(cluster: Cluster, fall: LostGpu) -> None:
-    rows = [line for line in (await shown(cluster, "gpu", "ls")).splitlines() if " lost " in f" {line.lower()} "]
+    rows = [line for line in (await run_cli(cluster, "gpu", "ls")).splitlines() if " lost " in f" {line.lower()} "]
     assert len(rows) == 1 and "xid-79" in rows[0], rows
-    page = await shown(cluster, "gpu", "show", "n1/0")
+    page = await run_cli(cluster, "gpu", "show", "n1/0")
     assert "fallen off the bus" in page and "reboot" in page and fall.finding in page
-    assert "fallen off the bus" in await shown(cluster, "describe", f"gpu/{fall.name}")
-    group = await shown(cluster, "describe", "group/a")
+    assert "fallen off the bus" in await run_cli(cluster, "describe", f"gpu/{fall.name}")
+    group = await run_cli(cluster, "describe", "group/a")
     assert "GPU 0" in group and "waiting for node/n1" in group
-    items = json.loads(await shown(cluster, "get", "gpus", "-o", "json"))["items"]
+    items = json.loads(await run_cli(cluster, "get", "gpus", "-o", "json"))["items"]
     statuses = {status["index"]: status for status in (item["status"] for item in items) if status["node"] == "n1"}
     assert statuses[LOST]["state"] == "lost" and statuses[LOST]["held"]
     assert {statuses[index]["state"] for index in (1, 2, 3)} == {"ok"}
@@ -249,7 +253,7 @@ async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(clus
 
 
 async def test_timeline_links_gpu_group_and_stream(cluster: Cluster, fall: LostGpu) -> None:
-    lines = (await shown(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "--no-headers")).splitlines()
+    lines = (await run_cli(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "--no-headers")).splitlines()
     gpu = next(n for n, line in enumerate(lines) if "gpu.finding" in line and f"gpu/{fall.name}" in line)
     group = next(n for n, line in enumerate(lines) if "fault.written" in line and "group/a" in line)
     assert gpu < group, lines
@@ -258,20 +262,20 @@ async def test_timeline_links_gpu_group_and_stream(cluster: Cluster, fall: LostG
     assert {event.fields["launch"] for event in moved} & {fall.launch}, moved
     if min(moved, key=lambda event: event.at).fault_id == fall.finding:
         assert group < next(n for n, line in enumerate(lines) if f"stream/{fall.stream}" in line), lines
-    document = json.loads(await shown(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "-o", "json"))
+    document = json.loads(await run_cli(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "-o", "json"))
     # a gateway may see the cut before the notice, and cannot name the fault then
     named = {item["status"]["faultId"] for item in document["items"] if "stream/" not in item["status"]["subject"]}
     assert named == {fall.finding}
 
 
 async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fall: LostGpu, tmp_path: Path) -> None:
-    listed = await shown(cluster, "incident", "ls")
+    listed = await run_cli(cluster, "incident", "ls")
     assert any(fall.finding in line and "xid-79" in line for line in listed.splitlines()), listed
-    assert "fallen off the bus" in await shown(cluster, "incident", "show", fall.finding)
+    assert "fallen off the bus" in await run_cli(cluster, "incident", "show", fall.finding)
     file = tmp_path / "bundle.tar.gz"
 
     async def both_looks() -> dict[str, bytes]:
-        await shown(cluster, "incident", "export", fall.finding, "-f", str(file))
+        await run_cli(cluster, "incident", "export", fall.finding, "-f", str(file))
         with tarfile.open(file) as tar:
             held = {member.name: tar.extractfile(member).read() for member in tar.getmembers()}  # type: ignore[union-attr]
         file.unlink()
@@ -292,27 +296,27 @@ async def test_finding_survives_daemon_restart(cluster: Cluster, gpus: FakeGpus,
     # what the kernel says meanwhile is news to the next one
     gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
     fresh = await next_daemon(cluster, before)
-    assert await ended(cluster, b.launch) == "device"
+    assert await wait_for_end_reason(cluster, b.launch) == "device"
     (notice,) = [fault for fault in await cluster.faults() if fault.launch == b.launch]
     assert "xid-95" in notice.evidence and "Uncontained" in notice.evidence, notice
     held = await gpu_is(cluster, 3, "reset")
     assert held.held and held.groups == ["b"]
-    await says(cluster, "b", "GPU 3", "waiting for node/n1")
+    await wait_for_message(cluster, "b", "GPU 3", "waiting for node/n1")
 
     lost = await gpu_is(cluster, LOST, "lost")
     assert lost.name == fall.name and lost.groups == ["a"], "it is called as before, although it does not answer"
     assert lost.held and [finding.id for finding in lost.findings if finding.key == "xid-79"] == [fall.finding]
-    await says(cluster, "a", "GPU 0", "waiting for node/n1")
+    await wait_for_message(cluster, "a", "GPU 0", "waiting for node/n1")
     assert await cluster.endpoint("a") is None
     assert len(await cluster.faults()) == notices + 1, "the one of b"
-    kinds = [event.kind for event in await told(cluster, fall.finding)]
+    kinds = [event.kind for event in await read_fault_events(cluster, fall.finding)]
     assert kinds.count("gpu.finding") == 1 and kinds.count("fault.written") == 1, kinds
     alarms = [line for line in fresh.splitlines() if '"gpu.finding"' in line or "gpu.finding " in line]
     assert not any(fall.finding in line for line in alarms), alarms
 
     # and both are given back
     gpus.nvml.gpu(LOST, ret=0)
-    await shown(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
-    await shown(cluster, "gpu", "clear", "n1/0", "--reason", "the card was reseated")
+    await run_cli(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
+    await run_cli(cluster, "gpu", "clear", "n1/0", "--reason", "the card was reseated")
     assert (await cluster.ready("a", "b"))[0].launch != fall.launch
     assert any("the card was reseated" in event.message for event in await cluster.events("gpu.finding-closed"))

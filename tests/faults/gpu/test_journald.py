@@ -14,7 +14,7 @@ import pytest
 from infctl_daemon.gpu.kernel import journald as journal
 from infctl_daemon.gpu.kernel.reader import KernelLog
 from infctl_daemon.runtime import log as logs
-from tests.support.gpu.kernel_log import Heard, concerns, parse, split, until
+from tests.support.gpu.kernel_log import EventLog, concerns, parse, split, until
 
 pytestmark = pytest.mark.faults
 
@@ -51,7 +51,7 @@ class Journald:
         program.chmod(0o755)
         monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
-    def say(self, message: object, cursor: str, **more: Any) -> None:
+    def log_kernel_lines(self, message: object, cursor: str, **more: Any) -> None:
         fields = {
             "__CURSOR": cursor,
             "__REALTIME_TIMESTAMP": str(int(time.time() * 1e6)),
@@ -68,7 +68,7 @@ class Journald:
             entries.write(line + b"\n")
 
     def xid(self, number: int, cursor: str, **more: Any) -> None:
-        self.say(f"NVRM: Xid (00000000:05:00): {number}, pid=7, x", cursor, **more)
+        self.log_kernel_lines(f"NVRM: Xid (00000000:05:00): {number}, pid=7, x", cursor, **more)
 
     @property
     def runs(self) -> list[tuple[str, int]]:
@@ -82,15 +82,15 @@ def journald(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Journald:
     return Journald(tmp_path / "bin", monkeypatch)
 
 
-def reader(folder: Path, received: Heard) -> KernelLog:
+def reader(folder: Path, received: EventLog) -> KernelLog:
     return KernelLog(
-        str(folder / "no-such-device"), folder / "state", received.tell, logs.get("test"),
+        str(folder / "no-such-device"), folder / "state", received.record, logs.get("test"),
         split=split, parse=parse, concerns=concerns, boot_id="one", pauses=(0.02, 0.1),
     )  # fmt: skip
 
 
 async def test_entries_of_the_kernel_become_the_same_events(journald: Journald, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     journald.xid(31, "a")
     log = reader(tmp_path, received)
     log.start()
@@ -109,15 +109,15 @@ async def test_entries_of_the_kernel_become_the_same_events(journald: Journald, 
 
 
 async def test_only_what_the_kernel_wrote_counts(journald: Journald, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     journald.xid(1, "a", SYSLOG_FACILITY="1")
     journald.xid(2, "b", _TRANSPORT="syslog")
     journald.xid(3, "c", SYSLOG_FACILITY=["0", "1"])
     journald.write(b"\x00\xff junk {")
     journald.write(b"[]")
-    journald.say(["one", "two"], "d")
-    journald.say(list(b"NVRM: Xid (00000000:05:00): 48, pid=7, \xff"), "e")
-    journald.say(None, "f")
+    journald.log_kernel_lines(["one", "two"], "d")
+    journald.log_kernel_lines(list(b"NVRM: Xid (00000000:05:00): 48, pid=7, \xff"), "e")
+    journald.log_kernel_lines(None, "f")
     journald.xid(79, "g")
     log = reader(tmp_path, received)
     log.start()
@@ -130,9 +130,9 @@ async def test_only_what_the_kernel_wrote_counts(journald: Journald, tmp_path: P
 
 
 async def test_restart_resumes_after_cursor(journald: Journald, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     journald.xid(31, "a")
-    first = reader(tmp_path, Heard())
+    first = reader(tmp_path, EventLog())
     first.start()
     await until(lambda: first.records == 1)
     await first.close()
@@ -152,7 +152,7 @@ async def test_a_cursor_that_the_journal_does_not_know_is_forgotten(journald: Jo
     state.mkdir()
     (state / "kernel-log.json").write_text('{"boot_id":"one","cursor":"gone"}')
     (journald.folder / "fails").touch()
-    received = Heard()
+    received = EventLog()
     log = reader(tmp_path, received)
     log.start()
     try:
@@ -168,7 +168,7 @@ async def test_a_cursor_that_the_journal_does_not_know_is_forgotten(journald: Jo
 
 async def test_empty_journal_is_unhealthy(journald: Journald, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "FIRST_ENTRY_SECONDS", 0.2)
-    received = Heard()
+    received = EventLog()
     log = reader(tmp_path, received)
     log.start()
     try:
@@ -182,7 +182,7 @@ async def test_empty_journal_is_unhealthy(journald: Journald, tmp_path: Path, mo
 
 
 async def test_journalctl_exit_is_logged_and_restarted(journald: Journald, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     journald.xid(31, "a")
     log = reader(tmp_path, received)
     log.start()
@@ -200,7 +200,7 @@ async def test_journalctl_exit_is_logged_and_restarted(journald: Journald, tmp_p
 
 
 async def test_oversized_entry_is_counted_as_lost(journald: Journald, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     journald.write(b"x" * (3 << 20))
     journald.xid(79, "b")
     log = reader(tmp_path, received)

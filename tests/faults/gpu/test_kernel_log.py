@@ -20,18 +20,18 @@ from infctl.domain.gpu.events import ReaderChanged
 from infctl_daemon.gpu.kernel import aggregator
 from infctl_daemon.gpu.kernel.reader import KernelLog
 from infctl_daemon.runtime import log as logs
-from tests.support.gpu.kernel_log import Heard, concerns, parse, raw, split, until, xid
+from tests.support.gpu.kernel_log import EventLog, concerns, parse, raw, split, until, xid
 
 pytestmark = pytest.mark.faults
 
 
 @asynccontextmanager
-async def reading(path: str | int, folder: Path, received: Heard, **more: Any) -> AsyncIterator[KernelLog]:
+async def reading(path: str | int, folder: Path, received: EventLog, **more: Any) -> AsyncIterator[KernelLog]:
     more = {"boot_id": "one", "pauses": (0.02, 0.05), "journalctl": "", **more}
     log = KernelLog(
         path,
         folder,
-        more.pop("notify", received.tell),
+        more.pop("notify", received.record),
         logs.get("test"),
         split=split,
         parse=parse,
@@ -67,7 +67,7 @@ def pipe() -> Any:
 
 async def test_first_line_is_delivered_at_once(pipe: Pipe, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aggregator, "REPEAT_SECONDS", 1000.0)  # what is not told at once is not told in this test
-    received = Heard()
+    received = EventLog()
     async with reading(pipe.path, tmp_path, received) as log:
         await until(lambda: received.changes == [True])  # the thread is healthy before the loop hears of it
         assert (log.healthy, log.source, log.trouble) == (True, "kmsg", "")
@@ -79,7 +79,7 @@ async def test_first_line_is_delivered_at_once(pipe: Pipe, tmp_path: Path, monke
 
 
 async def test_a_seqpacket_socket_stands_for_the_device(tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(str(tmp_path / "kmsg"))
         listener.listen()
@@ -96,8 +96,8 @@ async def test_a_seqpacket_socket_stands_for_the_device(tmp_path: Path) -> None:
 
 
 async def test_restart_delivers_only_new_lines(pipe: Pipe, tmp_path: Path) -> None:
-    first = Heard()
-    second = Heard()
+    first = EventLog()
+    second = EventLog()
     async with reading(pipe.path, tmp_path, first) as log:
         await until(lambda: log.healthy)
         pipe(xid(1, 31))
@@ -112,8 +112,8 @@ async def test_restart_delivers_only_new_lines(pipe: Pipe, tmp_path: Path) -> No
 
 
 async def test_log_is_replayed_after_reboot(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
-    async with reading(pipe.path, tmp_path, Heard()) as log:
+    received = EventLog()
+    async with reading(pipe.path, tmp_path, EventLog()) as log:
         await until(lambda: log.healthy)
         pipe(xid(500, 31))
         await until(lambda: log.records == 1)
@@ -140,7 +140,7 @@ def failing(*errors: int) -> Callable[[int, int], bytes]:
 
 
 async def test_overrun_counts_lost_records(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     async with reading(pipe.path, tmp_path, received, read=failing(0, errno.EPIPE, 0, errno.EINVAL)) as log:
         for seq in (1, 100, 102):  # the ring ran over us, then one was too large
             pipe(xid(seq, 79))
@@ -151,7 +151,7 @@ async def test_overrun_counts_lost_records(pipe: Pipe, tmp_path: Path) -> None:
 
 
 async def test_read_error_reopens_log(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     async with reading(pipe.path, tmp_path, received, read=failing(-1, errno.EIO, *[errno.EINVAL] * 200)) as log:
         pipe(xid(1, 79))
         await until(lambda: received.lines)
@@ -162,7 +162,7 @@ async def test_read_error_reopens_log(pipe: Pipe, tmp_path: Path) -> None:
 
 
 async def test_open_failure_is_reported_once_and_retried(tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     path = tmp_path / "kmsg"
     async with reading(str(path), tmp_path / "state", received) as log:
         await until(lambda: received.changes == [False])
@@ -178,7 +178,7 @@ async def test_open_failure_is_reported_once_and_retried(tmp_path: Path) -> None
 
 
 async def test_a_reader_that_dies_is_never_silent(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
 
     def die(fd: int, size: int) -> bytes:
         raise SystemExit("gone")
@@ -206,7 +206,7 @@ def storm(pipe: Pipe, count: int) -> subprocess.Popen[bytes]:
 
 async def test_storm_is_aggregated_without_loss(pipe: Pipe, tmp_path: Path) -> None:
     count = 100_000
-    received = Heard()
+    received = EventLog()
     async with reading(pipe.path, tmp_path, received) as log:
         begun = time.monotonic()
         writer = storm(pipe, count)
@@ -220,12 +220,12 @@ async def test_storm_is_aggregated_without_loss(pipe: Pipe, tmp_path: Path) -> N
 
 
 async def test_blocked_loop_loses_no_lines(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     batches: list[int] = []
 
     def notify(events: list[Any]) -> None:
         batches.append(len(events))
-        received.tell(events)
+        received.record(events)
 
     async with reading(pipe.path, tmp_path, received, notify=notify) as log:
         await until(lambda: log.healthy and received.changes)
@@ -238,10 +238,10 @@ async def test_blocked_loop_loses_no_lines(pipe: Pipe, tmp_path: Path) -> None:
 
 
 async def test_a_consumer_that_fails_does_not_stop_the_reader(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
 
     def notify(events: list[Any]) -> None:
-        received.tell(events)
+        received.record(events)
         raise ValueError("a bug of the consumer")
 
     async with reading(pipe.path, tmp_path, received, notify=notify) as log:
@@ -253,7 +253,7 @@ async def test_a_consumer_that_fails_does_not_stop_the_reader(pipe: Pipe, tmp_pa
 
 
 async def test_repeats_are_delivered_by_timer(pipe: Pipe, tmp_path: Path) -> None:
-    received = Heard()
+    received = EventLog()
     async with reading(pipe.path, tmp_path, received) as log:
         await until(lambda: log.healthy)
         pipe(xid(1, 79))
@@ -266,7 +266,14 @@ async def test_repeats_are_delivered_by_timer(pipe: Pipe, tmp_path: Path) -> Non
 
 async def test_the_running_reader_ends_when_its_task_is_cancelled(pipe: Pipe, tmp_path: Path) -> None:
     log = KernelLog(
-        pipe.path, tmp_path, Heard().tell, logs.get("test"), split=split, parse=parse, concerns=concerns, boot_id="one"
+        pipe.path,
+        tmp_path,
+        EventLog().record,
+        logs.get("test"),
+        split=split,
+        parse=parse,
+        concerns=concerns,
+        boot_id="one",
     )
     task = asyncio.create_task(log.run())
     await until(lambda: log.healthy)
@@ -297,11 +304,11 @@ needs_device = pytest.mark.skipif(bool(_device()), reason=_device() or "-")
 
 @needs_device
 async def test_dev_kmsg_is_replayed_once(tmp_path: Path) -> None:
-    def any_line(received: Heard, **more: Any) -> Any:
+    def any_line(received: EventLog, **more: Any) -> Any:
         return reading("/dev/kmsg", tmp_path, received, **more)
 
-    first = Heard()
-    second = Heard()
+    first = EventLog()
+    second = EventLog()
     everything = {"boot_id": "one"}
     async with any_line(first, **everything) as log:
         await until(lambda: log.records > 5)
@@ -318,6 +325,6 @@ async def test_dev_kmsg_is_replayed_once(tmp_path: Path) -> None:
 @needs_device
 async def test_position_beyond_dev_kmsg_is_discarded(tmp_path: Path) -> None:
     (tmp_path / "kernel-log.json").write_text('{"boot_id":"one","seq":9000000000000}')
-    async with reading("/dev/kmsg", tmp_path, Heard()) as log:
+    async with reading("/dev/kmsg", tmp_path, EventLog()) as log:
         await until(lambda: 0 <= log._pipeline.position.seq < 9_000_000_000_000)
         assert log.healthy

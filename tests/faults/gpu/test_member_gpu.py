@@ -83,7 +83,7 @@ class TwoHosts:
         return endpoint
 
     async def part(self, launch: str) -> RankPart:
-        part = await self.cluster.one(f"{self.cluster.keys.group('g')}ranks/{launch}/n2", RankPart)
+        part = await self.cluster.read_record(f"{self.cluster.keys.group('g')}ranks/{launch}/n2", RankPart)
         assert isinstance(part, RankPart)
         return part
 

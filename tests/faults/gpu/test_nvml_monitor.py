@@ -135,13 +135,13 @@ async def test_reset_required_without_xid(tmp_path: Path) -> None:
 
 async def test_init_mismatch_is_retried_in_new_process(tmp_path: Path) -> None:
     stub = Scenario(tmp_path)
-    stub.say(init=18)
+    stub.configure(init=18)
     async with watching(tmp_path, stub=stub) as watch:
         sample = await watch.sample()
         assert (sample.error, sample.gpus, "MISMATCH" in sample.error_text) == (18, (), True)
         assert MonitorChanged(False) not in [MonitorChanged(change.up) for change in watch.changes]
         await watch.sample()
-        stub.say(init=0)
+        stub.configure(init=0)
         assert (await watch.sample(lambda sample: not sample.error)).gpus[0].uuid
         assert len(watch.pids) > 1
 
@@ -169,7 +169,7 @@ async def test_a_recovery_action_is_seen_to_come_and_to_go(tmp_path: Path) -> No
 
 async def test_not_supported_everywhere_is_no_fault(tmp_path: Path) -> None:
     stub = Scenario(tmp_path)
-    stub.say(notsupported="all")
+    stub.configure(notsupported="all")
     async with watching(tmp_path, stub=stub) as watch:
         gpu = await watch.gpu(7)
         assert (gpu.error, gpu.uuid[-1], gpu.memory_used, gpu.rows_failed) == (0, "7", None, None)
@@ -219,7 +219,7 @@ async def test_event_flood_is_coalesced(tmp_path: Path) -> None:
 async def test_failed_event_wait_blames_no_gpu(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         await watch.sample()
-        watch.stub.say(wait=15)
+        watch.stub.configure(wait=15)
         await watch.until(lambda: watch.monitor.events_why)
         assert watch.monitor.events_why == "GPU_IS_LOST"
         assert all(gpu.error == 0 for gpu in (await watch.sample()).gpus)
@@ -231,7 +231,7 @@ async def test_failed_event_wait_blames_no_gpu(tmp_path: Path) -> None:
 
 async def test_waits_that_end_too_early_do_not_spin(tmp_path: Path) -> None:
     async with watching(tmp_path, interval=5.0) as watch:
-        watch.stub.say(early=1)
+        watch.stub.configure(early=1)
         await watch.sample()
         before = Path(f"/proc/{watch.monitor.pid}/stat").read_text().split()[13:15]
         end = time.monotonic() + 1.0
@@ -244,9 +244,9 @@ async def test_waits_that_end_too_early_do_not_spin(tmp_path: Path) -> None:
 async def test_gpu_count_changes_are_followed(tmp_path: Path) -> None:
     async with watching(tmp_path, count=0) as watch:
         assert (await watch.sample()).gpus == ()
-        watch.stub.say(count=4)
+        watch.stub.configure(count=4)
         assert len((await watch.sample(lambda sample: sample.gpus)).gpus) == 4
-        watch.stub.say(count=3)
+        watch.stub.configure(count=3)
         assert len((await watch.sample(lambda sample: len(sample.gpus) != 4)).gpus) == 3
     assert watch.silences == [] and len(watch.pids) == 1
 

@@ -95,7 +95,7 @@ async def test_check_gets_group_environment(node: Watched, checker: Checker) -> 
     group = spec(checker, "0")
     await wait_allowed(node, group)
     assert not node.watch.state.open and not node.watch.canaries.passed
-    assert "too old" in node.said("gpu.canary-skipped")[0][0]
+    assert "too old" in node.events_of("gpu.canary-skipped")[0][0]
     await wait_allowed(node, replace(group, env={"LD_LIBRARY_PATH": "/compat"}))
     assert list(node.watch.canaries.passed.values()) == [2] and len(checker.calls) == 2
 
@@ -104,7 +104,7 @@ async def test_allreduce_crash_is_fault_only_after_incident(node: Watched, check
     checker.crash(0, 1)
     group = spec(checker, "0", "1")
     await wait_allowed(node, group)
-    assert not node.watch.state.open and node.said("gpu.canary-skipped")
+    assert not node.watch.state.open and node.events_of("gpu.canary-skipped")
     node.watch.state = dataclasses.replace(node.watch.state, needs_canary={node.view(0).pci: 3})
     assert "gpu.canary: off" in await wait_refused(node, group, "canary is open")
 

@@ -100,14 +100,14 @@ async def uncontained(node: Watched) -> str:
 async def test_a_free_gpu_is_reset_once_by_its_uuid_and_is_given_back(node: Watched, tool: Tool) -> None:
     tool.heals(node.gpus.nvml.path, 0)
     node.allow_resets()
-    node.world.specs["g"] = (SPEC, 1)
+    node.cluster.specs["g"] = (SPEC, 1)
     finding = await uncontained(node)
     await node.closed(finding)
     assert tool.all_calls == [f"-pm 0 -i {UUID}", f"--gpu-reset -i {UUID}", f"-pm 1 -i {UUID}"]
     assert tool.open_then == "", "nobody watches a GPU that is being reset"
-    ((reset_message, fault),) = node.said("gpu.reset")
+    ((reset_message, fault),) = node.events_of("gpu.reset")
     assert UUID in reset_message and fault == finding
-    assert any("the GPU was reset" in message for message, _ in node.said("gpu.finding-closed"))
+    assert any("the GPU was reset" in message for message, _ in node.events_of("gpu.finding-closed"))
 
     async def taken() -> bool:
         view = node.view(0)
@@ -124,7 +124,7 @@ async def test_a_reset_waits_until_nobody_is_on_the_gpu(node: Watched, tool: Too
     assert view is not None
     node.used = (GpuAssignment(view.pci, "g", "g-1", 0, 7),)
     finding = await uncontained(node)
-    await node.looks()
+    await node.wait_for_samples()
     assert tool.calls == []
     node.used = ()
     await node.closed(finding)
@@ -137,12 +137,12 @@ async def test_failed_reset_is_recorded_and_not_retried(node: Watched, tool: Too
     finding = await uncontained(node)
 
     async def has_failed() -> bool:
-        return bool(node.said("gpu.reset-failed"))
+        return bool(node.events_of("gpu.reset-failed"))
 
     await until(has_failed, 15, "it is said")
-    ((why, fault),) = node.said("gpu.reset-failed")
+    ((why, fault),) = node.events_of("gpu.reset-failed")
     assert "exited with 3" in why and "it is in use" in why and "reboot the node" in why and fault == finding
-    await node.looks()
+    await node.wait_for_samples()
     view = node.view(0)
     assert len(tool.calls) == 1 and view is not None and view.held
     resets_file = tmp_path / "gpu" / "resets.json"
@@ -155,7 +155,7 @@ async def test_failed_reset_is_recorded_and_not_retried(node: Watched, tool: Too
 
 async def test_no_reset_without_policy(node: Watched, tool: Tool) -> None:
     finding = await uncontained(node)
-    await node.looks()
+    await node.wait_for_samples()
     assert tool.calls == [] and finding in node.watch.state.open
 
 
@@ -164,9 +164,9 @@ async def test_daily_reset_limit(node: Watched, tool: Tool) -> None:
     node.allow_resets(per_day=1)
     await node.closed(await uncontained(node))
     node.gpus.nvml.gpu(0, action=0)
-    await node.looks(2)
+    await node.wait_for_samples(2)
     again = await uncontained(node)
-    await node.looks()
+    await node.wait_for_samples()
     assert len(tool.calls) == 1 and again in node.watch.state.open
 
 
@@ -174,7 +174,7 @@ async def test_no_reset_with_unknown_processes(node: Watched, tool: Tool) -> Non
     node.allow_resets()
     node.gpus.nvml.gpu(0, ret=16)
     await node.is_open(0, "reset-required")
-    await node.looks()
+    await node.wait_for_samples()
     assert tool.calls == []
 
 
@@ -185,16 +185,16 @@ async def test_on_a_virtual_machine_nothing_is_reset(
     async with watched(tmp_path, canaries=False) as node:
         node.allow_resets()
         await uncontained(node)
-        await node.looks()
+        await node.wait_for_samples()
         assert tool.calls == []
 
 
 async def test_no_reset_unless_recorded_first(node: Watched, tool: Tool, tmp_path: Path) -> None:
     node.allow_resets()
-    await node.looks(1)
+    await node.wait_for_samples(1)
     (tmp_path / "gpu" / "resets.json").mkdir()
     finding = await uncontained(node)
-    await node.looks()
+    await node.wait_for_samples()
     assert tool.calls == [] and finding in node.watch.state.open
     (tmp_path / "gpu" / "resets.json").rmdir()
     tool.heals(node.gpus.nvml.path, 0)

@@ -14,7 +14,16 @@ import pytest
 
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
-from tests.support.gpu.gpu_cluster import FAST, SPEC, ended, gpu_at, gpu_is, start, told, watching
+from tests.support.gpu.gpu_cluster import (
+    FAST,
+    SPEC,
+    gpu_at,
+    gpu_is,
+    read_fault_events,
+    start,
+    wait_for_end_reason,
+    watching,
+)
 from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
@@ -48,7 +57,7 @@ async def test_lost_gpu_migrates_streams_and_is_held(cluster: Cluster, gpus: Fak
     gpus.kernel.xid(0, 79, "GPU has fallen off the bus.")
     await task
     assert_whole(response, expected)
-    assert await ended(cluster, before.launch) == "device"
+    assert await wait_for_end_reason(cluster, before.launch) == "device"
     lost = await gpu_is(cluster, 0, "lost")
     assert lost.held and lost.groups == ["a"] and "reboot" in lost.action
     (finding,) = [finding for finding in lost.findings if finding.key == "xid-79"]
@@ -60,10 +69,10 @@ async def test_lost_gpu_migrates_streams_and_is_held(cluster: Cluster, gpus: Fak
     await until(waits, 10, "the group says what it waits for")
     assert (await cluster.endpoint("b")) is not None, "the group on the other GPUs is not touched"
     # one timeline: GPU, group and stream under one fault id
-    events = {event.kind: event.subject for event in await told(cluster, finding.id)}
+    events = {event.kind: event.subject for event in await read_fault_events(cluster, finding.id)}
     assert events["gpu.finding"] == f"gpu/{lost.name}"
     assert events["fault.written"] == "group/a"
-    (judged,) = [event for event in await told(cluster, finding.id) if event.kind == "gpu.judged"]
+    (judged,) = [event for event in await read_fault_events(cluster, finding.id) if event.kind == "gpu.judged"]
     assert "rank 0 of group/a (pid " in judged.message and "rank 1" not in judged.message
     # a gateway may see the cut before the notice, and cannot name the fault then: the command puts it together
     code, out, err = await cluster.cli("gpu", "events", lost.name, "--fault", finding.id, "-o", "json")
@@ -80,12 +89,12 @@ async def test_application_xid_restarts_only_the_worker(cluster: Cluster, gpus: 
     gpus.kernel.xid(1, 31, "MMU Fault: ENGINE GRAPHICS faulted", pid=rank.pid)
     await task
     assert response.error is None and len(response.ids) == 100
-    assert await ended(cluster, before.launch) == "xid"
+    assert await wait_for_end_reason(cluster, before.launch) == "xid"
     await cluster.ready("a", above=before.generation)
     # a line that names nobody means the only group on the GPU
     (again,) = await cluster.ready("a", above=before.generation)
     gpus.kernel.xid(1, 43, "Ch 00000008")
-    assert await ended(cluster, again.launch) == "xid"
+    assert await wait_for_end_reason(cluster, again.launch) == "xid"
     (last,) = await cluster.ready("a", above=again.generation)
     usable = await gpu_at(cluster, 1)
     assert usable is not None and not usable.held
@@ -94,7 +103,7 @@ async def test_application_xid_restarts_only_the_worker(cluster: Cluster, gpus: 
     gpus.kernel.xid(1, 45, "Ch 00000008", pid=rank.pid)
     await asyncio.sleep(0.1)
     os.kill(rank.pid, signal.SIGKILL)
-    assert await ended(cluster, last.launch) == "process-exited"
+    assert await wait_for_end_reason(cluster, last.launch) == "process-exited"
 
 
 async def test_drain_action_lets_streams_finish(cluster: Cluster, gpus: FakeGpus) -> None:
@@ -120,7 +129,7 @@ async def test_drain_action_lets_streams_finish(cluster: Cluster, gpus: FakeGpus
     assert response.error is None and len(response.ids) == 300
     record = await cluster.stream(response.stream)
     assert record is not None and record.migrations == 0, "it finished where it was"
-    assert await ended(cluster, before.launch) == "device"
+    assert await wait_for_end_reason(cluster, before.launch) == "device"
     held = await gpu_is(cluster, 1, "drain")
     assert held.held and "reset" in held.action
     # the operator has reset it: the driver says so, and the group begins again
@@ -132,7 +141,7 @@ async def test_drain_action_lets_streams_finish(cluster: Cluster, gpus: FakeGpus
 async def test_a_gpu_that_needs_a_reset_is_found_without_any_line(cluster: Cluster, gpus: FakeGpus) -> None:
     (before,) = await cluster.ready("a")
     gpus.nvml.gpu(0, ret=16)
-    assert await ended(cluster, before.launch) == "device"
+    assert await wait_for_end_reason(cluster, before.launch) == "device"
     assert (await gpu_is(cluster, 0, "reset")).reason == "reset-required"
 
 
@@ -140,7 +149,7 @@ async def test_a_driver_that_hangs_stops_nothing_that_runs(cluster: Cluster, gpu
     (before,) = await cluster.ready("a")
     gpus.nvml.sleeps("nvmlDeviceGetFieldValues", 60.0)
     await gpu_is(cluster, 0, "unknown", 30.0)
-    gpus.kernel.say("NVRM: something of no interest")
+    gpus.kernel.write("NVRM: something of no interest")
     served = await watch(cluster.url, body(tokens=5), group="a")
     assert served.error is None
     after = await cluster.endpoint("a")
@@ -180,7 +189,7 @@ async def test_drain_survives_daemon_restart(cluster: Cluster, gpus: FakeGpus) -
     daemon.send_signal(signal.SIGKILL)
     daemon.wait()
     cluster.start_daemon()
-    assert await ended(cluster, before.launch) == "device"
+    assert await wait_for_end_reason(cluster, before.launch) == "device"
     task.cancel()
     assert (await gpu_is(cluster, 1, "drain")).held
 

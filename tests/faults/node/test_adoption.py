@@ -343,7 +343,7 @@ async def _assert_single_launch(cluster: Cluster) -> None:
         return endpoint if same else None
 
     endpoint = await until(read_matching_endpoint, 40.0, "status and endpoint tell of one launch")
-    assert procfs.marked("INFCTL_LAUNCH", endpoint.launch)
+    assert procfs.find_by_env("INFCTL_LAUNCH", endpoint.launch)
     assert _find_launches(cluster.noded.folder) == {endpoint.launch}
     keys = [p.name for p in (cluster.noded.folder / "run" / "keys").iterdir()]
     assert keys == [f"{endpoint.launch}.yaml"]

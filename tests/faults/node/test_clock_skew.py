@@ -32,7 +32,9 @@ async def test_intents_are_timed_by_etcd(tmp_path):
         )  # fmt: skip
         await cluster.store.put(cluster.keys.intent("istale"), encode(stale))
         key = cluster.keys.intent_status("istale", "n1")
-        assert (await until(lambda: cluster.one(key, IntentStatus), 30, "the daemon answers")).state == "expired"
+        assert (
+            await until(lambda: cluster.read_record(key, IntentStatus), 30, "the daemon answers")
+        ).state == "expired"
 
         arguments = ["drain", "group/a", "--yes", "--allow-below-min"]
         cli = await asyncio.create_subprocess_exec(sys.executable, "-c", SLOW_CLOCK, *arguments, env=cluster.env)

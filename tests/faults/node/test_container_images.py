@@ -20,7 +20,15 @@ from tests.support.clusters.standby import wait_standby
 from tests.support.clusters.templated import templated
 from tests.support.fakes.registry import local_registry
 from tests.support.gpu.fake_gpu_checks import Checker, uuid
-from tests.support.gpu.gpu_cluster import FAST, SPEC, ended, kill_daemon, next_daemon, says, start
+from tests.support.gpu.gpu_cluster import (
+    FAST,
+    SPEC,
+    kill_daemon,
+    next_daemon,
+    start,
+    wait_for_end_reason,
+    wait_for_message,
+)
 from tests.support.gpu.gpus import FakeGpus
 from tests.support.processes.podman import private_podman
 
@@ -73,7 +81,7 @@ async def test_image_group_life_cycle(tmp_path, podman):
         rank.kill()
         await task
         assert stream.ids == expected.ids
-        assert await ended(cluster, first.launch) == "process-exited"
+        assert await wait_for_end_reason(cluster, first.launch) == "process-exited"
         await cluster.nothing_left(footprint)
         (second,) = await cluster.healthy("a")
         assert list_launches(podman) == {second, other.launch, "foreign"}
@@ -103,7 +111,7 @@ async def test_killed_daemon_leaves_no_container(tmp_path, podman, point):
         cluster.noded.start()
         endpoint = await cluster.ready(not_launch=abandoned)
         assert list_launches(podman) == {endpoint.launch}
-        assert not procfs.marked("INFCTL_LAUNCH", abandoned)
+        assert not procfs.find_by_env("INFCTL_LAUNCH", abandoned)
 
 
 @pytest.mark.long
@@ -126,7 +134,7 @@ async def test_unusable_images_say_why(tmp_path, podman):
     async with running(tmp_path / "c", (), **settings) as cluster:
         for number, (message, spec) in enumerate(cases.items()):
             await cluster.apply_groups([f"g{number}"], tp=1, sim=(), restart={"attempts": 0}, **{"image": IMAGE} | spec)
-            await says(cluster, f"g{number}", message)
+            await wait_for_message(cluster, f"g{number}", message)
     assert not podman.list_containers()
 
 
@@ -204,12 +212,12 @@ async def test_gpu_checks_xid_and_standby(tmp_path, podman):
             await until(lambda: check not in list_launches(podman), 60, "the old check is removed", every=0.2)
             checker.bad(2)
             checker.go()
-            await says(cluster, "b", "waiting for node/n1", "GPU 2")
+            await wait_for_message(cluster, "b", "waiting for node/n1", "GPU 2")
 
             (await cluster.rank("a", 0)).kill()
             assert await cluster.healthy("a") == [standby.launch]
             gpus.kernel.xid(1, 31, "MMU Fault: ENGINE GRAPHICS faulted", pid=(await cluster.rank("a", 1)).pid)
-            assert await ended(cluster, standby.launch) == "xid"
+            assert await wait_for_end_reason(cluster, standby.launch) == "xid"
     finally:
         gpus.close()
     assert not podman.list_containers()

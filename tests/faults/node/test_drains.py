@@ -83,7 +83,7 @@ async def wait_for_stage(cluster: Cluster, wanted: str, **fields: object) -> Non
 
 
 async def no_disruptions(cluster: Cluster) -> bool:
-    disruptions = await cluster.one(cluster.keys.disruption("tiny"), Disruptions)
+    disruptions = await cluster.read_record(cluster.keys.disruption("tiny"), Disruptions)
     return disruptions is None or disruptions.groups == {}
 
 
@@ -365,7 +365,7 @@ async def test_cordon_blocks_new_groups_but_not_relaunches(cluster: Cluster) -> 
 
 
 async def message_is(cluster: Cluster, group: str, message: str) -> bool:
-    status = await cluster.one(cluster.keys.group_status(group), GroupStatus)
+    status = await cluster.read_record(cluster.keys.group_status(group), GroupStatus)
     return status is not None and status.message == message
 
 

@@ -213,7 +213,7 @@ async def is_cleaned_up(cluster: Cluster) -> bool:
     kvs = [await cluster.store.get(key) for key in (keys.endpoint("a"), keys.secret("a"))]
     ranks = (await cluster.store.range(f"{keys.group('a')}ranks/")).kvs
     status = await cluster.status()
-    return not (any(kvs) or ranks or list(run.glob("keys/*")) or procfs.marked(MARK, status.launch))
+    return not (any(kvs) or ranks or list(run.glob("keys/*")) or procfs.find_by_env(MARK, status.launch))
 
 
 async def test_unrequested_exit_0_is_a_crash(cluster: Cluster) -> None:

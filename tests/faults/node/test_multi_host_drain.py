@@ -245,7 +245,7 @@ async def test_cordoned_member_blocks_only_new_groups(hosts: TwoHosts) -> None:
     await cluster.ready("g", above=before.generation)
 
     async def is_waiting() -> bool:
-        status = await cluster.one(cluster.keys.group_status("new"), GroupStatus)
+        status = await cluster.read_record(cluster.keys.group_status("new"), GroupStatus)
         return status is not None and status.message == "waiting: node/n2 is cordoned"
 
     await until(is_waiting, 20, "it says what it waits for")

@@ -46,7 +46,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         yield cluster
 
 
-async def has(cluster: Cluster, count: int) -> bool:
+async def has_requests(cluster: Cluster, count: int) -> bool:
     """Whether the engine says that it has so many requests; for a moment there may be one of its daemon, too."""
     endpoint = await cluster.endpoint("a")
     key = await cluster.store.get(cluster.keys.secret("a"))
@@ -93,12 +93,12 @@ async def test_orphans_are_aborted_unless_taken_over(cluster: Cluster) -> None:
         # a lease of its own: the old one goes with its gateway
         lease = (await cluster.store.grant(60.0)).id
         await cluster.store.txn([], [Put(cluster.keys.stream(taken_over.stream), encode(takeover), lease)])
-        await until(lambda: has(cluster, 3), 20, "the frozen gateway's connections hold its work")
+        await until(lambda: has_requests(cluster, 3), 20, "the frozen gateway's connections hold its work")
 
         await until(lambda: _is_aborted(cluster, orphan.stream), 20, "the orphan was ended")
-        await until(lambda: has(cluster, 2), 20, "the engine has one request fewer")
+        await until(lambda: has_requests(cluster, 2), 20, "the engine has one request fewer")
         await asyncio.sleep(1.5)
-        await until(lambda: has(cluster, 2), 20, "what was taken over, and what has a living gateway, runs on")
+        await until(lambda: has_requests(cluster, 2), 20, "what was taken over, and what has a living gateway, runs on")
         assert not await _is_aborted(cluster, taken_over.stream) and not await _is_aborted(cluster, alive.stream)
         ended = await cluster.stream(orphan.stream)
         assert ended is not None

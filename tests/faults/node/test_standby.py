@@ -40,7 +40,7 @@ async def test_standby_continues_streams_without_backoff(cluster: Cluster) -> No
     expected = await LongStream(cluster.url, 40).task
     for _ in range(2):
         standby = await wait_standby(cluster, "a")
-        assert (await cluster.one(cluster.keys.group_generation("a"), Generation)).launch != standby.launch
+        assert (await cluster.read_record(cluster.keys.group_generation("a"), Generation)).launch != standby.launch
         stream = await LongStream(cluster.url, 40).started()
         assert await crash(cluster) == standby.launch
         assert (await cluster.tree("a"))[0].pid == standby.pid

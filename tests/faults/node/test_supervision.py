@@ -294,7 +294,7 @@ async def test_taken_port_fails_before_load(cluster: Cluster) -> None:
         assert time.monotonic() - began < PORT_WAIT + 25.0, "once the kernel had its time, before a model is loaded"
         assert "is taken by another process" in status.message
         failed = await cluster.status(phase="failed", seconds=30.0)
-        assert failed.processes == 0 and procfs.marked(MARK, failed.launch) == []
+        assert failed.processes == 0 and procfs.find_by_env(MARK, failed.launch) == []
         assert await cluster.endpoint() is None and await cluster.store.get(cluster.keys.secret("a")) is None
         assert not list((cluster.noded.folder / "run").glob("keys/*"))
 

@@ -28,7 +28,7 @@ async def operator(tmp_path: Path) -> AsyncIterator[Operator]:
 
 
 async def attempts(operator: Operator, launch: str) -> int:
-    record = await operator.cluster.one(operator.cluster.keys.gateway("gw1"), GatewayRecord)
+    record = await operator.cluster.read_record(operator.cluster.keys.gateway("gw1"), GatewayRecord)
     return record.launches.get(launch, LaunchLoad()).attempts
 
 

@@ -123,7 +123,7 @@ async def test_old_name_as_alias_with_queued_requests(operator: Operator) -> Non
 async def test_undo_restores_canary(operator: Operator) -> None:
     await start(operator)
     old_ids = (await ask(operator, "tiny")).ids
-    old_spec = await operator.cluster.one(operator.cluster.keys.pool_spec("tiny"), PoolSpec)
+    old_spec = await operator.cluster.read_record(operator.cluster.keys.pool_spec("tiny"), PoolSpec)
     operator.template["engineArgs"] = ["--sim-fault", "wrong_token:on=true"]
     operator.spec["canary"] = {"prompt": "A lease expires"}
     await operator.apply()
@@ -132,7 +132,7 @@ async def test_undo_restores_canary(operator: Operator) -> None:
 
     await operator.infctl("rollout", "undo", POOL, "--yes")
     assert (await ask(operator, "tiny")).ids == old_ids
-    assert await operator.cluster.one(operator.cluster.keys.pool_spec("tiny"), PoolSpec) == old_spec
+    assert await operator.cluster.read_record(operator.cluster.keys.pool_spec("tiny"), PoolSpec) == old_spec
 
 
 @pytest.mark.long

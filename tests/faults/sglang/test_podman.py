@@ -56,6 +56,6 @@ async def test_killed_scheduler_and_image_rollout(tmp_path, monkeypatch):
             for group in await operator.endpoints():
                 assert (await cluster.tree(group))[0].parent().environ()["BUILD"] == "2"
             assert len(podman.list_containers()) == 2
-            assert not any(procfs.marked("INFCTL_LAUNCH", launch) for launch in old_launches)
+            assert not any(procfs.find_by_env("INFCTL_LAUNCH", launch) for launch in old_launches)
         assert not podman.list_containers()
         assert not list(tmp_path.glob("n1/state/containers/*/*")) + list(tmp_path.glob("n1/run/k*/*"))

@@ -45,7 +45,7 @@ class Renewed:
             config = {"apiVersion": "infctl/v1", "kind": kind, "etcdTls": paths}
             (self.folder / f"{kind}.yaml").write_text(json.dumps(config))
 
-    def give(self, name: str = "") -> None:
+    def install(self, name: str = "") -> None:
         """Others take the place of those that are there, each at once: `name`, or those of the process."""
         for kind, user in KINDS.items():
             for suffix, extension in (("cert", "pem"), ("key", "key")):
@@ -92,7 +92,7 @@ async def secured(folder: Path) -> AsyncIterator[tuple[Cluster, Renewed, dict[st
 
 async def test_expired_certificate_is_logged_and_reloaded(tmp_path: Path) -> None:
     async with secured(tmp_path) as (cluster, renewed, operator):
-        renewed.give("expired")
+        renewed.install("expired")
         cluster.start_daemon()
         await cluster.start_gateway()
         processes = dict(cluster.processes)
@@ -106,7 +106,7 @@ async def test_expired_certificate_is_logged_and_reloaded(tmp_path: Path) -> Non
         await until(lambda: "cannot read a TLS file" in cluster.log("noded"), 30, "the daemon says what is missing")
         written = [kv.key for kv in (await cluster.store.range(cluster.keys.nodes)).kvs]
         assert written == [cluster.keys.node_notification("n1")], "only by the CLI"
-        renewed.give()
+        renewed.install()
         await cluster.ready("a")
         seen = await watch(cluster.url, body(tokens=8))
         assert (len(seen.ids), seen.broken, seen.done) == (8, [], True)

@@ -51,7 +51,7 @@ async def test_cluster_works_without_root_calls(tmp_path):
 
 @pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: str(binary.version))
 async def test_quota_guard_works_without_root_calls(tmp_path, monkeypatch, binary):
-    monkeypatch.setattr(compaction, "HISTORY", 0.0)
+    monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0.0)
     async with (
         live_etcd(binary, tmp_path) as etcd,
         strict_etcd(etcd.endpoint) as proxy,

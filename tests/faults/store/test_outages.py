@@ -134,7 +134,7 @@ async def _has_endpoint_state(cluster: Cluster, group: str, state: str) -> bool:
 
 
 async def _has_hold_state(cluster: Cluster, group: str, state: str) -> bool:
-    record = await cluster.one(cluster.keys.group_hold(group), Hold)
+    record = await cluster.read_record(cluster.keys.group_hold(group), Hold)
     return record is not None and record.state == state
 
 

@@ -62,7 +62,7 @@ async def assert_refused(store: EtcdStore) -> None:
 
 
 async def until_held(store: EtcdStore) -> None:
-    while not store.held:  # noqa: ASYNC110
+    while not store.is_replaced:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
 
@@ -137,4 +137,4 @@ async def test_member_of_another_cluster_is_skipped(tmp_path: Path) -> None:
             assert caught.value.reason == "StoreReplaced" and store.endpoint != proxy.endpoint
             for _ in range(5):
                 kv = await store.get("k")
-                assert kv and kv.value == b"ours" and not store.held
+                assert kv and kv.value == b"ours" and not store.is_replaced

@@ -80,7 +80,7 @@ async def test_the_connected_member_is_frozen_and_thawed(tmp_path: Path, role: s
         assert ledger.changes == [] and ledger.reader.count(Interrupted) <= 2
         kv = await ledger.store.get("w/0")
         assert kv and kv.lease == ledger.keeper.lease_id
-        assert not ledger.store.held, "a member that comes back with old state is no replaced database"
+        assert not ledger.store.is_replaced, "a member that comes back with old state is no replaced database"
 
 
 async def test_lease_survives_a_lost_quorum(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ async def test_lease_survives_a_lost_quorum(tmp_path: Path) -> None:
         for key, keeper in (("short", short), ("w/0", ledger.keeper)):
             kv = await ledger.store.get(key)
             assert kv and kv.lease == keeper.lease_id, "nothing was fenced"
-        assert interrupted == 1 and not ledger.store.held
+        assert interrupted == 1 and not ledger.store.is_replaced
         await short.stop()
 
 

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.faults.gateway.test_storage_budget import SIM, make_large_input, respond
-from tests.faults.node.test_orphans import has as has_requests
+from tests.faults.node.test_orphans import has_requests as has_requests
 from tests.faults.store.test_valkey import ENDLESS, SYNC, TOKENS, can_journal, start_gateway, start_stream
 from tests.support.clients.stream_client import body, come_back, until, watch
 from tests.support.clusters.cluster import running
@@ -30,7 +30,7 @@ LIMITS = SHORT_LEASE | {"detachGraceSeconds": 10, "resumeWindowSeconds": 30}
 async def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("workers")
     timers = lenient_timers(folder, LIMITS)
-    keys_file = keys(folder, *({"name": name, "key": name} for name in ("amy", "bob", "cal", "dee", "eve")))
+    keys_file = write_keys_file(folder, *({"name": name, "key": name} for name in ("amy", "bob", "cal", "dee", "eve")))
     timers["gateway"] += ("--keys-file", str(keys_file), "--anonymous")
     write_model(folder / "model", context=200_000)
     async with running_valkey(folder / "valkey") as valkey:

@@ -8,9 +8,11 @@ DELTAS = {"text": ("text",), "thinking": ("thinking", "signature"), "tool_use": 
 
 def events_of(stream):
     """Return the data of each complete event, except pings."""
-    found = [(name.decode(), json.loads(data)) for name, data in re.findall(rb"event: (.*)\ndata: (.*)\n", stream)]
-    assert all(name == event["type"] for name, event in found)
-    return [event for name, event in found if name != "ping"]
+    named_events = [
+        (name.decode(), json.loads(data)) for name, data in re.findall(rb"event: (.*)\ndata: (.*)\n", stream)
+    ]
+    assert all(name == event["type"] for name, event in named_events)
+    return [event for name, event in named_events if name != "ping"]
 
 
 def content_of(events):

@@ -68,25 +68,30 @@ class Choices:
             if choice["finish_reason"]:
                 self.finish[number] = choice["finish_reason"]
 
-    def told(self, number: int, name: str) -> list[Any]:
+    def logprobs_of(self, number: int, name: str) -> list[Any]:
         """One list of the log probabilities of an answer, over all its frames."""
-        return [one for frame in self.logprobs[number] for one in frame[name]]
+        return [logprob for frame in self.logprobs[number] for logprob in frame[name]]
 
 
 async def listen(
-    url: str, request: dict[str, Any], total: int, heard: Choices | None = None, group: str = "", timeout: float = 60.0
+    url: str,
+    request: dict[str, Any],
+    total: int,
+    choices: Choices | None = None,
+    group: str = "",
+    timeout: float = 60.0,
 ) -> Choices:
     """Run one request for `total` answers to its end; `heard` can be looked at meanwhile."""
-    heard = heard if heard is not None else Choices()
+    choices = choices if choices is not None else Choices()
     headers = {"x-infctl-group": group} if group else {}
     async with (
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout), read_bufsize=2**20) as http,
         http.post(f"{url}/v1/completions", json=request, headers=headers) as answer,
     ):
-        heard.headers = dict(answer.headers)
+        choices.headers = dict(answer.headers)
         if answer.content_type != "text/event-stream":
-            heard.error = (await answer.json()).get("error")
-            return heard
+            choices.error = (await answer.json()).get("error")
+            return choices
         async for raw in answer.content:
-            heard.line(raw.decode().rstrip("\n"), total)
-    return heard
+            choices.line(raw.decode().rstrip("\n"), total)
+    return choices

@@ -52,7 +52,7 @@ async def through_a_kill(job, *, admin, group, kill, after):
 
             async def under_way():
                 streams = (await http.get(f"{admin}/v1/streams")).json().values()
-                running = [one for one in streams if one["group"] == group and one["committed"] >= after]
+                running = [stream for stream in streams if stream["group"] == group and stream["committed"] >= after]
                 return len(running) == count or outputs.done()
 
             await until(under_way, 120, f"{count} streams have {after} tokens", every=0.1)

@@ -33,8 +33,8 @@ async def address(store: Store, keys: Keys, node: str = "n1", seconds: float = 1
     until = time.monotonic() + max(seconds, PATIENCE)
     while True:
         kv = await store.get(keys.node_lease(node))
-        if kv is not None and (found := decode(NodeLease, kv.value).address):
-            return found
+        if kv is not None and (lease_address := decode(NodeLease, kv.value).address):
+            return lease_address
         assert time.monotonic() < until, "no address in the lease key"
         await asyncio.sleep(0.05)
 
@@ -89,7 +89,7 @@ class Daemon:
         self.log = folder / "logs" / f"{LAUNCH}.log"
         self.listed = True
         self.url = self.for_gateways = ""
-        context: Any = SimpleNamespace(node="n1", state_dir=folder, world=SimpleNamespace(specs={}))
+        context: Any = SimpleNamespace(node="n1", state_dir=folder, cluster=SimpleNamespace(specs={}))
         record = NodeLease(node="n1", boot_id="b", incarnation="i")
         loops: Any = {"a": loop}
         self.facts = NodeReporter(context, loops, {}, lambda: record, lambda: "held", lambda: self.listed)

@@ -67,9 +67,9 @@ class Operator:
         (folder / "model.safetensors").write_text(name)
         return str(folder)
 
-    async def infctl(self, *words: str, code: int = 0) -> str:
-        found, out, err = await self.cluster.cli(*words, timeout=WAIT_S)
-        assert found == code, f"infctl {' '.join(words)} exited with {found}:\n{out}{err}"
+    async def infctl(self, *arguments: str, code: int = 0) -> str:
+        exit_code, out, err = await self.cluster.cli(*arguments, timeout=WAIT_S)
+        assert exit_code == code, f"infctl {' '.join(arguments)} exited with {exit_code}:\n{out}{err}"
         return out + err
 
     async def apply(self) -> None:
@@ -95,17 +95,19 @@ class Operator:
 
     async def endpoints(self) -> dict[str, EndpointRecord]:
         listed = await self.cluster.store.range(self.cluster.keys.endpoints)
-        return {(one := decode(EndpointRecord, kv.value)).group: one for kv in listed.kvs}
+        return {(endpoint := decode(EndpointRecord, kv.value)).group: endpoint for kv in listed.kvs}
 
     async def launches(self) -> set[str]:
-        return {one.launch for one in (await self.endpoints()).values()}
+        return {endpoint.launch for endpoint in (await self.endpoints()).values()}
 
     async def until(self, condition: Callable[[list[EndpointRecord]], object], what: str) -> list[EndpointRecord]:
         """Wait until every endpoint is ready and they meet the condition; return them."""
 
         async def met() -> list[EndpointRecord]:
-            found = list((await self.endpoints()).values())
-            return found if all(one.state == "ready" for one in found) and condition(found) else []
+            endpoints = list((await self.endpoints()).values())
+            return (
+                endpoints if all(endpoint.state == "ready" for endpoint in endpoints) and condition(endpoints) else []
+            )
 
         return await until(met, WAIT_S / 2, what, every=0.2)
 

@@ -33,7 +33,7 @@ class Traffic:
         under_way: set[asyncio.Task[None]] = set()
         due = time.monotonic()
         while not self._stop.is_set():
-            task = asyncio.create_task(self._one(self.sent))
+            task = asyncio.create_task(self._send_request(self.sent))
             self.sent += 1
             under_way.add(task)
             task.add_done_callback(under_way.discard)
@@ -44,7 +44,7 @@ class Traffic:
     def stop(self) -> None:
         self._stop.set()
 
-    async def _one(self, number: int) -> None:
+    async def _send_request(self, number: int) -> None:
         began = time.monotonic()
         try:
             async with asyncio.timeout(20):
@@ -83,10 +83,10 @@ class Traffic:
 @asynccontextmanager
 async def traffic(url: str, rate: float) -> AsyncIterator[Traffic]:
     """Traffic for as long as the block runs."""
-    made = Traffic(url, rate)
-    task = asyncio.create_task(made.run())
+    load = Traffic(url, rate)
+    task = asyncio.create_task(load.run())
     try:
-        yield made
+        yield load
     finally:
-        made.stop()
+        load.stop()
         await task

@@ -99,7 +99,7 @@ class Cluster:
         run = [*run, "--name", name, "--state-dir", str(self.folder / "gateway"), *self.gateway_flags]
         self.spawn(process, [*run, "--listen", f"{self.host}:{port}", "--admin", f"{self.host}:0"])
         await until(lambda: self.log(process).count("gateway.listening") > before, 30, f"{name} listens")
-        line = [one for one in self.log(process).splitlines() if "gateway.listening" in one][-1]
+        line = [line for line in self.log(process).splitlines() if "gateway.listening" in line][-1]
         url, admin = (re.search(rf'"{word}": "([^"]+)"', line) for word in ("url", "admin"))
         assert url and admin
         return url[1], admin[1]
@@ -175,20 +175,20 @@ class Cluster:
         code, out, err = await self.cli("apply", "-f", str(file))
         assert code == 0, out + err
 
-    async def one(self, key: str, kind: type[Record]) -> Record | None:
-        found = await self.store.get(key)
-        return decode(kind, found.value) if found else None
+    async def read_record(self, key: str, kind: type[Record]) -> Record | None:
+        kv = await self.store.get(key)
+        return decode(kind, kv.value) if kv else None
 
     async def endpoint(self, group: str) -> EndpointRecord | None:
-        found = await self.store.get(self.keys.endpoint(group))
-        return decode(EndpointRecord, found.value) if found else None
+        kv = await self.store.get(self.keys.endpoint(group))
+        return decode(EndpointRecord, kv.value) if kv else None
 
     async def ready(self, *groups: str, timeout: float = 60.0, above: int = 0) -> list[EndpointRecord]:
         """Wait until every group has an endpoint (of a generation above `above`) and the gateway routes to it."""
 
         async def routed() -> list[EndpointRecord] | None:
-            found = [await self.endpoint(g) for g in groups]
-            good = [e for e in found if e is not None and e.generation > above]
+            endpoints = [await self.endpoint(g) for g in groups]
+            good = [e for e in endpoints if e is not None and e.generation > above]
             if len(good) < len(groups):
                 return None
             status = await self.get(self.admin + "/v1/status") if self.admin else {"routable": [e.launch for e in good]}
@@ -222,7 +222,7 @@ class Cluster:
         revision = max(kv.mod_revision for kv in (await self.store.range(self.keys.endpoints)).kvs)
 
         async def acknowledged() -> bool:
-            record = await self.one(self.keys.gateway("gw1"), GatewayRecord)
+            record = await self.read_record(self.keys.gateway("gw1"), GatewayRecord)
             return isinstance(record, GatewayRecord) and record.endpoints_revision >= revision
 
         await until(acknowledged, 20, "the gateway has seen every endpoint")
@@ -233,9 +233,9 @@ class Cluster:
             return result
 
     async def status(self, group: str) -> GroupStatus:
-        found = await self.store.get(self.keys.group_status(group))
-        assert found is not None
-        return decode(GroupStatus, found.value)
+        kv = await self.store.get(self.keys.group_status(group))
+        assert kv is not None
+        return decode(GroupStatus, kv.value)
 
     async def events(self, kind: str = "") -> list[EventRecord]:
         listed = await self.store.range(self.keys.events)
@@ -246,24 +246,26 @@ class Cluster:
         return [decode(FaultNotice, kv.value) for kv in (await self.store.range(self.keys.faults)).kvs]
 
     async def stream(self, stream: str) -> StreamRecord | None:
-        found = await self.store.get(self.keys.stream(stream))
-        return decode(StreamRecord, found.value) if found else None
+        kv = await self.store.get(self.keys.stream(stream))
+        return decode(StreamRecord, kv.value) if kv else None
 
     def footprint(self, group: str) -> Footprint:
         return footprint(self.folder / "node", self.folder / "run", group)
 
-    async def nothing_left(self, seen: Footprint, seconds: float = 5.0) -> None:
-        await nothing_left(self.store, self.keys, seen, seconds)
+    async def nothing_left(self, footprint: Footprint, seconds: float = 5.0) -> None:
+        await nothing_left(self.store, self.keys, footprint, seconds)
 
     async def tree(self, group: str) -> list[psutil.Process]:
         """Return the processes of the group's launch, main first. The status may lag the endpoint."""
 
-        async def told() -> GroupStatus | None:
+        async def read_current_status() -> GroupStatus | None:
             status = await self.status(group)
             endpoint = await self.endpoint(group)
             return status if status.pid and (endpoint is None or endpoint.launch == status.launch) else None
 
-        main = psutil.Process((await until(told, 20, f"the status tells of the processes of {group}")).pid)
+        main = psutil.Process(
+            (await until(read_current_status, 20, f"the status tells of the processes of {group}")).pid
+        )
         return [main, *main.children(recursive=True)]
 
     async def rank(self, group: str, rank: int) -> psutil.Process:

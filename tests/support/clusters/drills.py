@@ -24,44 +24,44 @@ class Dev:
         self.env = {**clean, **{name: str(folder / where) for name, where in homes.items()}, **env}
         self.folder = folder
 
-    def infctl(self, *words: str, timeout: float = 300.0) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*INFCTL, *words], capture_output=True, text=True, timeout=timeout, env=self.env)
+    def infctl(self, *arguments: str, timeout: float = 300.0) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*INFCTL, *arguments], capture_output=True, text=True, timeout=timeout, env=self.env)
 
-    def drill(self, *words: str) -> tuple[int, dict[str, Any], str]:
+    def drill(self, *arguments: str) -> tuple[int, dict[str, Any], str]:
         """Run a drill without its timing checks; return the exit code, the report and stderr."""
-        done = self.infctl("drill", "run", *words, "--untimed", "-o", "json")
+        done = self.infctl("drill", "run", *arguments, "--untimed", "-o", "json")
         assert done.stdout, done.stderr
         return done.returncode, json.loads(done.stdout), done.stderr
 
 
 @contextmanager
-def dev_cluster(folder: Path, *words: str, **env: str) -> Iterator[Dev]:
+def dev_cluster(folder: Path, *arguments: str, **env: str) -> Iterator[Dev]:
     """Start a dev cluster, stop it afterwards, and check that none of its processes is left."""
     dev = Dev(folder, **env)
     try:
-        up = dev.infctl("dev", "up", *words)
+        up = dev.infctl("dev", "up", *arguments)
         assert up.returncode == 0, up.stderr
         yield dev
     finally:
         down = dev.infctl("dev", "down")
     assert down.returncode == 0, down.stderr
     until = time.monotonic() + 30.0
-    while (left := living(folder)) and time.monotonic() < until:
+    while (survivors := living(folder)) and time.monotonic() < until:
         time.sleep(0.1)
-    assert left == []
+    assert survivors == []
 
 
 def living(folder: Path) -> list[str]:
     """Processes that were started with the folder in their environment."""
-    found = []
+    processes = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and entry.name != str(os.getpid()):
             try:
                 if str(folder) in (entry / "environ").read_text(errors="replace"):
-                    found.append((entry / "cmdline").read_text(errors="replace").replace("\0", " "))
+                    processes.append((entry / "cmdline").read_text(errors="replace").replace("\0", " "))
             except OSError:
                 continue
-    return found
+    return processes
 
 
 def failed(report: dict[str, Any]) -> list[str]:

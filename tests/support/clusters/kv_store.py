@@ -33,8 +33,8 @@ def prompt_of(seed: object, tokens: int = STORED + 10) -> list[int]:
 
 
 def blocks_in(path: Path) -> set[Path]:
-    found = os.walk(folder_of(str(path), "default", "tiny") / "blocks")
-    return {Path(folder, name) for folder, _, names in found for name in names}
+    folders = os.walk(folder_of(str(path), "default", "tiny") / "blocks")
+    return {Path(folder, name) for folder, _, names in folders for name in names}
 
 
 async def published(cluster: Cluster, path: Path, group: str, prompt: list[int]) -> tuple[Seen, list[Path]]:
@@ -52,7 +52,7 @@ async def published(cluster: Cluster, path: Path, group: str, prompt: list[int])
 
 async def to_engine(cluster: Cluster, group: str, route: str, request: object = None) -> aiohttp.ClientResponse:
     endpoint = await cluster.endpoint(group)
-    secret = await cluster.one(cluster.keys.secret(group), Secret)
+    secret = await cluster.read_record(cluster.keys.secret(group), Secret)
     assert endpoint is not None and isinstance(secret, Secret)
     async with aiohttp.ClientSession(headers={"authorization": f"Bearer {secret.api_key}"}) as http:
         response = await http.post(endpoint.url + route, json=request)

@@ -22,9 +22,9 @@ class HostNoded(Noded):
     def part(self, group: str) -> list[RecordedProcess]:
         """Of the group's launch on this host, main first."""
         for state in (self.state, StateFile(self.folder / "state" / "parts")):
-            if (found := state.read(group)).processes:
-                self._seen.update(found.processes)
-                return list(found.processes)
+            if (group_state := state.read(group)).processes:
+                self._seen.update(group_state.processes)
+                return list(group_state.processes)
         return []
 
     def rank(self, group: str) -> int:
@@ -48,8 +48,8 @@ class Hosts(Cluster):
         return self.spec(name, node=over[0], hosts=hosts, tp=len(over), **other)
 
     async def parts(self, launch: str, group: str = "g") -> dict[str, RankPart]:
-        found = await self.store.range(f"{self.keys.group(group)}ranks/{launch}/")
-        return {part.node: part for part in (decode(RankPart, kv.value) for kv in found.kvs)}
+        listing = await self.store.range(f"{self.keys.group(group)}ranks/{launch}/")
+        return {part.node: part for part in (decode(RankPart, kv.value) for kv in listing.kvs)}
 
     def now(self, group: str = "g") -> list[RecordedProcess]:
         """Every process of the group that lives on any host."""

@@ -43,9 +43,9 @@ async def until(what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, 
     seconds = max(seconds, PATIENCE)
     end = time.monotonic() + seconds
     while True:
-        got = await what()
-        if got:
-            return got
+        outcome = await what()
+        if outcome:
+            return outcome
         assert time.monotonic() < end, f"not within {seconds:g} s: {why or what}"
         await asyncio.sleep(0.05)
 
@@ -189,8 +189,8 @@ class Cluster:
     def footprint(self, group: str = "a") -> Footprint:
         return footprint(self.noded.folder / "state", self.noded.folder / "run", group)
 
-    async def nothing_left(self, seen: Footprint, seconds: float = 5.0) -> None:
-        await nothing_left(self.store, self.keys, seen, seconds)
+    async def nothing_left(self, footprint: Footprint, seconds: float = 5.0) -> None:
+        await nothing_left(self.store, self.keys, footprint, seconds)
 
     async def apply(self, spec: GroupSpec) -> None:
         pool = PoolSpec(name="p", model="tiny")
@@ -208,12 +208,12 @@ class Cluster:
         """The endpoint, of another launch than `not_launch`; its processes are noted."""
 
         async def look() -> EndpointRecord | None:
-            found = await self.endpoint(group)
-            return found if found is not None and found.launch != not_launch else None
+            endpoint = await self.endpoint(group)
+            return endpoint if endpoint is not None and endpoint.launch != not_launch else None
 
-        found = await until(look, seconds, f"endpoint of {group}")
+        endpoint = await until(look, seconds, f"endpoint of {group}")
         self.noded.known(group)
-        return found
+        return endpoint
 
     async def fault(self, launch: str, group: str = "a", seconds: float = 25.0) -> FaultNotice:
         async def look() -> FaultNotice | None:
@@ -232,9 +232,9 @@ class Cluster:
 
         async def look() -> GroupStatus | None:
             kv = await self.store.get(self.keys.group_status(group))
-            found = decode(GroupStatus, kv.value) if kv else None
-            fits = found and (not phase or found.phase == phase) and (not reason or found.reason == reason)
-            return found if fits else None
+            status = decode(GroupStatus, kv.value) if kv else None
+            fits = status and (not phase or status.phase == phase) and (not reason or status.reason == reason)
+            return status if fits else None
 
         return await until(look, seconds, f"status {phase} {reason} of {group}")
 

@@ -54,7 +54,7 @@ async def kill_engine(cluster):
             break
 
     async def is_down():
-        status = await cluster.one(cluster.keys.group_status("a"), GroupStatus)
+        status = await cluster.read_record(cluster.keys.group_status("a"), GroupStatus)
         return status.phase != "ready" and not (await cluster.get(cluster.admin + "/v1/status"))["routable"]
 
     await until(is_down, 60, "the group is down")

@@ -17,7 +17,7 @@ import aiohttp
 from infctl.adapters.etcd import EtcdStore
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
-from infctl.client.drill.leftovers import busy
+from infctl.client.drill.leftovers import wait_until_idle
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.cluster import NODED, LocalCluster, specs_of
 from infctl.client.local.group_watch import GroupWatch
@@ -58,12 +58,14 @@ class Pairs:
         return body(prompt, tokens, model=MODEL, **more)
 
     async def read(self, key, kind):
-        found = await self.store.get(key)
-        return decode(kind, found.value) if found else None
+        kv = await self.store.get(key)
+        return decode(kind, kv.value) if kv else None
 
     def logged(self, *events):
         lines = whole_lines(self.layout.logs / "gateway.log").splitlines()
-        return [one for line in lines if line.startswith("{") and (one := json.loads(line)).get("event") in events]
+        return [
+            fields for line in lines if line.startswith("{") and (fields := json.loads(line)).get("event") in events
+        ]
 
     async def get(self, url, key=""):
         async with aiohttp.ClientSession() as http, http.get(url, headers={"authorization": f"Bearer {key}"}) as answer:
@@ -100,12 +102,12 @@ class Pairs:
             status = json.loads(await self.get(f"{self.admin}/v1/status"))
             if len(groups) < len(self.groups) or status["quarantined"]:
                 return False
-            last = {(one["prefill"], one["decode"]): one["event"] for one in self.logged(*_PAIR_EVENTS)}
+            last = {(line["prefill"], line["decode"]): line["event"] for line in self.logged(*_PAIR_EVENTS)}
             pairs = itertools.product(self.prefills, self.decodes)
             return all(last.get((groups[p].launch, groups[d].launch)) == "pair.passed" for p, d in pairs)
 
         await until(passed, START_S, "every pair has passed", every=0.2)
-        assert await busy(self.store, self.keys, 90) == 0
+        assert await wait_until_idle(self.store, self.keys, 90) == 0
         await asyncio.gather(*map(self.idle, self.groups))
 
     async def kill(self, name):
@@ -114,19 +116,19 @@ class Pairs:
         for process in group.processes:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
-        await until(lambda: any(one["launch"] == group.launch for one in self.logged("fault.seen")), 60, "a notice")
+        await until(lambda: any(line["launch"] == group.launch for line in self.logged("fault.seen")), 60, "a notice")
 
     async def record(self, seen, *states) -> StreamRecord:
-        async def found():
+        async def read_record():
             record = await self.read(self.keys.stream(seen.stream), StreamRecord) if seen.stream else None
             return record if record and record.state in states else None
 
-        return await until(found, 60, f"the stream is {' or '.join(states)}")
+        return await until(read_record, 60, f"the stream is {' or '.join(states)}")
 
     async def explained(self, seen) -> str:
         endpoints = ",".join(member.endpoint for member in self.cluster.etcd.running.values())
-        words = "explain", f"stream/{seen.stream}", "--endpoints", endpoints
-        return " ".join((await asyncio.to_thread(Dev(self.layout.logs).infctl, *words)).stdout.split())
+        arguments = "explain", f"stream/{seen.stream}", "--endpoints", endpoints
+        return " ".join((await asyncio.to_thread(Dev(self.layout.logs).infctl, *arguments)).stdout.split())
 
     async def held(self, fault="freeze", group="", prompt=PROMPT):
         """Start a request that meets the fault, and leave the fault on its prefill group only."""
@@ -150,8 +152,8 @@ class Pairs:
     async def burst(self, count=8) -> list[StreamRecord]:
         """Send requests at once, check their answers and return their records."""
         answers = await asyncio.gather(*(watch(self.url, self.request()) for _ in range(count)))
-        assert [(one.error, one.ids) for one in answers] == [(None, self.expected)] * count
-        return [await self.record(one, "COMPLETED") for one in answers]
+        assert [(answer.error, answer.ids) for answer in answers] == [(None, self.expected)] * count
+        return [await self.record(answer, "COMPLETED") for answer in answers]
 
 
 _PAIR_EVENTS = ("pair.passed", "pair.suspected", "pair.failed")
@@ -197,7 +199,7 @@ async def paired(
             await store.close()
     finally:
         await cluster.stop(hurry=True)
-        for child in cluster.book._children.values():
+        for child in cluster.processes._children.values():
             child.wait(60)
 
 
@@ -239,8 +241,8 @@ async def a_cut_transfer_moves_to_another_source(pairs: Pairs) -> None:
     assert (await pairs.moved(task, first)).transfer.group != first.transfer.group
     assert await pairs.counted("kv_transfers", "failed") == before + 1
     again = await asyncio.gather(*(watch(pairs.url, pairs.request(), group=first.group) for _ in range(4)))
-    records = [await pairs.record(one, "COMPLETED") for one in again]
-    assert [one.migrations for one in records] == [0] * 4, "its decode worker goes on, with the other source"
+    records = [await pairs.record(answer, "COMPLETED") for answer in again]
+    assert [record.migrations for record in records] == [0] * 4, "its decode worker goes on, with the other source"
 
 
 async def a_client_that_leaves_frees_both_workers(pairs: Pairs, fault: str = "freeze") -> None:
@@ -343,13 +345,15 @@ async def a_new_pair_with_wrong_answers_gets_no_requests(pairs: Pairs) -> None:
     cut_transfers(pairs.layout, broken, "corrupt")
     await pairs.kill(broken)
 
-    async def found():
-        assert {one.transfer.group for one in await pairs.burst(2)} == {PREFILLS[1]}
+    async def check_burst():
+        assert {record.transfer.group for record in await pairs.burst(2)} == {PREFILLS[1]}
         return await pairs.counted("pair_canaries", "wrong") >= before + len(DECODES)
 
-    await until(found, START_S, "its pairs have failed the canary", every=0.5)
+    await until(check_burst, START_S, "its pairs have failed the canary", every=0.5)
     records = await pairs.burst()
-    assert {one.transfer.group for one in records} == {PREFILLS[1]} and {one.group for one in records} == set(DECODES)
+    assert {record.transfer.group for record in records} == {PREFILLS[1]} and {
+        record.group for record in records
+    } == set(DECODES)
 
     async def reported():
         loads = (await pairs.read(pairs.keys.gateway(GATEWAY), GatewayRecord)).launches

@@ -29,14 +29,14 @@ class Home:
         self.url = self.model = ""
         self.launcher: tuple[str, ...] = ()  # a command that runs every other, such as nsenter
 
-    def run(self, *words: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
-        argv = [*self.launcher, *INFCTL, *words]
+    def run(self, *arguments: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
+        argv = [*self.launcher, *INFCTL, *arguments]
         env = self.env | env
         return subprocess.run(argv, capture_output=True, text=True, timeout=1200, env=env, input=stdin, cwd=self.folder)
 
-    def infctl(self, *words: str, stdin: str = "", **env: str) -> str:
+    def infctl(self, *arguments: str, stdin: str = "", **env: str) -> str:
         """Run a command that must succeed, and return its output."""
-        done = self.run(*words, stdin=stdin, **env)
+        done = self.run(*arguments, stdin=stdin, **env)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -61,19 +61,19 @@ class Home:
 
     def processes(self) -> list[psutil.Process]:
         """Return the living processes that work in this folder or below it."""
-        found = []
+        processes = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
                 if Path(process.cwd()).is_relative_to(self.folder) and process.status() != psutil.STATUS_ZOMBIE:
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
 
 @contextlib.contextmanager
-def serving(home: Home, *words: str) -> Iterator[subprocess.CompletedProcess[str]]:
+def serving(home: Home, *arguments: str) -> Iterator[subprocess.CompletedProcess[str]]:
     """Run `infctl serve --detach` on a free port until the block ends."""
     try:
-        done = home.run("serve", *words, "--port", "0", "--detach")
+        done = home.run("serve", *arguments, "--port", "0", "--detach")
         assert done.returncode == 0, done.stderr
         home.model, home.url = re.search(r"serving (.+) at (\S+)", done.stdout).groups()
         yield done

@@ -12,7 +12,7 @@ from infctl.store.codec import decode
 from infctl.store.intent_records import Intent
 from infctl.store.keys import Keys
 from infctl.store.records import Generation
-from infctl.store.stream_intents import about, about_streams, read_streams, write
+from infctl.store.stream_intents import build_intent, build_stream_intent, read_streams, write
 
 
 async def cancel_stream(store: Store, keys: Keys, request: str, *, reason: str = "") -> WrittenIntent:
@@ -27,15 +27,15 @@ async def migrate_stream(store: Store, keys: Keys, request: str, *, to: str = ""
 
 async def migrate_group(store: Store, keys: Keys, group: str, *, to: str = "", reason: str = "") -> WrittenIntent:
     """Migrate all streams off a group. Raises NotFound or StoreError."""
-    seen = await store.txn([], [Get(keys.group_generation(group)), Get(keys.gateways, prefix=True)])
-    if not seen.gets[0]:
+    reads = await store.txn([], [Get(keys.group_generation(group)), Get(keys.gateways, prefix=True)])
+    if not reads.gets[0]:
         raise NotFound(f"group/{group} has never run", hint="infctl get groups")
-    generation = decode(Generation, seen.gets[0][0].value).generation
-    gateways = sorted(kv.key.removeprefix(keys.gateways) for kv in seen.gets[1])
+    generation = decode(Generation, reads.gets[0][0].value).generation
+    gateways = sorted(kv.key.removeprefix(keys.gateways) for kv in reads.gets[1])
     if not gateways:
         raise NotFound("no gateway is running", hint="infctl get gateways")
     parameters = {"to": to} if to else {}
-    intent = about(
+    intent = build_intent(
         IntentKind.MIGRATE, f"group/{group}", generation, gateways, by=actor(), reason=reason, parameters=parameters
     )
     return await _write(store, keys, intent)
@@ -47,7 +47,7 @@ async def _of_stream(
     running = [r for r in await read_streams(store, keys, request) if r.state not in TERMINAL]
     if not running:
         raise NotFound(f"stream/{request} is not running", hint="infctl get streams")
-    intent = about_streams(kind, request, running, by=actor(), reason=reason, parameters=parameters)
+    intent = build_stream_intent(kind, request, running, by=actor(), reason=reason, parameters=parameters)
     return await _write(store, keys, intent)
 
 

@@ -81,8 +81,8 @@ class TemplatedCluster(Cluster):
         """Wait for a node to run the controller."""
 
         async def elected() -> str:
-            found = await self.one(self.keys.controller_leader, Leader)
-            return found.node if isinstance(found, Leader) and found.node != other_than else ""
+            leader = await self.read_record(self.keys.controller_leader, Leader)
+            return leader.node if isinstance(leader, Leader) and leader.node != other_than else ""
 
         return await until(elected, SETTLE_S, "a leader", every=0.1)
 

@@ -95,12 +95,12 @@ class MemoryCluster:
 
     def all(self, kind: type[R], prefix: str, suffix: str = "") -> dict[str, R]:
         """Return the readable records below `prefix`, by the rest of their key without `suffix`."""
-        found = {}
+        records = {}
         for kv in self.store.under(prefix):
             with contextlib.suppress(BadRecord):
                 if kv.key.endswith(suffix):
-                    found[kv.key[len(prefix) :].removesuffix(suffix)] = decode(kind, kv.value)
-        return found
+                    records[kv.key[len(prefix) :].removesuffix(suffix)] = decode(kind, kv.value)
+        return records
 
     @property
     def groups(self) -> dict[str, GroupSpec]:
@@ -108,7 +108,7 @@ class MemoryCluster:
 
     @property
     def ready(self) -> set[str]:
-        return {name for name, one in self.all(EndpointRecord, K.endpoints).items() if one.state == "ready"}
+        return {name for name, endpoint in self.all(EndpointRecord, K.endpoints).items() if endpoint.state == "ready"}
 
     @property
     def status(self) -> PoolStatus | None:
@@ -116,10 +116,10 @@ class MemoryCluster:
 
     @property
     def leader(self) -> str:
-        return next((one.node for one in self.all(Leader, K.controller_leader).values()), "")
+        return next((leader.node for leader in self.all(Leader, K.controller_leader).values()), "")
 
     def events(self) -> Counter[str]:
-        return Counter(one.kind for one in self.all(EventRecord, K.events).values())
+        return Counter(event.kind for event in self.all(EventRecord, K.events).values())
 
     async def add_node(self, name: str, gpus: int, *, current: bool = True) -> None:
         lease = self.leases[name] = (await self.store.grant(3600)).id

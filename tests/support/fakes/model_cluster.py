@@ -60,7 +60,7 @@ class ModelCluster:
     """
 
     def __init__(self, *nodes: Node) -> None:
-        self.nodes = {one.name: one for one in nodes}
+        self.nodes = {node.name: node for node in nodes}
         self.groups: dict[str, Group] = {}
         self.pools: dict[str, Pool] = {}
         self.memory = Memory()
@@ -168,12 +168,12 @@ class ModelCluster:
         assert len({host.node for host in action.hosts}) == len(action.hosts)
         assert sum(len(host.gpus) for host in action.hosts) in (0, action.template.ranks), "not all ranks have a GPU"
         for host in action.hosts:
-            here = self.nodes[host.node]
-            assert here.alive
-            assert not here.cordoned
-            hosts = [one for group in self.on(host.node) for one in group.hosts if one.node == host.node]
-            taken = {gpu for one in hosts for gpu in one.gpus}
-            taken |= {gpu.uuid for gpu in here.gpus if gpu.groups or (gpu.held and not gpu.check_due)}
+            host_node = self.nodes[host.node]
+            assert host_node.alive
+            assert not host_node.cordoned
+            hosts = [other for group in self.on(host.node) for other in group.hosts if other.node == host.node]
+            taken = {gpu for other in hosts for gpu in other.gpus}
+            taken |= {gpu.uuid for gpu in host_node.gpus if gpu.groups or (gpu.held and not gpu.check_due)}
             assert not taken & set(host.gpus), "a GPU was given out twice, or is held"
         settings = (action.template.restart, action.template.drain, action.template.standby)
         self.groups[action.group] = Group(
@@ -186,7 +186,7 @@ class ModelCluster:
         assert group.template_hash, "a hand-written group was drained"
         assert not group.drained_by, "a group was drained twice"
         if group.ready and (pool := self.pools.get(group.pool)):
-            peers = [one for one in self.ready() if one.pool == group.pool and one.role == group.role]
+            peers = [peer for peer in self.ready() if peer.pool == group.pool and peer.role == group.role]
             assert below_min or len(peers) > pool.spec.min_ready, "the daemon would refuse this drain"
         self.set_group(group.name, drained_by=DrainedBy.CONTROLLER, ready=False)
         self.fewest_ready = min(self.fewest_ready, len(self.ready()))
@@ -197,14 +197,14 @@ class ModelCluster:
         for group in list(self.groups.values()):
             if self.nodes[group.hosts[0].node].alive:
                 self._advance(group)
-        for here in self.nodes.values():
-            if here.alive:  # a lost node's report stays as it was
-                running = [group for group in self.on(here.name) if group.phase in ("loading", "ready")]
-                users = {gpu: [g.name] for g in running for h in g.hosts if h.node == here.name for gpu in h.gpus}
-                if users == {gpu.uuid: gpu.groups for gpu in here.gpus if gpu.groups}:
+        for node in self.nodes.values():
+            if node.alive:  # a lost node's report stays as it was
+                running = [group for group in self.on(node.name) if group.phase in ("loading", "ready")]
+                users = {gpu: [g.name] for g in running for h in g.hosts if h.node == node.name for gpu in h.gpus}
+                if users == {gpu.uuid: gpu.groups for gpu in node.gpus if gpu.groups}:
                     continue
-                gpus = [replace(gpu, groups=users.get(gpu.uuid, [])) for gpu in here.gpus]
-                self.nodes[here.name] = replace(here, gpus=gpus)
+                gpus = [replace(gpu, groups=users.get(gpu.uuid, [])) for gpu in node.gpus]
+                self.nodes[node.name] = replace(node, gpus=gpus)
 
     def _advance(self, group: Group) -> None:
         name = group.name
@@ -229,8 +229,8 @@ class ModelCluster:
     def _can_run(self, group: Group) -> bool:
         nodes = [(self.nodes[host.node], host.gpus) for host in group.hosts]
         return all(
-            here.alive and not any((is_held(gpu) or gpu.occupied) and gpu.uuid in gpus for gpu in here.gpus)
-            for here, gpus in nodes
+            host_node.alive and not any((is_held(gpu) or gpu.occupied) and gpu.uuid in gpus for gpu in host_node.gpus)
+            for host_node, gpus in nodes
         )
 
     def _withdraw(self) -> None:

@@ -43,12 +43,12 @@ def late_frames() -> None:
 def epoch_check_off() -> None:
     """Frames of any epoch and launch count as the live attempt's."""
     late_frames()
-    original = request._tokens
+    original = request._on_tokens
 
     def tokens(state: request.Request, event: ev.TokensArrived, now: float) -> Any:
         return original(state, replace(event, epoch=state.epoch, launch=state.launch), now)
 
-    request._tokens = tokens
+    request._on_tokens = tokens
 
 
 def repeated_frames() -> None:
@@ -71,12 +71,12 @@ def repeated_frames() -> None:
 def position_check_off() -> None:
     """Every frame counts as the next one."""
     repeated_frames()
-    original = request._tokens
+    original = request._on_tokens
 
     def tokens(state: request.Request, event: ev.TokensArrived, now: float) -> Any:
         return original(state, replace(event, start=state.committed), now)
 
-    request._tokens = tokens
+    request._on_tokens = tokens
 
 
 def replay_cut_off_by_one() -> None:
@@ -104,8 +104,8 @@ def limits_not_adjusted() -> None:
     original = dispatcher.plan_replay
 
     def plan(sampling: replay.Sampling, **rest: Any) -> Any:
-        made = original(sampling, **rest)
-        return replace(made, max_new=sampling.max_new) if isinstance(made, replay.Continue) else made
+        params = original(sampling, **rest)
+        return replace(params, max_new=sampling.max_new) if isinstance(params, replay.Continue) else params
 
     dispatcher.plan_replay = plan
 

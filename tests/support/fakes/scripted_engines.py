@@ -183,7 +183,7 @@ class Stage:
 
         def passed() -> bool:
             lines = [line for line in self.cluster.log("gateway").splitlines() if "pair.passed" in line]
-            return sum(any(one.record.launch in line for one in self._engines) for line in lines) >= count
+            return sum(any(engine.record.launch in line for engine in self._engines) for line in lines) >= count
 
         await until(passed, 60, f"{count} pairs have passed their canary")
 

@@ -19,7 +19,7 @@ def word(token: int) -> str:
 
 
 @dataclass
-class Said:
+class StreamScript:
     """Answers of one request; `groups` says how many tokens each frame carries, again and again."""
 
     surface: str
@@ -30,34 +30,36 @@ class Said:
 
     def frames(self, after: str = "", groups: Sequence[int] = (1,), created: int = 1) -> list[bytes]:
         """What a gateway sends to a reader that has seen everything through the mark `after`."""
-        seen = [int(one) for one in after.partition("-")[0].split(".")] if after else [0] * len(self.answers)
+        positions = (
+            [int(position) for position in after.partition("-")[0].split(".")] if after else [0] * len(self.answers)
+        )
         out = []
         if self.surface == "chat":
             out += [self._frame(i, created, {"role": "assistant", "content": ""}) for i in range(len(self.answers))]
         turn = 0
-        while any(at < len(ids) for at, ids in zip(seen, self.answers, strict=True)):
+        while any(at < len(ids) for at, ids in zip(positions, self.answers, strict=True)):
             index = turn % len(self.answers)
             size = groups[turn % len(groups)]
             ids = self.answers[index]
             turn += 1
-            if seen[index] < len(ids):
-                new = ids[seen[index] : seen[index] + size]
-                seen[index] += len(new)
-                out.append(self._tokens(index, created, new, seen))
+            if positions[index] < len(ids):
+                new = ids[positions[index] : positions[index] + size]
+                positions[index] += len(new)
+                out.append(self._tokens(index, created, new, positions))
         out += [self._finish(i, created) for i in range(len(self.answers))]
         if self.surface != "generate":
             usage = {"prompt_tokens": 3, "completion_tokens": sum(map(len, self.answers))}
             out.append(b"data: " + json.dumps({"choices": [], "usage": usage, "created": created}).encode() + b"\n\n")
         return [*out, b"data: [DONE]\n\n"]
 
-    def mark(self, seen: Sequence[int]) -> str:
-        crcs = [zlib.crc32(struct.pack(f"<{at}I", *ids[:at])) for at, ids in zip(seen, self.answers, strict=True)]
+    def mark(self, positions: Sequence[int]) -> str:
+        crcs = [zlib.crc32(struct.pack(f"<{at}I", *ids[:at])) for at, ids in zip(positions, self.answers, strict=True)]
         crc = crcs[0] if len(crcs) == 1 else zlib.crc32(struct.pack(f"<{len(crcs)}I", *crcs))
-        return f"{'.'.join(map(str, seen))}-{crc:08x}"
+        return f"{'.'.join(map(str, positions))}-{crc:08x}"
 
-    def _tokens(self, index: int, created: int, new: Sequence[int], seen: Sequence[int]) -> bytes:
-        body = self._frame(index, created, "".join(map(word, new)), new, seen[index])
-        return b": ping\n" + body[:-1] + f": infctl note\nid: {self.mark(seen)}\n\n".encode()
+    def _tokens(self, index: int, created: int, new: Sequence[int], positions: Sequence[int]) -> bytes:
+        body = self._frame(index, created, "".join(map(word, new)), new, positions[index])
+        return b": ping\n" + body[:-1] + f": infctl note\nid: {self.mark(positions)}\n\n".encode()
 
     def _finish(self, index: int, created: int) -> bytes:
         return self._frame(index, created, "", (), len(self.answers[index]), "length")
@@ -66,7 +68,7 @@ class Said:
         self,
         index: int,
         created: int,
-        said: object,
+        output: object,
         new: Sequence[int] = (),
         through: int = 0,
         finish: str | None = None,
@@ -77,9 +79,9 @@ class Said:
             body: dict[str, object] = {"text": "".join(map(word, ids)), "output_ids": ids, "meta_info": meta}
             body |= {"index": index} if len(self.answers) > 1 else {}
         else:
-            content = {"delta": said if isinstance(said, dict) else {"content": said} if said else {}}
-            shown = {"text": said} if self.surface == "completion" else content
-            choice = {"index": index, **shown, "finish_reason": finish, **({"token_ids": list(new)} if new else {})}
+            content = {"delta": output if isinstance(output, dict) else {"content": output} if output else {}}
+            payload = {"text": output} if self.surface == "completion" else content
+            choice = {"index": index, **payload, "finish_reason": finish, **({"token_ids": list(new)} if new else {})}
             body = {"id": f"cmpl-{STREAM}", "created": created, "choices": [choice]}
         return b"data: " + json.dumps(body, ensure_ascii=False).encode() + b"\n\n"
 
@@ -103,12 +105,12 @@ def refusal(kind: str, status: int, *, retryable: bool = False, code: str = "", 
 
 
 class ScriptedGateway:
-    """Answers requests in the order of `script`, then all of them with the whole stream. `heard`: head and body."""
+    """Answers requests in the order of `script`, then all of them with the whole stream. `requests`: head and body."""
 
-    def __init__(self, said: Said, script: Sequence[Answer] = ()) -> None:
-        self.said = said
+    def __init__(self, stream: StreamScript, script: Sequence[Answer] = ()) -> None:
+        self.stream = stream
         self.script = list(script)
-        self.heard: list[tuple[str, dict[str, str], bytes]] = []
+        self.requests: list[tuple[str, dict[str, str], bytes]] = []
         self.url = ""
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         self._closed = asyncio.Event()
@@ -120,9 +122,9 @@ class ScriptedGateway:
         try:
             while True:
                 line, *fields = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
-                headers = {name.lower(): value.strip() for name, _, value in (one.partition(":") for one in fields)}
+                headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in fields)}
                 body = await reader.readexactly(int(headers.get("content-length", 0)))
-                self.heard.append((line.rpartition(" ")[0], headers, body))
+                self.requests.append((line.rpartition(" ")[0], headers, body))
                 await self._answer(headers, writer, self.script.pop(0) if self.script else Answer())
         except (asyncio.IncompleteReadError, ConnectionError):
             pass
@@ -131,13 +133,13 @@ class ScriptedGateway:
 
     async def _answer(self, headers: dict[str, str], writer: asyncio.StreamWriter, answer: Answer) -> None:
         more = "".join(f"{name}: {value}\r\n" for name, value in answer.headers.items())
-        if answer.status != 200 or self.heard[-1][0].startswith("DELETE"):
+        if answer.status != 200 or self.requests[-1][0].startswith("DELETE"):
             head = f"HTTP/1.1 {answer.status} x\r\ncontent-length: {len(answer.body)}\r\n{more}\r\n"
             writer.write(head.encode() + answer.body)
             return
         if answer.cut == 0 and not answer.silent:
             raise ConnectionError  # before any answer
-        frames = b"".join(self.said.frames(headers.get("last-event-id", ""), created=len(self.heard)))
+        frames = b"".join(self.stream.frames(headers.get("last-event-id", ""), created=len(self.requests)))
         head = f"HTTP/1.1 200 OK\r\nx-infctl-request-id: {STREAM}\r\nx-infctl-recovery: continuable\r\n{more}"
         writer.write(f"{head}connection: close\r\n\r\n".encode() + frames[: answer.cut])
         await writer.drain()
@@ -153,8 +155,8 @@ class ScriptedGateway:
 
 
 @asynccontextmanager
-async def scripted(said: Said, *script: Answer) -> AsyncIterator[ScriptedGateway]:
-    gateway = ScriptedGateway(said, script)
+async def scripted(stream: StreamScript, *script: Answer) -> AsyncIterator[ScriptedGateway]:
+    gateway = ScriptedGateway(stream, script)
     server = await asyncio.start_server(gateway, "127.0.0.1", 0)
     gateway.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:

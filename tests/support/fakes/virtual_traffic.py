@@ -207,7 +207,7 @@ class VirtualGateway:
     def first_token(self, engine, request):
         self.latency.first_token(request, engine.launch, engine.now - request.sent_at, engine.now)
         self.hits.add(engine.launch, request.tokens, request.cached, request.cached, engine.now)
-        engine.breaker = engine.breaker.spoke()
+        engine.breaker = engine.breaker.after_first_token()
         if request.conversation:
             self.counts["served"].add(engine.launch, engine.now)
 

@@ -31,7 +31,7 @@ def watching(folder: Path, gpus: FakeGpus) -> dict[str, Any]:
 
 
 async def gpus_of(cluster: Cluster) -> list[GpuRecord]:
-    status = await cluster.one(cluster.keys.node_status("n1"), NodeStatus)
+    status = await cluster.read_record(cluster.keys.node_status("n1"), NodeStatus)
     assert status is None or isinstance(status, NodeStatus)
     return status.gpus if status else []
 
@@ -57,7 +57,7 @@ async def start(cluster: Cluster, tokens: int, at: int, group: str) -> tuple[See
     return output, task
 
 
-async def ended(cluster: Cluster, launch: str) -> str:
+async def wait_for_end_reason(cluster: Cluster, launch: str) -> str:
     """The reason of the launch's notice."""
 
     async def read_reason() -> str:
@@ -67,7 +67,7 @@ async def ended(cluster: Cluster, launch: str) -> str:
     return reason
 
 
-async def says(cluster: Cluster, group: str, *phrases: str, seconds: float = 15.0) -> str:
+async def wait_for_message(cluster: Cluster, group: str, *phrases: str, seconds: float = 15.0) -> str:
     """The message of the group's status, once all the words are in it."""
 
     async def read_message() -> str:
@@ -80,11 +80,11 @@ async def says(cluster: Cluster, group: str, *phrases: str, seconds: float = 15.
     return message
 
 
-async def told(cluster: Cluster, fault: str) -> list[EventRecord]:
+async def read_fault_events(cluster: Cluster, fault: str) -> list[EventRecord]:
     return [event for event in await cluster.events() if event.fault_id == fault]
 
 
-async def heard(cluster: Cluster) -> str:
+async def wait_for_daemon(cluster: Cluster) -> str:
     """The daemon's address, once it is ready; the daemon is there then, and reads the kernel log."""
     url = await address(cluster.store, cluster.keys)
 
@@ -95,7 +95,7 @@ async def heard(cluster: Cluster) -> str:
     return url
 
 
-async def looked(cluster: Cluster) -> None:
+async def wait_for_sample(cluster: Cluster) -> None:
     """The daemon has looked at its GPUs from now on: at the next look it may have been in the middle already."""
     url = await address(cluster.store, cluster.keys)
     for _ in range(2):
@@ -125,15 +125,15 @@ async def next_daemon(cluster: Cluster, old_url: str) -> str:
         return kv is not None and decode(NodeLease, kv.value).address not in ("", old_url)
 
     await until(is_registered, 30, "the next daemon is there")
-    await heard(cluster)
+    await wait_for_daemon(cluster)
     return cluster.log("noded")[log_offset:]
 
 
 @contextlib.asynccontextmanager
-async def extra(cluster: Cluster, name: str, *gpus: int | str) -> AsyncIterator[None]:
+async def extra_group(cluster: Cluster, name: str, *gpus: int | str) -> AsyncIterator[None]:
     """One more group, on these GPUs."""
     try:
-        await give(cluster, name, gpus)
+        await apply_on_gpus(cluster, name, gpus)
         yield
     finally:
         await cluster.store.txn([], [Delete(cluster.keys.group_spec(name))])
@@ -144,11 +144,11 @@ async def extra(cluster: Cluster, name: str, *gpus: int | str) -> AsyncIterator[
         await until(is_gone, 20, f"{name} is gone")
 
 
-async def give(cluster: Cluster, name: str, gpus: Sequence[int | str]) -> None:
+async def apply_on_gpus(cluster: Cluster, name: str, gpus: Sequence[int | str]) -> None:
     await cluster.apply_groups([name], tp=len(gpus), sim=FAST, gpus={name: list(gpus)}, **SPEC)
 
 
-async def shown(cluster: Cluster, *arguments: str) -> str:
+async def run_cli(cluster: Cluster, *arguments: str) -> str:
     """What the command prints, which has to go well."""
     code, out, err = await cluster.cli(*arguments)
     assert code == 0, f"{arguments}: {code} {out}{err}"

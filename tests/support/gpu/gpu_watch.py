@@ -27,11 +27,11 @@ class Watched:
 
     def __init__(self, folder: Path, gpus: FakeGpus, **options: Any) -> None:
         self.gpus = gpus
-        self.world = ClusterSnapshot()
+        self.cluster = ClusterSnapshot()
         self.events: list[tuple[str, str, str]] = []
         self.used: tuple[GpuAssignment, ...] = ()
         context: Any = SimpleNamespace(
-            node="n1", state_dir=folder, log=get("test"), world=self.world, gpu_doubts={},
+            node="n1", state_dir=folder, log=get("test"), cluster=self.cluster, gpu_doubts={},
             events=SimpleNamespace(emit=self._record_event), containers=SimpleNamespace(user=None),
         )  # fmt: skip
         self.context = context
@@ -45,12 +45,12 @@ class Watched:
     def _record_event(self, kind: str, subject: str, *, message: str = "", fault_id: str = "", **fields: Any) -> None:
         self.events.append((kind, message, fault_id))
 
-    def said(self, kind: str) -> list[tuple[str, str]]:
+    def events_of(self, kind: str) -> list[tuple[str, str]]:
         """Message and fault id of each event of this kind."""
         return [(message, fault) for event_kind, message, fault in self.events if event_kind == kind]
 
     def allow_resets(self, per_day: int = 1) -> None:
-        self.world.policy = Policy(gpu_reset=GpuResetPolicy(enabled=True, per_day=per_day))
+        self.cluster.policy = Policy(gpu_reset=GpuResetPolicy(enabled=True, per_day=per_day))
 
     def view(self, index: int) -> GpuView | None:
         return next((view for view in views(self.watch.state, time.time()) if view.index == index), None)
@@ -76,7 +76,7 @@ class Watched:
 
         await until(is_closed, seconds, f"{finding} is closed")
 
-    async def looks(self, times: int = 3) -> None:
+    async def wait_for_samples(self, times: int = 3) -> None:
         """So many more looks at the GPUs."""
         for _ in range(times):
             before = self.watch.sample

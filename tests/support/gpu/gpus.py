@@ -27,7 +27,7 @@ class KernelLog:
         self._seq = itertools.count(1)
         self.path = f"/proc/{os.getpid()}/fd/{self._read}"
 
-    def say(self, message: str, *, facility: int = 0) -> float:
+    def write(self, message: str, *, facility: int = 0) -> float:
         """Write one record; returns the moment, monotonic."""
         usec = int(time.clock_gettime(time.CLOCK_BOOTTIME) * 1e6)
         record = f"{facility * 8 + 4},{next(self._seq)},{usec},-;{message}\n".encode()
@@ -37,7 +37,7 @@ class KernelLog:
 
     def xid(self, index: int, number: int, text: str = "", pid: int = 0) -> float:
         process = f"pid={pid}, name=sglang::schedul, " if pid else ""
-        return self.say(f"NVRM: Xid (PCI:{pci(index)}): {number}, {process}{text}")
+        return self.write(f"NVRM: Xid (PCI:{pci(index)}): {number}, {process}{text}")
 
     def raw(self, record: bytes) -> None:
         """Write bytes that need not be a record; more than 4096 arrive as several."""

@@ -24,7 +24,7 @@ def samples() -> list[tuple[str, dict[str, object]]]:
     return pairs
 
 
-def shown(line: KernelLine | None) -> dict[str, object]:
+def fields_of(line: KernelLine | None) -> dict[str, object]:
     """What a parse says, in the words of the samples: `text` only of lines whose samples tell it."""
     if line is None:
         return {"kind": None}

@@ -58,12 +58,12 @@ def xid(seq: int, number: int, gpu: int = 0, text: str = "x", *, pid: int = 7, u
 
 
 @dataclass
-class Heard:
+class EventLog:
     """What was told, in order."""
 
     events: list[GpuEvent] = field(default_factory=list)
 
-    def tell(self, events: list[GpuEvent]) -> None:
+    def record(self, events: list[GpuEvent]) -> None:
         self.events.extend(events)
 
     @property

@@ -83,19 +83,19 @@ class Scenario:
     def env(self) -> dict[str, str]:
         return {"INFCTL_NVML_STUB": str(self.path)}
 
-    def say(self, **settings: str | int) -> None:
+    def configure(self, **settings: str | int) -> None:
         """`count`, `driver`, `init` (a return code), `notsupported`, `wait` (a return code), `early`, `poll` (ms)."""
         self._settings |= {name: str(value) for name, value in settings.items()}
         self._write()
 
     def returns(self, function: str, code: int) -> None:
-        self.say(**{f"ret {function}": code})
+        self.configure(**{f"ret {function}": code})
 
     def sleeps(self, function: str, seconds: float) -> None:
-        self.say(**{f"sleep {function}": round(seconds * 1000)})
+        self.configure(**{f"sleep {function}": round(seconds * 1000)})
 
     def forget(self, *settings: str) -> None:
-        """Take back what `say` (by its word), `returns` or `sleeps` (by the function) said."""
+        """Take back what `configure` (by its word), `returns` or `sleeps` (by the function) said."""
         self._settings = {
             key: value for key, value in self._settings.items() if not {key, key.split()[-1]} & set(settings)
         }
@@ -127,10 +127,10 @@ class Scenario:
             for part in gpu["mig_instances"] or ():
                 missing = {name: "NO_PERMISSION" for name, value in part.items() if value is None}
                 self._replay(self.instance(gpu["index"], part["uuid"]), part | {"missing": missing})
-        self.say(count=len(nvml["gpus"]), driver=nvml["driver"], library=nvml["library"], init=nvml["error"])
+        self.configure(count=len(nvml["gpus"]), driver=nvml["driver"], library=nvml["library"], init=nvml["error"])
 
     def _replay(self, index: int, gpu: dict[str, Any]) -> None:
-        codes = {name: _CODES.get(why, 999) for name, why in gpu["missing"].items()}
+        codes = {name: _CODES.get(reason, 999) for name, reason in gpu["missing"].items()}
         lines = [f"pci {gpu['pci']}.0"] if gpu.get("pci") else [f"ret {gpu.get('error', 0)}"]
         for name, (key, calls) in _REPLAYED.items():
             code = codes.get(name) or (gpu.get("error") if name not in ("uuid", "name") else 0)

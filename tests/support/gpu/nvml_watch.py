@@ -23,18 +23,18 @@ PATIENCE = 45.0
 class Watch:
     def __init__(self, stub: Scenario, **options: Any) -> None:
         self.stub = stub
-        self.told: list[GpuEvent] = []
+        self.all_events: list[GpuEvent] = []
         self.pids: list[int] = []
         options = {"library": str(library()), "interval": 0.1, "init_deadline": 20.0, **options}
         self.monitor = NvmlMonitor(self._record, structlog.get_logger(), env=stub.env, **options)
 
     def _record(self, event: GpuEvent) -> None:
-        self.told.append(event)
+        self.all_events.append(event)
         if self.monitor.pid and self.monitor.pid not in self.pids:
             self.pids.append(self.monitor.pid)
 
     def of(self, kind: type[T]) -> list[T]:
-        return [event for event in self.told if isinstance(event, kind)]
+        return [event for event in self.all_events if isinstance(event, kind)]
 
     @property
     def samples(self) -> list[NodeSample]:
@@ -55,15 +55,15 @@ class Watch:
     async def until(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + PATIENCE
         while not condition():
-            assert time.monotonic() < deadline, f"it did not come: {self.told[-8:]}"
+            assert time.monotonic() < deadline, f"it did not come: {self.all_events[-8:]}"
             await asyncio.sleep(0.01)
 
     async def sample(self, condition: Callable[[NodeSample], object] = lambda sample: True) -> NodeSample:
         """The first one from now on of which `condition` holds."""
-        begin = len(self.told)
+        begin = len(self.all_events)
 
         def list_matching() -> list[NodeSample]:
-            return [e.sample for e in self.told[begin:] if isinstance(e, SampleTaken) and condition(e.sample)]
+            return [e.sample for e in self.all_events[begin:] if isinstance(e, SampleTaken) and condition(e.sample)]
 
         await self.until(list_matching)
         return list_matching()[0]

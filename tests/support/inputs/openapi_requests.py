@@ -75,6 +75,6 @@ def described_requests(model: str) -> st.SearchStrategy[schemathesis.Case]:
     schemas["ResponsesBody"]["required"] += ["input", "max_output_tokens"]
     roles = ("user", "tool")
     schemas["ChatBody"]["properties"]["messages"] = {"enum": [[{"role": role, "content": "x"}] for role in roles]}
-    operations = [one.ok() for one in schemathesis.openapi.from_dict(document).get_all_operations()]
+    operations = [parsed.ok() for parsed in schemathesis.openapi.from_dict(document).get_all_operations()]
     modes = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
-    return st.one_of([one.as_strategy(mode) for one in operations for mode in modes])
+    return st.one_of([operation.as_strategy(mode) for operation in operations for mode in modes])

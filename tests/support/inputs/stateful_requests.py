@@ -148,7 +148,9 @@ async def _patient_gateway(cluster):
     url, admin = await cluster.spawn_gateway("patient", "gw2", [str(BIN / "infctl-gateway"), "--config", str(config)])
 
     async def routes_alike():
-        first, second = [(await cluster.get(one + "/v1/status"))["routable"] for one in (cluster.admin, admin)]
+        first, second = [
+            (await cluster.get(admin_url + "/v1/status"))["routable"] for admin_url in (cluster.admin, admin)
+        ]
         return set(first) == set(second)
 
     try:
@@ -172,9 +174,11 @@ async def interrupted(cluster, group, kinds, cuts):
         await held(cluster, group, len(cases))
         yield
     responses = dict(zip(cases, (stream.result() for stream in streams), strict=True))
-    different = {case: (got, expected[case[0]]) for case, got in responses.items() if got != expected[case[0]]}
+    different = {
+        case: (response, expected[case[0]]) for case, response in responses.items() if response != expected[case[0]]
+    }
     assert not different, different
-    without_sign = {kind: got for kind, got in expected.items() if _SIGNS.get(kind, "") not in got.text}
+    without_sign = {kind: response for kind, response in expected.items() if _SIGNS.get(kind, "") not in response.text}
     assert not without_sign, without_sign
     for (kind, holds), response in responses.items():
 

@@ -22,7 +22,7 @@ class ReceivedSpan:
     parent: str
     start: float
     end: float
-    said: dict[str, Any]
+    attributes: dict[str, Any]
     links: list[str]
     failed: str
     kind: int
@@ -60,9 +60,9 @@ class Collector:
             body = gzip.decompress(body)
         self.raw.append(body)
         for resource in ExportTraceServiceRequest.FromString(body).resource_spans:
-            service = _said(resource.resource.attributes)
+            service = _decode_attributes(resource.resource.attributes)
             for scope in resource.scope_spans:
-                self.spans += [_got(span, service) for span in scope.spans]
+                self.spans += [_decode_span(span, service) for span in scope.spans]
         return web.Response(body=b"", content_type="application/x-protobuf")
 
     def trace(self, named: str) -> list[ReceivedSpan]:
@@ -70,7 +70,7 @@ class Collector:
         return sorted((span for span in self.spans if span.trace == named), key=lambda span: span.start)
 
 
-def _got(span: Any, service: dict[str, Any]) -> ReceivedSpan:
+def _decode_span(span: Any, service: dict[str, Any]) -> ReceivedSpan:
     return ReceivedSpan(
         span.name,
         span.trace_id.hex(),
@@ -78,7 +78,7 @@ def _got(span: Any, service: dict[str, Any]) -> ReceivedSpan:
         span.parent_span_id.hex(),
         span.start_time_unix_nano / 1e9,
         span.end_time_unix_nano / 1e9,
-        _said(span.attributes),
+        _decode_attributes(span.attributes),
         [link.span_id.hex() for link in span.links if link.trace_id == span.trace_id],
         span.status.message if span.status.code == Status.STATUS_CODE_ERROR else "",
         span.kind,
@@ -86,5 +86,5 @@ def _got(span: Any, service: dict[str, Any]) -> ReceivedSpan:
     )
 
 
-def _said(attributes: Any) -> dict[str, Any]:
-    return {one.key: getattr(one.value, one.value.WhichOneof("value")) for one in attributes}
+def _decode_attributes(attributes: Any) -> dict[str, Any]:
+    return {attribute.key: getattr(attribute.value, attribute.value.WhichOneof("value")) for attribute in attributes}

@@ -14,7 +14,9 @@ _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "inf
 
 def promtool(*arguments: str | Path, given: str = "") -> tuple[int, str]:
     """Its exit code and all that it says. Without it the test is skipped."""
-    found = shutil.which("promtool") or shutil.which("promtool", path=str(_CACHE))
-    need("" if found else "no promtool here: make promtool fetches it")
-    done = subprocess.run([str(found), *map(str, arguments)], input=given, capture_output=True, text=True, timeout=60)
+    executable = shutil.which("promtool") or shutil.which("promtool", path=str(_CACHE))
+    need("" if executable else "no promtool here: make promtool fetches it")
+    done = subprocess.run(
+        [str(executable), *map(str, arguments)], input=given, capture_output=True, text=True, timeout=60
+    )
     return done.returncode, done.stdout + done.stderr

@@ -25,8 +25,8 @@ async def scrape(url: str) -> Samples:
     ):
         assert answer.status == 200 and answer.headers["content-type"].startswith("application/openmetrics-text")
         families = list(text_string_to_metric_families(await answer.text()))
-    told = Samples(
+    samples = Samples(
         {(sample.name, *sample.labels.values()): sample.value for family in families for sample in family.samples}
     )
-    told.families = frozenset(family.name for family in families)
-    return told
+    samples.families = frozenset(family.name for family in families)
+    return samples

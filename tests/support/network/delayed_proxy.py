@@ -19,7 +19,7 @@ class LateProxy:
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._marker = b""
-        self._kept = b""
+        self._held_data = b""
         self._held: tuple[asyncio.StreamWriter, asyncio.StreamWriter] | None = None
         self.port = 0
         self.holding = asyncio.Event()
@@ -44,7 +44,7 @@ class LateProxy:
     async def deliver(self) -> None:
         """What was held reaches the target now; `answer` collects what it says."""
         assert self._held is not None
-        self._held[1].write(self._kept)
+        self._held[1].write(self._held_data)
         await self._held[1].drain()
 
     async def close(self) -> None:
@@ -78,7 +78,7 @@ class LateProxy:
                     continue
                 if self._marker and self._marker in data:
                     self._marker = b""
-                    self._kept = data
+                    self._held_data = data
                     self._held = pair
                     self.holding.set()
                     continue

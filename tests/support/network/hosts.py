@@ -88,14 +88,14 @@ class Hosts:
         return "127.0.0.1", self._relay.port_to(address, port)
 
     # hurting
-    def cut(self, one: str, other: str, how: How = "blackhole") -> None:
+    def cut(self, host: str, other: str, how: How = "blackhole") -> None:
         """From now on nothing passes between them, in no direction; with `unreachable` who connects is told."""
-        assert frozenset((one, other)) not in self._cuts, f"{one} and {other} are cut already"
-        self._rules("add", one, other, how)
-        self._cuts[frozenset((one, other))] = how
+        assert frozenset((host, other)) not in self._cuts, f"{host} and {other} are cut already"
+        self._rules("add", host, other, how)
+        self._cuts[frozenset((host, other))] = how
 
-    def heal(self, one: str, other: str) -> None:
-        self._rules("delete", one, other, self._cuts.pop(frozenset((one, other))))
+    def heal(self, host: str, other: str) -> None:
+        self._rules("delete", host, other, self._cuts.pop(frozenset((host, other))))
 
     def power_off(self, name: str) -> None:
         """The host loses power: its link is dead before anybody in it is, so nothing says goodbye."""
@@ -127,9 +127,12 @@ class Hosts:
             there = [f"link add name {port} type veth peer name eth0 netns {inner}"]
             there += [f"address add {self.gateway_address}/32 dev {port}", f"link set dev {port} up", self._route(name)]
             netns.ip(there, self.router)
-            here = ["link set dev lo up", f"address add {host.address}/32 dev eth0", "link set dev eth0 up"]
-            here += [f"route add {self.gateway_address} dev eth0", f"route add default via {self.gateway_address}"]
-            netns.ip(here, inner)
+            host_commands = ["link set dev lo up", f"address add {host.address}/32 dev eth0", "link set dev eth0 up"]
+            host_commands += [
+                f"route add {self.gateway_address} dev eth0",
+                f"route add default via {self.gateway_address}",
+            ]
+            netns.ip(host_commands, inner)
         self._relay.open()
 
     def close(self) -> None:
@@ -145,8 +148,8 @@ class Hosts:
     def _route(self, name: str) -> str:
         return f"route replace {self[name].address} dev {self._port(name)}"
 
-    def _rules(self, verb: str, one: str, other: str, how: How) -> None:
-        pairs = ((self[one].address, self[other].address), (self[other].address, self[one].address))
+    def _rules(self, verb: str, host: str, other: str, how: How) -> None:
+        pairs = ((self[host].address, self[other].address), (self[other].address, self[host].address))
         netns.ip([f"rule {verb} from {source} to {target} {how}" for source, target in pairs], self.router)
 
 
@@ -160,12 +163,12 @@ def _forward() -> None:
 @contextlib.contextmanager
 def hosts(*names: str) -> Iterator[Hosts]:
     """These, the observer and the network between them; nothing is left when it ends."""
-    made = Hosts(*names)
+    network = Hosts(*names)
     try:
-        made.open()
-        yield made
+        network.open()
+        yield network
     finally:
-        made.close()
+        network.close()
 
 
 def reap(process: subprocess.Popen[bytes], seconds: float = 10.0) -> int:

@@ -39,15 +39,15 @@ TOKEN = "the-token-of-these-tests"
 class HostedCluster(HostsCluster):
     """`cluster.hosts` is what can be cut; `cluster.daemons` are its daemons by host, `cluster.noded` is that of `a`."""
 
-    def __init__(self, folder: Path, made: Hosts, names: tuple[str, ...]) -> None:
+    def __init__(self, folder: Path, network: Hosts, names: tuple[str, ...]) -> None:
         self.folder = folder
-        self.hosts = made
-        self.endpoint_of_etcd = f"{made[STORE].address}:{ETCD}"
+        self.hosts = network
+        self.endpoint_of_etcd = f"{network[STORE].address}:{ETCD}"
         self.env = {**os.environ, "INFCTL_ENDPOINTS": self.endpoint_of_etcd, "HOME": str(folder / "home")}
         self.env["XDG_STATE_HOME"] = self.env["XDG_CONFIG_HOME"] = str(folder / "home")
         daemons = {name: self._noded(name) for name in names}
         self.started: dict[str, list[subprocess.Popen[bytes]]] = {}
-        host, port = made.reach(made[STORE].address, ETCD)
+        host, port = network.reach(network[STORE].address, ETCD)
         any_etcd: Any = None
         super().__init__(any_etcd, EtcdStore([f"{host}:{port}"]), daemons, model(folder / "model"))
         self.url = self.admin = ""
@@ -132,10 +132,10 @@ class HostedCluster(HostsCluster):
         return done.returncode, done.stdout, done.stderr
 
     async def ready(self, group: str = "a", not_launch: str = "", seconds: float = 60.0) -> EndpointRecord:
-        found = await super().ready(group, not_launch, seconds)
+        endpoint = await super().ready(group, not_launch, seconds)
         for noded in self.daemons.values():
             noded.known(group)
-        return found
+        return endpoint
 
     def power_off(self, host: str) -> None:
         """Nothing of it is left, and nothing got out; what it had on disk stays."""
@@ -164,8 +164,8 @@ class HostedCluster(HostsCluster):
 @asynccontextmanager
 async def hosted(folder: Path, *names: str, gateway: str = "") -> AsyncIterator[HostedCluster]:
     """Hosts of these names with a daemon each, `store` with etcd, and a gateway on the host that is named."""
-    with hosts(*names, STORE) as made:
-        cluster = HostedCluster(folder, made, names)
+    with hosts(*names, STORE) as network:
+        cluster = HostedCluster(folder, network, names)
         try:
             await cluster.start_etcd()
             for noded in cluster.daemons.values():

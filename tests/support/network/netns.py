@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 NAMES = Path("/run/netns")
 SHM = Path("/dev/shm")
-_OURS = re.compile(r"infctl-t(?P<pid>\d+)\.(?P<start>\d+)\.\d+-.+")
+_TEST_NAMESPACE = re.compile(r"infctl-t(?P<pid>\d+)\.(?P<start>\d+)\.\d+-.+")
 _CLONE_NEWNET = 0x40000000
 _COUNT = itertools.count(1)
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -93,13 +93,13 @@ def processes(namespace: str) -> list[procfs.ProcessId]:
     """Every process whose network this is; zombies are no more."""
     with contextlib.suppress(FileNotFoundError):
         there = os.stat(NAMES / namespace)
-        found = []
-        for seen in procfs.snapshot():
+        members = []
+        for process in procfs.snapshot():
             with contextlib.suppress(OSError):
-                its = os.stat(f"/proc/{seen.ident.pid}/ns/net")
-                if (its.st_dev, its.st_ino) == (there.st_dev, there.st_ino):
-                    found.append(seen.ident)
-        return found
+                namespace_stat = os.stat(f"/proc/{process.ident.pid}/ns/net")
+                if (namespace_stat.st_dev, namespace_stat.st_ino) == (there.st_dev, there.st_ino):
+                    members.append(process.ident)
+        return members
     return []
 
 
@@ -112,12 +112,12 @@ def kill(namespace: str) -> None:
     groups: set[Path] = set()
     shared: set[str] = set()
     stopped: set[procfs.ProcessId] = set()
-    while left := processes(namespace):
-        assert time.monotonic() < end, f"{namespace}: {[procfs.title(i.pid) for i in left]} do not die"
-        groups.update(filter(None, map(_engine_cgroup, left)))
-        shared.update(name for i in left for name in procfs.shared_memory(i.pid))
-        fresh = set(left) - stopped
-        for ident in fresh or left:
+    while survivors := processes(namespace):
+        assert time.monotonic() < end, f"{namespace}: {[procfs.title(i.pid) for i in survivors]} do not die"
+        groups.update(filter(None, map(_engine_cgroup, survivors)))
+        shared.update(name for i in survivors for name in procfs.shared_memory(i.pid))
+        fresh = set(survivors) - stopped
+        for ident in fresh or survivors:
             _signal(ident, signal.SIGSTOP if fresh else signal.SIGKILL)
         stopped |= fresh
         time.sleep(0 if fresh else 0.01)
@@ -160,7 +160,7 @@ def sweep() -> list[str]:
     """Remove the namespaces of owners that are gone; their names."""
     swept = []
     for path in sorted(NAMES.glob("infctl-t*")):
-        named = _OURS.fullmatch(path.name)
+        named = _TEST_NAMESPACE.fullmatch(path.name)
         if named and not procfs.is_alive(procfs.ProcessId(int(named["pid"]), int(named["start"]))):
             remove(path.name)
             swept.append(path.name)

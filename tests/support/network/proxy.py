@@ -21,7 +21,7 @@ class Proxy:
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._left: int | None = None
-        self._each: int | None = None
+        self._bytes_per_connection: int | None = None
         self.port = 0
         self.connections = 0
         self.was_cut = asyncio.Event()
@@ -59,7 +59,7 @@ class Proxy:
 
     def fray(self, size: int | None) -> None:
         """From now on each connection breaks once it has brought so many bytes to the client."""
-        self._each = size
+        self._bytes_per_connection = size
 
     async def close(self) -> None:
         self.cut()
@@ -87,8 +87,8 @@ class Proxy:
         with contextlib.suppress(OSError):
             while data := await source.read(16384):
                 sent += len(data)
-                if counted and self._each is not None and sent > self._each:
-                    sink.write(data[: self._each - sent])
+                if counted and self._bytes_per_connection is not None and sent > self._bytes_per_connection:
+                    sink.write(data[: self._bytes_per_connection - sent])
                     await sink.drain()
                     break
                 if counted and self._left is not None:

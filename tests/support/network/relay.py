@@ -75,9 +75,9 @@ async def _join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, addr
         with contextlib.suppress(OSError):
             writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     finally:
-        for one in (writer, far):
-            if one is not None:
-                one.transport.abort()
+        for side in (writer, far):
+            if side is not None:
+                side.transport.abort()
 
 
 async def _pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:

@@ -50,7 +50,9 @@ print("up", flush=True)
 time.sleep(600)
 """
 ODD = ["$HOME ${HOME} $$", "100% %n %%", 'it\'s "quoted" \\ back', "two\nlines\ttab", "-x", "", "ünï"]
-TELL = "import json,os,sys; print(json.dumps([sys.argv[1:], dict(os.environ), os.getcwd(), os.getsid(0)==os.getpid()]))"
+PRINT_CONTEXT = (
+    "import json,os,sys; print(json.dumps([sys.argv[1:], dict(os.environ), os.getcwd(), os.getsid(0)==os.getpid()]))"
+)
 
 SHM = Path("/dev/shm")
 
@@ -83,8 +85,8 @@ def sleeper() -> subprocess.Popen[bytes]:
     return subprocess.Popen(["/bin/sleep", "600"], start_new_session=True)
 
 
-def watch(container: Container, told: list[WatchedProcess] | None = None) -> ProcessTree:
-    tree = ProcessTree(container.main, (told if told is not None else []).append, container=container)
+def watch(container: Container, exits: list[WatchedProcess] | None = None) -> ProcessTree:
+    tree = ProcessTree(container.main, (exits if exits is not None else []).append, container=container)
     tree.begin("main")
     return tree
 
@@ -106,20 +108,20 @@ async def nothing_left(driver: ContainerDriver, container: Container) -> None:
 
 async def arguments_and_environment_arrive_byte_for_byte(driver: ContainerDriver, folder: Path) -> None:
     env = {"A": ODD[0], "B_2": ODD[3], "SECRET": "kept", "PATH": os.environ["PATH"]}
-    told = order(folder, [sys.executable, "-S", "-c", TELL, *ODD], env)
-    container = await driver.start(told)
+    request = order(folder, [sys.executable, "-S", "-c", PRINT_CONTEXT, *ODD], env)
+    container = await driver.start(request)
     assert await ended(container) == "exit code 0"
-    argv, seen, cwd, leads = json.loads(told.log.read_text())
+    argv, child_env, cwd, leads = json.loads(request.log.read_text())
     assert argv == ODD
-    assert {name: seen.get(name) for name in env} == env
-    assert set(seen) - set(env) <= {"LC_CTYPE"}, "nothing of ours or of systemd's"
+    assert {name: child_env.get(name) for name in env} == env
+    assert set(child_env) - set(env) <= {"LC_CTYPE"}, "nothing of ours or of systemd's"
     assert cwd == str(folder)
     assert leads, "a session of its own"
-    assert told.log.stat().st_mode & 0o077 == 0
+    assert request.log.stat().st_mode & 0o077 == 0
     if container.kind == "systemd":
         unit = container.name.partition(":")[2]
-        _, shown = await run_command("systemctl", "show", "--all", unit)
-        assert f"Id={unit}" in shown and "kept" not in shown
+        _, properties = await run_command("systemctl", "show", "--all", unit)
+        assert f"Id={unit}" in properties and "kept" not in properties
     await nothing_left(driver, container)
 
 
@@ -129,23 +131,23 @@ async def the_whole_family_is_found_and_killed_and_nobody_else(driver: Container
     foreign.touch()
     mapped = SHM / f"sgl_shm_case_{secrets.token_hex(4)}"
     code = f"import mmap; f = open('{mapped}', 'w+b'); f.truncate(4096); m = mmap.mmap(f.fileno(), 4096)\n"
-    told = order(folder, [sys.executable, "-S", "-c", code + FAMILY])
+    request = order(folder, [sys.executable, "-S", "-c", code + FAMILY])
     began = time.time()
-    container = await driver.start(told)
+    container = await driver.start(request)
     orphan = 0
     try:
-        await until(lambda: {"up", "orphan"} <= set(told.log.read_text().split()), "the family is up")
-        orphan = int(told.log.read_text().partition("orphan ")[2].split()[0])
+        await until(lambda: {"up", "orphan"} <= set(request.log.read_text().split()), "the family is up")
+        orphan = int(request.log.read_text().partition("orphan ")[2].split()[0])
         # it has neither our session nor a parent of ours: a scan cannot see it, a cgroup can
-        seen = container.pids() is not None
+        lists_pids = container.pids() is not None
         deaths: list[WatchedProcess] = []
         tree = watch(container, deaths)
-        await until_grown(tree, 3 + seen)
-        assert (orphan in tree.pids()) is seen
+        await until_grown(tree, 3 + lists_pids)
+        assert (orphan in tree.pids()) is lists_pids
         assert mapped.name in tree.shm
         assert not {stranger.pid, os.getpid()} & tree.pids()
         assert await kill.kill_tree(tree, 10.0)
-        assert len(deaths) == 3 + seen
+        assert len(deaths) == 3 + lists_pids
         assert not any(procfs.is_alive(w.ident) for w in tree.watched.values())
         assert kill.remove_from_shm(kill.left_in_shm(tree.shm, tree.pids(), began)) == [mapped.name]
         assert await ended(container) == "signal 9"
@@ -239,19 +241,19 @@ async def an_engine_outlives_its_daemon_and_is_found_again(driver: ContainerDriv
 
 async def what_an_earlier_daemon_recorded_is_ended(driver: ContainerDriver, folder: Path) -> None:
     stranger = sleeper()
-    told = order(folder, [sys.executable, "-S", "-c", FAMILY])
-    started = await driver.start(told)
-    await until(lambda: {"up", "orphan"} <= set(told.log.read_text().split()), "the family is up")
-    found = await driver.find(started.name, started.main)
-    assert found is not None
-    pids = await kill.end_recorded(started.main, frozenset({started.main}), found, print)
+    request = order(folder, [sys.executable, "-S", "-c", FAMILY])
+    started = await driver.start(request)
+    await until(lambda: {"up", "orphan"} <= set(request.log.read_text().split()), "the family is up")
+    adopted = await driver.find(started.name, started.main)
+    assert adopted is not None
+    pids = await kill.end_recorded(started.main, frozenset({started.main}), adopted, print)
     assert started.main.pid in pids and stranger.pid not in pids
     assert stranger.poll() is None
-    assert not found.pids()
+    assert not adopted.pids()
     assert await ended(started) == "signal 9"
-    await nothing_left(driver, found)
+    await nothing_left(driver, adopted)
     with contextlib.suppress(ProcessLookupError):  # a scan cannot find it
-        os.kill(int(told.log.read_text().partition("orphan ")[2].split()[0]), signal.SIGKILL)
+        os.kill(int(request.log.read_text().partition("orphan ")[2].split()[0]), signal.SIGKILL)
     stranger.kill()
     stranger.wait()
 
@@ -266,11 +268,13 @@ async def sixty_four_started_at_once_miss_no_death(driver: ContainerDriver, fold
     began = time.monotonic()
     containers = await asyncio.gather(*(driver.start(order(folder, ["/bin/bash", "-c", s])) for s in scripts))
     took = time.monotonic() - began
-    told: list[tuple[float, WatchedProcess]] = []
+    exits: list[tuple[float, WatchedProcess]] = []
     trees = []
     for container in containers:
-        tree = ProcessTree(container.main, lambda one: told.append((time.monotonic(), one)), container=container)
-        tree.serves = roles.serves
+        tree = ProcessTree(
+            container.main, lambda process: exits.append((time.monotonic(), process)), container=container
+        )
+        tree.serves = roles.is_serving_process
         tree.begin("main")
         trees.append(tree)
     engines = [tree for i, tree in enumerate(trees) if i not in doomed]
@@ -279,20 +283,20 @@ async def sixty_four_started_at_once_miss_no_death(driver: ContainerDriver, fold
 
     def loaded() -> bool:
         ranks[:] = [w for tree in engines for w in tree.living if w.title.startswith("sglang")]
-        return len(ranks) == 2 * len(engines) and len(told) >= len(doomed)
+        return len(ranks) == 2 * len(engines) and len(exits) >= len(doomed)
 
     await until(loaded, "every rank is found", 30.0)
-    assert sorted(w.ident.pid for _, w in told) == sorted(containers[i].main.pid for i in doomed)
+    assert sorted(w.ident.pid for _, w in exits) == sorted(containers[i].main.pid for i in doomed)
     assert [await ended(containers[i]) for i in doomed] == ["exit code 3"] * len(doomed)
-    told.clear()
+    exits.clear()
     killed = {}
-    for one in ranks[::2]:
-        killed[one.ident] = time.monotonic()
-        os.kill(one.ident.pid, signal.SIGKILL)
+    for rank in ranks[::2]:
+        killed[rank.ident] = time.monotonic()
+        os.kill(rank.ident.pid, signal.SIGKILL)
         await asyncio.sleep(0.002)
-    await until(lambda: len(told) >= len(killed), "every death is told")
-    late = sorted(1000 * (at - killed[w.ident]) for at, w in told)
-    assert {w.ident for _, w in told} == set(killed) and len(told) == len(killed), "each once"
+    await until(lambda: len(exits) >= len(killed), "every death is told")
+    late = sorted(1000 * (at - killed[w.ident]) for at, w in exits)
+    assert {w.ident for _, w in exits} == set(killed) and len(exits) == len(killed), "each once"
     figures = f"p50 {late[len(late) // 2]:.1f} ms, highest {late[-1]:.1f} ms"
     print(f"{driver.kind}: 64 started in {took:.2f} s; {len(late)} deaths told, from kill to callback {figures}")
     await asyncio.gather(*(kill.kill_tree(tree, 10.0) for tree in trees))

@@ -57,9 +57,9 @@ class Keyboard:
 
     def _wait_for(self, pattern: re.Pattern[str], timeout: float = 45.0) -> str:
         until = time.monotonic() + timeout
-        while (found := pattern.search(self._seen)) is None:
-            left = until - time.monotonic()
-            assert left > 0, f"{pattern.pattern!r} did not come; the terminal shows {self._seen!r}"
-            if select.select([self._terminal], [], [], left)[0]:
+        while (match := pattern.search(self._seen)) is None:
+            seconds_left = until - time.monotonic()
+            assert seconds_left > 0, f"{pattern.pattern!r} did not come; the terminal shows {self._seen!r}"
+            if select.select([self._terminal], [], [], seconds_left)[0]:
                 self._seen += _ESCAPES.sub("", os.read(self._terminal, 65536).decode(errors="replace"))
-        return found[1]
+        return match[1]

@@ -37,12 +37,14 @@ class Footprint:
     @property
     def living(self) -> set[int]:
         """Its processes that run, those that were born after the look included."""
-        return {ident.pid for ident in (*self.idents, *procfs.marked(MARK, self.launch)) if procfs.is_alive(ident)}
+        return {ident.pid for ident in (*self.idents, *procfs.find_by_env(MARK, self.launch)) if procfs.is_alive(ident)}
 
     @property
     def in_shm(self) -> set[str]:
-        ours = {ident.pid for ident in self.idents}
-        return {n for n in os.listdir(SHM) if n in self.shm or (_pid_in(n) in ours and _born(n) >= self.started - 1.0)}
+        known_pids = {ident.pid for ident in self.idents}
+        return {
+            n for n in os.listdir(SHM) if n in self.shm or (_pid_in(n) in known_pids and _born(n) >= self.started - 1.0)
+        }
 
 
 def sweep(state_dir: Path) -> None:
@@ -57,41 +59,41 @@ def footprint(state_dir: Path, run_dir: Path, group: str) -> Footprint:
     """That of the launch which runs now."""
     state = StateFile(state_dir).read(group)
     assert state.launch and state.processes, f"nothing of {group} runs"
-    recorded = frozenset(p.ident for p in state.processes) | frozenset(procfs.marked(MARK, state.launch))
+    recorded = frozenset(p.ident for p in state.processes) | frozenset(procfs.find_by_env(MARK, state.launch))
     idents = recorded | {s.ident for s in procfs.members(procfs.snapshot(), state.processes[0].ident, recorded)}
     mapped = frozenset(name for ident in idents for name in procfs.shared_memory(ident.pid))
     return Footprint(state.group, state.launch, run_dir / "keys", idents, mapped, state.container, state.started)
 
 
-async def left_of(store: Store, keys: Keys, seen: Footprint) -> list[str]:
+async def left_of(store: Store, keys: Keys, footprint: Footprint) -> list[str]:
     """Everything that is still there, in words."""
-    found = [f"process {pid} ({procfs.title(pid)})" for pid in sorted(seen.living)]
-    for key in (keys.endpoint(seen.group), keys.secret(seen.group)):
+    leftovers = [f"process {pid} ({procfs.title(pid)})" for pid in sorted(footprint.living)]
+    for key in (keys.endpoint(footprint.group), keys.secret(footprint.group)):
         kv = await store.get(key)
-        if kv is not None and f'"{seen.launch}"'.encode() in kv.value:
-            found.append(f"key {key}")
-    ranks = await store.range(f"{keys.group(seen.group)}ranks/{seen.launch}/")
-    found += [f"key {kv.key}" for kv in ranks.kvs]
-    if (file := seen.keys_dir / f"{seen.launch}.yaml").exists():
-        found.append(f"file {file}")
-    kind, _, where = seen.container.partition(":")
+        if kv is not None and f'"{footprint.launch}"'.encode() in kv.value:
+            leftovers.append(f"key {key}")
+    ranks = await store.range(f"{keys.group(footprint.group)}ranks/{footprint.launch}/")
+    leftovers += [f"key {kv.key}" for kv in ranks.kvs]
+    if (file := footprint.keys_dir / f"{footprint.launch}.yaml").exists():
+        leftovers.append(f"file {file}")
+    kind, _, where = footprint.container.partition(":")
     if kind == "cgroup" and Path(where).exists():
-        found.append(f"cgroup {where}")
-    return found + [f"/dev/shm/{name}" for name in sorted(seen.in_shm)]
+        leftovers.append(f"cgroup {where}")
+    return leftovers + [f"/dev/shm/{name}" for name in sorted(footprint.in_shm)]
 
 
-async def nothing_left(store: Store, keys: Keys, seen: Footprint, seconds: float = 5.0) -> None:
+async def nothing_left(store: Store, keys: Keys, footprint: Footprint, seconds: float = 5.0) -> None:
     """Fails with what is left when that is anything after `seconds`: less than one means at once."""
-    left: list[str] = []
+    leftovers: list[str] = []
 
     async def gone() -> bool:
-        left[:] = await left_of(store, keys, seen)
-        return not left
+        leftovers[:] = await left_of(store, keys, footprint)
+        return not leftovers
 
     try:
         await until(gone, seconds, "", every=0.05, exactly=seconds < 1.0)
     except AssertionError:
-        raise AssertionError(f"{seen.launch} left behind after {seconds:g} s: {'; '.join(left)}") from None
+        raise AssertionError(f"{footprint.launch} left behind after {seconds:g} s: {'; '.join(leftovers)}") from None
 
 
 def _born(name: str) -> float:

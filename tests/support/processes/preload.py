@@ -92,15 +92,15 @@ def _program(argv: list[str]) -> list[str] | None:
     return None
 
 
-def _fork_exec(*given):
+def _fork_exec(*arguments):
     """Replace `_posixsubprocess.fork_exec`, whose arguments these are."""
     global _server
-    args, _, _, kept_fds, cwd, env_list, stdin, _, _, stdout, _, stderr, _, started, _, new_session, *rest = given
+    args, _, _, kept_fds, cwd, env_list, stdin, _, _, stdout, _, stderr, _, started, _, new_session, *rest = arguments
     argv = [os.fsdecode(word) for word in args]
-    env = dict(os.environ) if env_list is None else dict(os.fsdecode(one).split("=", 1) for one in env_list)
+    env = dict(os.environ) if env_list is None else dict(os.fsdecode(variable).split("=", 1) for variable in env_list)
     plain = len(kept_fds) == 1 and all(option in (None, -1) for option in rest[:6])  # no user, umask or preexec_fn
     if not (enabled and plain and _program(argv) and _starts_as_usual(env)):
-        return _real_fork_exec(*given)
+        return _real_fork_exec(*arguments)
     job = marshal.dumps((argv, env, os.path.abspath(os.fsdecode(cwd or ".")), new_session))
     fds = [number if fd == -1 else fd for number, fd in enumerate((stdin, stdout, stderr))]
     with _lock, contextlib.suppress(ConnectionError):
@@ -113,33 +113,33 @@ def _fork_exec(*given):
             raise
         if pid:
             return int(pid)
-    return _real_fork_exec(*given)
+    return _real_fork_exec(*arguments)
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    ours.settimeout(_DEADLINE)
-    return ours, theirs
+    local_end, remote_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    local_end.settimeout(_DEADLINE)
+    return local_end, remote_end
 
 
 def _start_server() -> socket.socket:
-    ours, theirs = _socket_pair()
-    with theirs:
+    local_end, remote_end = _socket_pair()
+    with remote_end:
         argv = [sys.executable, "-c", _MAIN]
-        actions = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
+        actions = [(os.POSIX_SPAWN_DUP2, remote_end.fileno(), 0)]
         os.posix_spawn(argv[0], argv, _first_env, file_actions=actions)
-    atexit.register(ours.close)
-    return ours
+    atexit.register(local_end.close)
+    return local_end
 
 
 def _import_everything() -> None:
     importlib.import_module("infctl_daemon.runtime.first")
     packages = ["infctl_daemon", "infctl"]
     for package in packages:
-        for found in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}."):
-            if not found.name.endswith(_NOT_PRELOADED):
-                importlib.import_module(found.name)
-                packages += [found.name] if found.ispkg else []
+        for module_info in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}."):
+            if not module_info.name.endswith(_NOT_PRELOADED):
+                importlib.import_module(module_info.name)
+                packages += [module_info.name] if module_info.ispkg else []
 
 
 def _serve(jobs: socket.socket) -> None:
@@ -204,14 +204,14 @@ def _run(argv: list[str], env: dict[str, str]) -> None:
     os.environ.update(_set_by_imports | env)
     time.tzset()
     if any(Path(word).name in _STARTS_OTHERS for word in argv[:4]):
-        _server, theirs = _socket_pair()
+        _server, remote_end = _socket_pair()
         if os.fork() == 0:
             _server.close()
             _show_in_proc(["fork-server"], {})  # it outlives the program by a moment, and must not pass for it
             os.chdir("/")
-            theirs.send(b"ready")
-            _serve(theirs)
-        theirs.close()
+            remote_end.send(b"ready")
+            _serve(remote_end)
+        remote_end.close()
         _server.recv(16)
         install()
     else:

@@ -97,8 +97,8 @@ class RealSystemd:
         return True
 
     def _up(self) -> bool:
-        asked = self.run("systemctl", "is-system-running", "--wait", check=False)
-        return asked.stdout.strip() in ("running", "degraded")
+        probe = self.run("systemctl", "is-system-running", "--wait", check=False)
+        return probe.stdout.strip() in ("running", "degraded")
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         end = time.monotonic() + BOOT_DEADLINE
@@ -157,12 +157,14 @@ class RealSystemd:
         """The unit's properties once they fulfil the condition."""
         end = time.monotonic() + seconds
         while True:
-            shown = self.show(unit)
-            if condition(shown):
-                return shown
+            properties = self.show(unit)
+            if condition(properties):
+                return properties
             if time.monotonic() > end:
-                told = {k: shown.get(k) for k in ("ActiveState", "SubState", "Result", "NRestarts", "StatusText")}
-                raise AssertionError(f"not within {seconds:g} s: {what}: {told}\n{self.journal(unit)[-4000:]}")
+                summary = {
+                    k: properties.get(k) for k in ("ActiveState", "SubState", "Result", "NRestarts", "StatusText")
+                }
+                raise AssertionError(f"not within {seconds:g} s: {what}: {summary}\n{self.journal(unit)[-4000:]}")
             time.sleep(0.05)
 
     def pids(self, unit: str) -> list[int]:

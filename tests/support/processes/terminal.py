@@ -18,16 +18,16 @@ class Terminal:
     """One process with a terminal as stdin and stderr; stdout is a pipe (`out`). Ended with the `with` block."""
 
     def __init__(self, argv: Sequence[str], env: dict[str, str]) -> None:
-        self._ours, theirs = pty.openpty()
+        self._master_fd, child_fd = pty.openpty()
         self._process = subprocess.Popen(
             [*DEFAULT_SIGINT, *argv],
-            stdin=theirs,
+            stdin=child_fd,
             stdout=subprocess.PIPE,
-            stderr=theirs,
+            stderr=child_fd,
             env=env,
             start_new_session=True,
         )
-        os.close(theirs)
+        os.close(child_fd)
         self.seen = ""
 
     def __enter__(self) -> Terminal:
@@ -37,20 +37,20 @@ class Terminal:
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         self._process.communicate()
-        os.close(self._ours)
+        os.close(self._master_fd)
 
     def answer(self, question: str, line: str) -> None:
         """Type `line` once `question` is there."""
         self.wait_for(question)
-        os.write(self._ours, f"{line}\n".encode())
+        os.write(self._master_fd, f"{line}\n".encode())
 
     def wait_for(self, question: str, timeout: float = 30.0) -> None:
         until = time.monotonic() + timeout
         while question not in self.seen:
-            left = until - time.monotonic()
-            assert left > 0, f"{question!r} did not come; the terminal shows {self.seen!r}"
-            if select.select([self._ours], [], [], left)[0]:
-                self.seen += os.read(self._ours, 65536).decode(errors="replace")
+            seconds_left = until - time.monotonic()
+            assert seconds_left > 0, f"{question!r} did not come; the terminal shows {self.seen!r}"
+            if select.select([self._master_fd], [], [], seconds_left)[0]:
+                self.seen += os.read(self._master_fd, 65536).decode(errors="replace")
 
     def signal(self, number: signal.Signals) -> None:
         self._process.send_signal(number)
@@ -59,6 +59,6 @@ class Terminal:
         """Exit code and stdout."""
         out, _ = self._process.communicate(timeout=timeout)
         with contextlib.suppress(OSError):  # once all of it is read: nobody has the other end any more
-            while select.select([self._ours], [], [], 1.0)[0]:
-                self.seen += os.read(self._ours, 65536).decode(errors="replace")
+            while select.select([self._master_fd], [], [], 1.0)[0]:
+                self.seen += os.read(self._master_fd, 65536).decode(errors="replace")
         return self._process.returncode, out.decode()

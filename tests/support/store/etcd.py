@@ -30,8 +30,8 @@ def find_binaries() -> list[EtcdBinary]:
     debian = cache_home() / "etcd-3.4" / "usr" / "bin" / "etcd"
     own = packaged_etcd() or etcd_beside()
     named = [os.environ.get("INFCTL_ETCD"), shutil.which("etcd"), debian if debian.exists() else None, own]
-    found = [read_version(Path(path)) for path in named if path]
-    return list({binary.version: binary for binary in found}.values())
+    binaries = [read_version(Path(path)) for path in named if path]
+    return list({binary.version: binary for binary in binaries}.values())
 
 
 BINARIES = find_binaries()
@@ -112,8 +112,8 @@ class LiveCluster:
             running = await self.cluster.start()
         servers = self.cluster.members.values()
         self.members = [LiveEtcd(self.binary, server.dir, server) for server in servers]
-        for member, its in zip(self.members, running, strict=True):
-            member.running = its
+        for member, process in zip(self.members, running, strict=True):
+            member.running = process
         return self
 
     @property
@@ -217,8 +217,8 @@ class Reader:
 
     async def until_alive(self, seconds: float = 10.0) -> None:
         """Wait for the next `Alive`."""
-        seen = len(self.items)
-        await self.until(lambda r: any(isinstance(i, Alive) for i in r.items[seen:]), seconds)
+        previous_count = len(self.items)
+        await self.until(lambda r: any(isinstance(i, Alive) for i in r.items[previous_count:]), seconds)
 
     async def until_interrupted(self, seconds: float = 10.0) -> None:
         await self.until(lambda r: bool(r.items) and isinstance(r.items[-1], Interrupted), seconds)

@@ -75,14 +75,16 @@ class Ledger:
         until = time.monotonic() + 20.0
         while True:
             there = {kv.key: kv.mod_revision for kv in (await self.store.range("w/")).kvs}
-            seen = [(e.key, e.mod_revision) for e in self.reader.events]
-            missed = sorted(set(there.items()) - set(seen))
+            received = [(e.key, e.mod_revision) for e in self.reader.events]
+            missed = sorted(set(there.items()) - set(received))
             # what was sent into a frozen member may be applied at any moment, even now
             if not missed or time.monotonic() > until:
                 break
             await asyncio.sleep(0.1)
         assert not missed
-        assert [revision for _, revision in seen] == sorted({revision for _, revision in seen}), "once, and in order"
+        assert [revision for _, revision in received] == sorted({revision for _, revision in received}), (
+            "once, and in order"
+        )
         assert set(self.confirmed) <= set(there) and not self.reader.relists
 
     async def close(self) -> None:

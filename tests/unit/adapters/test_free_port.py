@@ -52,7 +52,7 @@ def test_fixed_engine_ports_do_not_collide(tmp_path, monkeypatch):
     monkeypatch.setattr(random, "sample", lambda choices, _: list(choices))
     assigned = []
     for _ in range(2):
-        wires.lay(tmp_path, [], [], ["a"])
+        wires.write_links(tmp_path, [], [], ["a"])
         assigned += wires.ports_of(tmp_path).values()
     assert abs(assigned[0] - assigned[1]) >= ports.STEP
     assert all(ports.LAST < port <= module.FIRST - ports.STEP for port in assigned)

@@ -24,8 +24,8 @@ def test_an_ipv6_address_has_brackets_in_a_url() -> None:
 
 
 def test_only_addresses_of_this_host_are_ours() -> None:
-    assert ports.is_ours("127.0.0.1")
-    assert not ports.is_ours("192.0.2.1")  # TEST-NET-1: nobody's
+    assert ports.is_local_address("127.0.0.1")
+    assert not ports.is_local_address("192.0.2.1")  # TEST-NET-1: nobody's
 
 
 def test_port_reservation_is_exclusive() -> None:

@@ -15,7 +15,7 @@ from infctl.domain.causes import (
     argument_error,
     classify,
     explains,
-    named,
+    parse_cause,
     traits,
 )
 
@@ -24,7 +24,7 @@ def test_every_cause_has_its_traits() -> None:
     for cause in Cause:
         assert traits(cause) == traits(str(cause))
     assert traits("a word of a later version") == traits(Cause.OTHER)
-    assert named("a word of a later version") is Cause.OTHER
+    assert parse_cause("a word of a later version") is Cause.OTHER
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from infctl.store.records import GroupSpec, PoolSpec
-from infctl_daemon.engine.kv_events import sockets, wanted
+from infctl_daemon.engine.kv_events import should_publish, sockets
 
 SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=8, max_queued=8)
 POOL = PoolSpec(name="p", model="m")
@@ -25,11 +25,11 @@ PATHS = sockets(Path("/run/infctl/node"), "a-1", 2)
     ],
 )
 def test_events_depend_on_role_and_flags(change, expected):
-    assert wanted(replace(SPEC, **change), POOL, (0, 5, 23), PATHS) is expected
+    assert should_publish(replace(SPEC, **change), POOL, (0, 5, 23), PATHS) is expected
 
 
 def test_events_depend_on_routing_version_and_path():
-    assert not wanted(SPEC, replace(POOL, routing="least-loaded"), (1, 0, 1), PATHS)
-    assert not wanted(SPEC, POOL, (), PATHS)
-    assert not wanted(SPEC, POOL, (0, 5, 20), PATHS)
-    assert not wanted(SPEC, POOL, (1, 0, 1), sockets(Path("/long" * 20), "a-1", 1))
+    assert not should_publish(SPEC, replace(POOL, routing="least-loaded"), (1, 0, 1), PATHS)
+    assert not should_publish(SPEC, POOL, (), PATHS)
+    assert not should_publish(SPEC, POOL, (0, 5, 20), PATHS)
+    assert not should_publish(SPEC, POOL, (1, 0, 1), sockets(Path("/long" * 20), "a-1", 1))

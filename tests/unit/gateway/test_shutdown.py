@@ -12,14 +12,14 @@ from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.upstream.poller import Poller
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
+from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
 
 
 async def test_shutdown_gives_a_retryable_error() -> None:
     stream = stream_of()
     reader = Reader("completion")
-    stream.show(reader.part)
-    say(stream, [5])
+    stream.subscribe(reader.part)
+    feed_tokens(stream, [5])
 
     async with in_process() as gateway:
         gateway.registry.add(stream)
@@ -30,7 +30,7 @@ async def test_shutdown_gives_a_retryable_error() -> None:
 async def test_hand_over_before_headers_returns_moved() -> None:
     stream = stream_of()
     reader = Reader("completion")
-    stream.show(reader.part)
+    stream.subscribe(reader.part)
     stream.hand_over()
     call: Any = None
     with pytest.raises(ClientError) as caught:

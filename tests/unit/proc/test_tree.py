@@ -100,16 +100,19 @@ async def test_fork_of_rank_is_no_rank(tmp_path: Path) -> None:
     log = tmp_path / "out.log"
     child = spawn.start(["bash", "-c", RANK], spawn.scrubbed_env(os.environ, {}), log)
     ended: list[WatchedProcess] = []
-    tree = ProcessTree(_ident(child), ended.append, serves=roles.serves)
+    tree = ProcessTree(_ident(child), ended.append, serves=roles.is_serving_process)
     tree.add(tree.main)
     await asyncio.to_thread(_wait_for, log, "up")
     await tree.scan()
     ranks = [w for w in tree.living if w.title == "sglang::scheduler_TP0"]
     assert len(ranks) == 2
-    assert [roles.serves(w.title, w.parent) for w in sorted(ranks, key=lambda w: w.ident.pid)] == [True, False]
+    assert [roles.is_serving_process(w.title, w.parent) for w in sorted(ranks, key=lambda w: w.ident.pid)] == [
+        True,
+        False,
+    ]
     tree.send_signal(max(ranks, key=lambda w: w.ident.pid), signal.SIGKILL)
     await _until(lambda: bool(ended))
-    assert [roles.serves(w.title, w.parent) for w in ended if w.title.startswith("sglang")] == [False]
+    assert [roles.is_serving_process(w.title, w.parent) for w in ended if w.title.startswith("sglang")] == [False]
     assert await kill.kill_tree(tree, 5.0)
     child.wait(45)
     tree.close()
@@ -126,7 +129,7 @@ async def test_fork_of_rank_is_no_rank(tmp_path: Path) -> None:
     ],
 )
 def test_who_serves(title: str, parent: str, serves: bool) -> None:
-    assert roles.serves(title, parent) is serves
+    assert roles.is_serving_process(title, parent) is serves
 
 
 async def test_large_process_exit_is_reported_once(tmp_path: Path) -> None:
@@ -295,11 +298,11 @@ async def test_unbound_port_is_promised() -> None:
     ],
 )
 def test_only_processes_that_serve_end_a_launch(title: str, serves: bool) -> None:
-    assert roles.serves(title) is serves
+    assert roles.is_serving_process(title) is serves
 
 
 def test_ranks_are_the_schedulers() -> None:
-    assert roles.ranks(["sglang::scheduler_TP0", "sglang::scheduler_TP1", "sglang::detokenizer", "python"]) == 2
+    assert roles.count_ranks(["sglang::scheduler_TP0", "sglang::scheduler_TP1", "sglang::detokenizer", "python"]) == 2
 
 
 @pytest.mark.skipif(not PIDFD_HAS_EXIT_STATUS, reason="needs Linux 6.15")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.node.options import find_settings, read_arguments
-from infctl_daemon.runtime.memory import no_authorities
+from infctl_daemon.runtime.memory import skip_ca_bundle
 
 NEVER_IMPORTED = {"rich", "typer", "textual", "httpx", "torch", "opentelemetry", "requests"}
 """Modules that no daemon uses, or only one that was asked for traces."""
@@ -50,7 +50,7 @@ def test_no_authorities_skips_ca_bundle(monkeypatch: pytest.MonkeyPatch, given: 
     monkeypatch.delenv("SSL_CERT_FILE", raising=False)
     if given:
         monkeypatch.setenv("SSL_CERT_FILE", given)
-    with no_authorities():
+    with skip_ca_bundle():
         assert ssl.create_default_context().cert_store_stats()["x509"] == 0
     assert os.environ.get("SSL_CERT_FILE") == given
 

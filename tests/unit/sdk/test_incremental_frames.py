@@ -10,7 +10,7 @@ from infctl.sdk.events import Event
 from infctl.sdk.progress import Progress
 from infctl_daemon.gateway.protocols.generate.response import GenerateResponseEncoder
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from tests.unit.gateway.delivery.test_readers import BUNDLE, stream_of
+from tests.unit.gateway.delivery.test_readers import BATCH, stream_of
 
 PIECES = [([1], "a"), ([2, 3], "bc"), ([4], "d")]
 
@@ -20,7 +20,7 @@ def event_of(frame, mark=""):
 
 
 def events(*, incremental):
-    response = GenerateResponseEncoder(replace(BUNDLE, incremental=incremental), "rev")
+    response = GenerateResponseEncoder(replace(BATCH, incremental=incremental), "rev")
     encoder = response.choice_encoder(0, "r1", stream_of().job)
     all_ids = []
     for ids, text in PIECES:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from infctl.view.dashboard.row import LoadRow
 from infctl.view.documents.build import documents
 from infctl.view.documents.columns import GROUP_STATUS
-from infctl.view.explain.wait_condition import parse, standing
+from infctl.view.explain.wait_condition import evaluate, parse
 from infctl.view.kinds import Kind
 from infctl.view.top.loads import TopKind, loads
 from tests.unit.view.describe.test_pages import NOW, healthy_snapshot, page, page_text
@@ -29,7 +29,7 @@ def test_status(state):
         {GROUP_STATUS.cell(document, NOW) for document in tables} == {page(snapshot, Kind.GROUP, "a").state} == {state}
     )
     assert state in page_text(page(snapshot, Kind.POOL, snapshot.groups["a"].pool)).split()
-    assert standing(snapshot, Kind.GROUP, "a", parse("ready", Kind.GROUP)).met == state.startswith("Ready")
+    assert evaluate(snapshot, Kind.GROUP, "a", parse("ready", Kind.GROUP)).met == state.startswith("Ready")
 
 
 @pytest.mark.parametrize(("created", "restarts"), [("2026-01-01T00:00:00Z", 7), ("2026-01-02T00:00:00Z", 0)])

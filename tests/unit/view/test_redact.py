@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from infctl.view.redact import GONE, is_secret, redacted
+from infctl.view.redact import REDACTED, is_secret, redacted
 
 
 @pytest.mark.parametrize(
@@ -31,8 +31,8 @@ def test_a_document_keeps_everything_else() -> None:
     }
     assert redacted(document) == {
         "promptTokens": 7,
-        "env": {"A": GONE},
-        "engineArgs": ["--api-key", GONE, f"--auth-token={GONE}", "--tp", "2"],
-        "url": f"https://{GONE}@host/x",
-        "more": [{"password": GONE, "token": None, "port": 1}],
+        "env": {"A": REDACTED},
+        "engineArgs": ["--api-key", REDACTED, f"--auth-token={REDACTED}", "--tp", "2"],
+        "url": f"https://{REDACTED}@host/x",
+        "more": [{"password": REDACTED, "token": None, "port": 1}],
     }

@@ -8,7 +8,7 @@ import sys
 
 from infctl_daemon.engine.sim.argv import parse
 from infctl_daemon.engine.sim.tree import Tree
-from infctl_daemon.runtime.memory import no_authorities
+from infctl_daemon.runtime.memory import skip_ca_bundle
 
 
 def main() -> None:
@@ -17,7 +17,7 @@ def main() -> None:
     tree.start()
     # only after the forks: these load threads and a lot of memory
     if 0 in tree.options.ranks:
-        with no_authorities():
+        with skip_ca_bundle():
             from infctl_daemon.engine.sim.serve import serve as follow
     else:
         from infctl_daemon.engine.sim.member import follow

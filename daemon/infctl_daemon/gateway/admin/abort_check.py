@@ -11,7 +11,7 @@ import asyncio
 import structlog
 
 from infctl.domain.errors import StoreError
-from infctl.domain.request.abort_check import ALARM_AFTER, KEPT, AbortLatency, Excess, fresh
+from infctl.domain.request.abort_check import ALARM_AFTER, MAX_LATENCY_SAMPLES, AbortLatency, Excess, have_all_advanced
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.gateway_records import GatewayRecord
@@ -62,7 +62,7 @@ class AbortCheck:
     def aborted(self, launch: str) -> None:
         """Record an abort, and start polling the launch."""
         times = self._abort_times.setdefault(launch, [])
-        if len(times) < KEPT:
+        if len(times) < MAX_LATENCY_SAMPLES:
             times.append(self._context.now())
         if launch not in self._tasks:
             task = asyncio.get_running_loop().create_task(self._poll(launch), name=f"idle check {launch}")
@@ -83,7 +83,7 @@ class AbortCheck:
         first_timestamps: tuple[float, ...] = ()  # of the first poll after the `timed_aborts`
         timed_aborts = 0
         try:
-            while self._abort_times.get(launch) and self._table.record(launch) and self._table.faulted(launch) is None:
+            while self._abort_times.get(launch) and self._table.record(launch) and self._table.fault_of(launch) is None:
                 if self._context.now() - self._abort_times[launch][-1] > MAX_POLL_SECONDS:
                     return
                 aborts_before_poll = len(self._abort_times[launch])
@@ -93,7 +93,7 @@ class AbortCheck:
                     claimed = self._table.load.get(launch, 0)
                     if requests > claimed:
                         claimed += await self._count_peer_streams(launch)
-                    if fresh(first_timestamps, timestamps) and requests <= claimed:
+                    if have_all_advanced(first_timestamps, timestamps) and requests <= claimed:
                         self._record_idle(launch, timed_aborts)
                         first_timestamps = ()
                     if not first_timestamps:

@@ -24,7 +24,7 @@ from infctl.store.stamp import now_ms, now_text
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
-from infctl_daemon.gateway.journal.watch import RETRY_FIRST, RETRY_MAX, follow
+from infctl_daemon.gateway.journal.watch import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, follow
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
@@ -123,7 +123,7 @@ class StreamIntentRunner:
 
     async def _run_with_retries(self, name: str, intent: Intent) -> None:
         async with self._slots:
-            delay = RETRY_FIRST
+            delay = FIRST_RETRY_SECONDS
             begun = False
             outcome: IntentOutcome | None = None
             for _ in range(MAX_TRIES):
@@ -144,7 +144,7 @@ class StreamIntentRunner:
                 except StoreError as error:
                     log.debug("intent.unanswered", intent=name, begun=begun, why=error.message)
                     await asyncio.sleep(delay)
-                    delay = min(RETRY_MAX, 2 * delay)
+                    delay = min(MAX_RETRY_SECONDS, 2 * delay)
                 except Exception as error:
                     log.exception("intent.failed", intent=name)
                     outcome = (State.FAILED, "failed", f"internal error: {error!r}", 0)

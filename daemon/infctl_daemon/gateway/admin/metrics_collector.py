@@ -44,7 +44,7 @@ class GatewayMetricsCollector:
             if metric in (of.GROUP_SLOWDOWN, of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
                 continue
             if metric in rows:
-                yield metric, {**metric.began(), **rows[metric]}
+                yield metric, {**metric.initial_series(), **rows[metric]}
             else:
                 yield metric, context.metrics.rows(metric)
         yield from self._read_groups()
@@ -77,7 +77,7 @@ class GatewayMetricsCollector:
             of.KV_FEEDS: len(table.prefixes.followed),
             of.QUARANTINED: len(table.quarantined()),
             of.SNAPSHOT_AGE: round(status.context.now() - table.fresh_at, 3) if table.source else 0,
-            of.STORE_AWAY: int(table.away or table.source != "store"),
+            of.STORE_AWAY: int(table.is_interrupted or table.source != "store"),
             of.LEASE_HELD: int(status.lease.holds),
             of.LEASES_LOST: status.lease.lost,
             of.JOURNAL_LAG: journal.lag,

@@ -29,7 +29,7 @@ def make_admin_app(tokens: BearerTokens, limiter: ConnectionLimiter, name: Calla
         if refusal := tokens.refusal(request.headers):
             raise ClientError(ErrorType.UNAUTHORIZED, refusal)
         limiter.request_received(request.protocol)
-        request[VIEWER] = tokens.is_viewers(request.headers)
+        request[VIEWER] = tokens.is_viewer(request.headers)
         return await handler(request)
 
     async def add_gateway_header(request: web.Request, response: web.StreamResponse) -> None:

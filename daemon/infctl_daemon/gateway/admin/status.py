@@ -30,7 +30,7 @@ from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
 from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 
-PUBLISH_EVERY = 2.0
+PUBLISH_SECONDS = 2.0
 MIN_PUBLISH_SECONDS = 0.1  # the shortest interval
 
 
@@ -95,7 +95,7 @@ class GatewayStatus:
             await asyncio.sleep(MIN_PUBLISH_SECONDS)
             with contextlib.suppress(TimeoutError):
                 # `wait_for` would swallow a cancellation that coincides with the event
-                async with asyncio.timeout(PUBLISH_EVERY - MIN_PUBLISH_SECONDS if self.lease.id else 0.0):
+                async with asyncio.timeout(PUBLISH_SECONDS - MIN_PUBLISH_SECONDS if self.lease.id else 0.0):
                     await table.endpoints_changed.wait()
 
     def report(self) -> None:

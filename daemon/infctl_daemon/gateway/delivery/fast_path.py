@@ -92,7 +92,7 @@ class SocketFastPath:
         count = len(self._tokens)
         if new_tokens := count - self._synced:
             self._synced = count
-            self._stream.passed(new_tokens, self._crc, self._last_token_at)
+            self._stream.count_fast_path_tokens(new_tokens, self._crc, self._last_token_at)
             self._choice.passed(count, self._crc)
 
     def close(self) -> None:
@@ -105,4 +105,4 @@ class SocketFastPath:
     def on_error(self, error: Exception) -> None:
         """Fail the stream after a bug in `take`."""
         self.close()
-        self._stream.failed(error)
+        self._stream.on_internal_error(error)

@@ -41,7 +41,7 @@ from infctl_daemon.gateway.telemetry.tracer import Tracer
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
 from infctl_daemon.gateway.upstream.poller import Poller
 
-CATCH_UP = 10.0
+CATCH_UP_SECONDS = 10.0
 log = structlog.get_logger()
 # seconds to delay our status line, because a full engine responds with 200 and only then rejects the request
 HEAD_WAIT = 0.5
@@ -108,7 +108,7 @@ class Responder:
             for source, choice, position in zip(
                 client_request.streams, choices, positions or [0] * len(choices), strict=True
             ):
-                source.show(choice, position)
+                source.subscribe(choice, position)
             if stream:
                 return await self._stream_response(request, client_request, writer, headers)
             if background and writer.error is None:
@@ -199,7 +199,7 @@ class Responder:
 
 def _unsubscribe(streams: Sequence[Stream], writer: ResponseWriter) -> None:
     for stream, choice in zip(streams, writer.choices, strict=True):
-        stream.leave(choice)
+        stream.unsubscribe(choice)
     writer.choices.clear()  # breaks a reference cycle
 
 
@@ -279,7 +279,7 @@ class PositionWaiter(Subscriber):
         self.reached.set()
 
 
-async def caught_up(behind: Sequence[tuple[Stream, int]], seconds: float) -> None:
+async def wait_for_positions(behind: Sequence[tuple[Stream, int]], seconds: float) -> None:
     """Wait up to `seconds` until each stream has reached its position or ended."""
     waiters = [PositionWaiter(stream, position) for stream, position in behind]
     try:
@@ -302,14 +302,14 @@ async def _matches_event_id(client_request: ClientRequest, event_id: EventId) ->
         return False
     positions = zip(client_request.streams, event_id.positions, strict=True)
     if behind := [(stream, position) for stream, position in positions if _is_behind(stream, position)]:
-        await caught_up(behind, CATCH_UP)
-    return fits(event_id, [stream.tokens[: stream.shown] for stream in client_request.streams])
+        await wait_for_positions(behind, CATCH_UP_SECONDS)
+    return fits(event_id, [stream.tokens[: stream.released_tokens] for stream in client_request.streams])
 
 
 def _mismatch_error(client_request: ClientRequest, event_id: EventId) -> ClientError:
     """Return the error for an event id that does not match."""
     for stream, position in zip(client_request.streams, event_id.positions, strict=False):
-        if position > stream.shown and stream.error is not None:
+        if position > stream.released_tokens and stream.error is not None:
             return ClientError(*stream.error)
         if _is_behind(stream, position):
             return ClientError(ErrorType.UNAVAILABLE, "the stream has not reached Last-Event-ID yet; reconnect shortly")
@@ -318,7 +318,7 @@ def _mismatch_error(client_request: ClientRequest, event_id: EventId) -> ClientE
 
 
 def _is_behind(stream: Stream, position: int) -> bool:
-    return position > stream.shown and stream.state.epoch.term > 1 and stream.state.phase not in TERMINAL
+    return position > stream.released_tokens and stream.state.epoch.term > 1 and stream.state.phase not in TERMINAL
 
 
 def bool_param(request: web.Request, name: str, *, default: bool) -> bool:

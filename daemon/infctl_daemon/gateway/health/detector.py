@@ -62,7 +62,7 @@ class FailureDetector(StreamObserver):
         self.prefills = PendingPrefill(self.registry.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._poll_heartbeat)
         self.stalls = StallDetector(
-            context, self._poll_heartbeat, self._on_stall, self.last_seen.last, table.speeds.needs_sample
+            context, self._poll_heartbeat, self._on_stall, self.last_seen.frame_at, table.speeds.needs_sample
         )
         self._handler = StallHandler(
             context, table, self.registry, self.router, self.replays, self.prefills, self._unsent_tokens
@@ -94,7 +94,7 @@ class FailureDetector(StreamObserver):
             return False
         route = self.router.alternative(stream, (launch, *stream.state.excluded), urgent=bool(stream.tokens))
         variant = stream.placement.revision, stream.placement.tokenizer_digest
-        return route is not None and route.speaker.variant == variant
+        return route is not None and route.decoder.variant == variant
 
     def first_token(self, stream: Stream) -> None:
         if launch := self._rejected_by.pop(stream, ""):

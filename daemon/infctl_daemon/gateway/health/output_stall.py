@@ -63,7 +63,7 @@ class OutputStallDetector:
         self._workers: dict[str, _WorkerProgress] = {}
 
     def observe_load(self, launch: str, loads: Sequence[EngineLoad], attempts: Sequence[Attempt]) -> None:
-        last_frame = self._last_seen.last.get(launch)
+        last_frame = self._last_seen.frame_at.get(launch)
         if last_frame is None or not loads:
             self.forget(launch)
             return
@@ -82,18 +82,18 @@ class OutputStallDetector:
         previous_output = worker.output
         steps = sum(map(_decode_steps, loads))
         has_decoded = steps > previous_output.steps
-        output_at = max(last_frame, previous_output.heard)
+        output_at = max(last_frame, previous_output.frame_at)
         if has_decoded and worker.gap.steps < worker.silent_steps:
             output_at = now  # no frame is due yet, so a decode step stands for one
         waiting = sum(load.num_waiting_reqs for load in loads)  # includes retracted requests
         idle = not waiting and not any(load.num_running_reqs for load in loads)
-        worker.output = previous_output.looked(steps, output_at, len(decoding) - waiting, idle=idle)
-        others_advance = output_at > previous_output.heard and has_decoded and not waiting
+        worker.output = previous_output.after_poll(steps, output_at, len(decoding) - waiting, idle=idle)
+        others_advance = output_at > previous_output.frame_at and has_decoded and not waiting
         self._check_streams(launch, worker, others_advance=others_advance and _is_one_batch(previous_loads, loads))
 
         silent_seconds = now - last_frame
         stalled_seconds = now - max(output_at, worker.prefilled_at)
-        if worker.output.muted(now, stall_limit):
+        if worker.output.is_stalled(now, stall_limit):
             self._on_output_lost(
                 launch, f"no token for {silent_seconds:.1f} s although its scheduler is running", silent_seconds
             )
@@ -121,7 +121,7 @@ class OutputStallDetector:
         for attempt, gap in worker.stream_gaps.items():
             is_frame_due = gap.steps >= worker.silent_steps
             progress = previous.get(attempt) or StreamStall(-1, now)
-            progress = progress.looked(len(attempt.stream.tokens), others_advance and is_frame_due, now)
+            progress = progress.after_poll(len(attempt.stream.tokens), others_advance and is_frame_due, now)
             if not progress.stalled(now, self._context.limits.stall):
                 worker.streams[attempt] = progress
                 continue

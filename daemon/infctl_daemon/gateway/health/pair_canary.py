@@ -181,7 +181,7 @@ class PairCanary:
         state = PairState.WRONG if outcome == "wrong" or previous_state is PairState.WRONG else PairState.UNCHECKED
         table.set_pair(*pair, state)
         is_unreported = not check.reported or state is not previous_state
-        if is_unreported and not any(map(table.faulted, pair)):
+        if is_unreported and not any(map(table.fault_of, pair)):
             check.reported = True
             log.warning("pair.failed", prefill=prefill.launch, decode=decode.launch, why=why)
             self._announce("pair.failed", prefill, decode, f"failed: {why}")

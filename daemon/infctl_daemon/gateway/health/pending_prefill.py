@@ -24,7 +24,7 @@ class PendingPrefill:
             busy_seconds = sum(load.total_prefill_busy_us or 0 for load in loads) / 1e6
             # all that we know of other gateways' prompts
             queued = sum(load.num_waiting_uncached_tokens or 0 for load in loads)
-            self._rate_and_queue[launch] = prefill_rate.looked(tokens, busy_seconds), int(queued)
+            self._rate_and_queue[launch] = prefill_rate.after_poll(tokens, busy_seconds), int(queued)
             self._kv_tokens[launch] = sum(load.max_total_num_tokens or 0 for load in loads)
         if shares := [load.token_usage for load in loads if load.token_usage is not None]:
             self.kv_usage[launch] = round(sum(shares) / len(shares), 4)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from infctl.domain.request.events import Break
-from infctl.domain.routing.partition import AT_ONCE, PartitionDetector
+from infctl.domain.routing.partition import SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl.store import stamp
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -44,7 +44,7 @@ class Quarantine:
     def on_failure(self, launch: str, kind: Break, why: str) -> bool:
         """Handle a failed connection. Return True if our network is to blame rather than the worker."""
         table = self._table
-        if table.faulted(launch) is not None:
+        if table.fault_of(launch) is not None:
             return False
         if kind is Break.UNAUTHORIZED:
             if table.quarantine(launch, f"{kind}: {why}"):
@@ -54,7 +54,9 @@ class Quarantine:
             return True
         if table.quarantine(launch, f"{kind}: {why}"):
             self._unreported.add(launch)
-            asyncio.get_running_loop().call_later(AT_ONCE, self._report_worker, launch, kind, why, stamp.now_ms())
+            asyncio.get_running_loop().call_later(
+                SIMULTANEOUS_SECONDS, self._report_worker, launch, kind, why, stamp.now_ms()
+            )
             self._context.spawn(self._release_when_alive(launch, f"{kind}: {why}"))
         return False
 
@@ -91,13 +93,13 @@ class Quarantine:
         """Report the worker, unless its failure turned out to be our network's."""
         if launch in self._unreported:
             self._unreported.discard(launch)
-            if self._table.faulted(launch) is None:  # otherwise it is already known
+            if self._table.fault_of(launch) is None:  # otherwise it is already known
                 self._records.suspicion(launch, kind, why, at_ms)
 
     async def _release_when_alive(self, launch: str, why: str) -> None:
         """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
         delay = 0.5
-        while self._table.quarantined().get(launch) == why and self._table.faulted(launch) is None:
+        while self._table.quarantined().get(launch) == why and self._table.fault_of(launch) is None:
             await asyncio.sleep(delay)
             first_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
             if first_heartbeat is not None:

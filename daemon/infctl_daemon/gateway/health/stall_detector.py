@@ -1,6 +1,6 @@
 """Watches every launch that carries streams for silence, and checks its heartbeat before it reports a stall.
 
-Frames only record the time (`last`). One task polls `/v1/loads` of the launches in use once a second, and at each
+Frames only record the time (`frame_at`). One task polls `/v1/loads` of the launches in use once a second, and at each
 tick of a silence, so that the age of the heartbeat is known when the stall time is over.
 """
 
@@ -17,7 +17,7 @@ TICK_SECONDS = 0.25
 
 
 class StallDetector:
-    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `last` is when
+    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `frame_at` is when
     each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after each
     probe while a stall lasts, with its duration and the time since the last answer to a probe.
     """
@@ -35,7 +35,7 @@ class StallDetector:
         self._needs_poll = needs_poll  # at each tick
         self._on_stall = on_stall
         self._activity: dict[str, WorkerActivity] = {}
-        self.last = last
+        self.frame_at = last
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._polled_at: dict[str, float] = {}
 
@@ -43,10 +43,10 @@ class StallDetector:
         """Start or stop watching a launch as its number of streams changes."""
         if count == 0:
             self._activity.pop(launch, None)
-            self.last.pop(launch, None)
+            self.frame_at.pop(launch, None)
             self._polled_at.pop(launch, None)
         elif launch not in self._activity:  # only zero or non-zero matters
-            self.last[launch] = now = asyncio.get_running_loop().time()
+            self.frame_at[launch] = now = asyncio.get_running_loop().time()
             self._activity[launch] = WorkerActivity(last_token=now).streams_now(count, now)
 
     async def run(self) -> None:
@@ -55,14 +55,14 @@ class StallDetector:
             await asyncio.sleep(TICK_SECONDS)
             now = loop.time()
             for launch, activity in list(self._activity.items()):
-                last_frame_at = self.last.get(launch, activity.last_token)
+                last_frame_at = self.frame_at.get(launch, activity.last_token)
                 if last_frame_at > activity.last_token:
                     activity = self._activity[launch] = replace(activity, last_token=last_frame_at, asked_at=None)
                 if launch in self._probes:
                     continue
                 is_poll_due = now - self._polled_at.get(launch, 0.0) >= self._context.limits.loads_poll
                 if activity.check(now, self._context.limits.stall) is StallVerdict.ASK:
-                    self._activity[launch] = activity.asked(now)
+                    self._activity[launch] = activity.start_probe(now)
                     self._start_probe(launch)
                 elif is_poll_due or now - activity.last_token >= TICK_SECONDS or self._needs_poll(launch):
                     self._start_probe(launch)
@@ -78,10 +78,10 @@ class StallDetector:
         if activity is None:
             return
         now = asyncio.get_running_loop().time()
-        last_frame_at = self.last.get(launch, activity.last_token)
+        last_frame_at = self.frame_at.get(launch, activity.last_token)
         if last_frame_at > activity.last_token:
             activity = replace(activity, last_token=last_frame_at, asked_at=None)
-        activity, verdict = activity.beat(timestamp, now, self._context.limits.stall)
+        activity, verdict = activity.finish_probe(timestamp, now, self._context.limits.stall)
         self._activity[launch] = activity
         if verdict is StallVerdict.FROZEN:
             heartbeat = "did not answer" if timestamp is None else "did not move"

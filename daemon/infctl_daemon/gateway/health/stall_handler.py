@@ -12,7 +12,7 @@ from collections.abc import Callable
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
-from infctl.domain.request.machine import movable
+from infctl.domain.request.machine import is_movable
 from infctl.domain.request.stall_policy import SLOW_PREFILL, Action, Affected, Stall, decide
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
@@ -91,7 +91,7 @@ class StallHandler:
         # one at a time, so that the stall it may cause is seen before the next one takes another group
         if self._context.now() - self._unusual_moved_at < 2 * self._context.limits.stall:
             return False
-        target_launch = (route.prefill or route.speaker).launch
+        target_launch = (route.prefill or route.decoder).launch
         if self._router.alternative(stream, (launch, target_launch), urgent=True) is None:
             return False
         self._unusual_moved_at = self._context.now()
@@ -105,9 +105,9 @@ def _describe_request(stream: Stream, attempt: LiveAttempt, prefill_rate: float,
     penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
     return Affected(
         tokens=state.committed - attempt.base + unsent_tokens,
-        age=stream.waited(),
+        age=stream.seconds_since_dispatch(),
         prefill=(job.prompt_tokens + state.committed) / prefill_rate,
         compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
-        movable=(movable(state) or state.restartable) and state.migrations < state.migration_limit,
+        movable=(is_movable(state) or state.restartable) and state.migrations < state.migration_limit,
         moved=stream.moved_as_suspect,
     )

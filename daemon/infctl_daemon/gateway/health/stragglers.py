@@ -68,13 +68,13 @@ class StragglerMonitor:
         route = self.router.alternative(stream, slow_launches, urgent=False)
         if route is None:
             return ""
-        target = route.speaker
+        target = route.decoder
         has_free_slot = self.table.cluster_load.load.get(target.launch, 0) < target.max_running
         if not has_free_slot or not preferred(stream.job.sampling) <= target.capabilities:
             return ""
 
         prefill_launch = (route.prefill or target).launch
-        prefill_rate = self.table.prefixes[prefill_launch][0].rate or 1 / PrefillRate().each
+        prefill_rate = self.table.prefixes[prefill_launch][0].rate or 1 / PrefillRate().seconds_per_token
         queued_seconds = self.registry.pending_prefill(prefill_launch) / prefill_rate
         if queued_seconds > MAX_QUEUED_SECONDS:
             return ""

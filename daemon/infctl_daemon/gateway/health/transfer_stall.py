@@ -50,7 +50,7 @@ class TransferStallDetector:
         queued = load.num_waiting_uncached_tokens or 0
         previous = self._transfers.get(launch, {})
         transfers = {
-            attempt: progress.looked(prefilled, load.num_running_reqs, now)
+            attempt: progress.after_poll(prefilled, load.num_running_reqs, now)
             for attempt, progress in previous.items()
             if attempt in waiting
         }

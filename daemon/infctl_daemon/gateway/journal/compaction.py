@@ -13,7 +13,7 @@ from infctl.ports.store import Store
 from infctl.store.keys import ALL_CLUSTERS, Keys
 
 UNMANAGED_HISTORY_SECONDS = 600.0  # the most that `--auto-compaction-retention=5m` leaves
-HISTORY = 60.0  # seconds of history that compaction leaves for watchers
+HISTORY_SECONDS = 60.0  # seconds of history that compaction leaves for watchers
 CHECK_INTERVAL = 10.0
 log = structlog.get_logger()
 
@@ -25,23 +25,23 @@ class Compactor:
         self._store = store
         self._keys = keys
         self._compact = compact
-        self._history: deque[tuple[float, int]] = deque(maxlen=round(HISTORY / CHECK_INTERVAL) + 2)
+        self._history: deque[tuple[float, int]] = deque(maxlen=round(HISTORY_SECONDS / CHECK_INTERVAL) + 2)
         self.compacts = False  # whether we may, as far as we know
 
     @property
     def history_seconds(self) -> float:
         """For how long a deleted value takes space."""
-        return HISTORY + CHECK_INTERVAL if self.compacts else UNMANAGED_HISTORY_SECONDS
+        return HISTORY_SECONDS + CHECK_INTERVAL if self.compacts else UNMANAGED_HISTORY_SECONDS
 
     async def check(self, revision: int, *, is_due: bool) -> None:
         """Note etcd's current revision, and compact if that `is_due`. Raises StoreError."""
         now = time.monotonic()
-        if self._history and now - self._history[-1][0] < min(CHECK_INTERVAL, HISTORY):
+        if self._history and now - self._history[-1][0] < min(CHECK_INTERVAL, HISTORY_SECONDS):
             return
         if is_due or not self._history:
             self.compacts = await self._may_compact()
         self._history.append((now, revision))
-        old_revisions = [revision for at, revision in self._history if at <= now - HISTORY]
+        old_revisions = [revision for at, revision in self._history if at <= now - HISTORY_SECONDS]
         if is_due and self.compacts and old_revisions:
             await self._compact_to(old_revisions[-1])
 

@@ -112,15 +112,15 @@ class LeasePool:
 
 
 class RotatingLease:
-    """Grants a new lease of `ttl` seconds after `every` seconds or KEYS_PER_LEASE uses, and never renews one.
+    """Grants a new lease of `ttl` seconds after `interval` seconds or KEYS_PER_LEASE uses, and never renews one.
 
     The old lease serves until the new one is granted.
     """
 
-    def __init__(self, store: RequestStore, *, ttl: float, every: float) -> None:
+    def __init__(self, store: RequestStore, *, ttl: float, interval: float) -> None:
         self._store = store
         self.ttl = ttl
-        self._interval = every
+        self._interval = interval
         self._uses = 0
         self._used_up = asyncio.Event()
         self.id = 0

@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 
 class OwnershipCheck:
-    """`run` keeps advancing `LastSeen.awake_until`, by which pauses are detected. `own` is our lease."""
+    """`run` keeps advancing `LastSeen.awake_until`, by which pauses are detected. `own_lease` is our lease."""
 
     def __init__(
         self,
@@ -34,13 +34,13 @@ class OwnershipCheck:
         registry: StreamRegistry,
         last_seen: LastSeen,
         journal: JournalWriter,
-        own: HeldLease,
+        own_lease: HeldLease,
     ) -> None:
         self._context = context
         self._registry = registry
         self._last_seen = last_seen
         self._journal = journal
-        self._own_lease = own
+        self._own_lease = own_lease
         self._check_task: asyncio.Task[None] | None = None
         self._unconfirmed: list[Stream] = []
         self._max_pause = self._context.limits.lease_ttl / 3  # a regularly renewed lease survives a pause this long
@@ -62,7 +62,7 @@ class OwnershipCheck:
         streams = [stream for stream in self._registry.streams.values() if stream.buffer is None]
         log.warning("gateway.stood_still", seconds=round(paused_seconds, 1), streams=len(streams))
         for stream in streams:
-            stream.held(lambda: None)
+            stream.start_buffering(lambda: None)
         self._unconfirmed += streams
         if self._check_task is not None:
             self._check_task.cancel()  # a response from before this pause is stale

@@ -44,7 +44,7 @@ class Leases:
 
 
 class RecordPublisher(StreamObserver):
-    """`held_against` returns a stream's state in the search for poison requests."""
+    """`get_crash_marks` returns a stream's state in the search for poison requests."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class RecordPublisher(StreamObserver):
         etcd_writer: JournalWriter,
         token_log: TokenLog,
         leases: Leases,
-        held_against: Callable[[Stream], tuple[int, int]],
+        get_crash_marks: Callable[[Stream], tuple[int, int]],
     ) -> None:
         self._context = context
         self._table = table
@@ -62,7 +62,7 @@ class RecordPublisher(StreamObserver):
         self._etcd_writer = etcd_writer
         self._token_log = token_log
         self._leases = leases
-        self._get_crash_marks = held_against
+        self._get_crash_marks = get_crash_marks
 
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
@@ -91,7 +91,7 @@ class RecordPublisher(StreamObserver):
 
     async def flush(self, request_id: str, seconds: float) -> None:
         """Wait up to `seconds` until the queued records of a stream or request are in etcd."""
-        await self._journal.settled(self._context.keys.stream(request_id), seconds)
+        await self._journal.wait_until_written(self._context.keys.stream(request_id), seconds)
 
     def _encode_record(self, stream: Stream) -> bytes:
         state = stream.state
@@ -137,7 +137,7 @@ class RecordPublisher(StreamObserver):
             chain=[*stream.chain, (state.epoch.term, state.committed)],
             started_at=stamp.text_of(stream.started_ms),
             updated_at=stamp.now_text(),
-            deadline_at=stamp.text_of(stream.started_ms + stream.allowed * 1000.0),
+            deadline_at=stamp.text_of(stream.started_ms + stream.timeout_seconds * 1000.0),
             no_progress=state.no_progress,
             regenerated_from=stream.regenerated_from,
             capabilities=sorted(required(stream.job.sampling)),
@@ -162,7 +162,7 @@ class RecordPublisher(StreamObserver):
             "committed": state.committed,
         }
         if event.kind == "stream.resumed":
-            fields["prefill_ms"] = round(stream.waited() * 1000.0, 3)
+            fields["prefill_ms"] = round(stream.seconds_since_dispatch() * 1000.0, 3)
             fields["replayed_tokens"] = stream.job.prompt_tokens + (stream.attempt.base if stream.attempt else 0)
             fields["frozen_ms"] = round(time.time() * 1000.0 - stream.interrupted_ms, 3)
         self.announce(event.kind, f"stream/{stream.id}", event.launch, event.message, fields)
@@ -171,7 +171,7 @@ class RecordPublisher(StreamObserver):
         self, kind: str, subject: str, launch: str, message: str, fields: dict[str, Any], *, actor: str = ""
     ) -> None:
         """Write an event; `actor` defaults to this gateway."""
-        notice = self._table.faulted(launch) if launch else None
+        notice = self._table.fault_of(launch) if launch else None
         event = EventRecord(
             at=stamp.now_text(),
             kind=kind,

@@ -171,7 +171,7 @@ class TokenLog(StreamObserver):
         cursor = self._cursors[stream.id] = _Cursor(stream, sync, start=count, upto=count)
         self._running_counts[_request_id_of(stream)] += 1
         if sync:
-            stream.held(lambda: self._write(cursor))
+            stream.start_buffering(lambda: self._write(cursor))
 
     def ended(self, stream: Stream, window: float) -> None:
         """Queue the last tokens ahead of the final record.
@@ -283,7 +283,7 @@ class TokenLog(StreamObserver):
 
     async def settle(self, request: str) -> None:
         """Wait briefly until the request's queued writes are done."""
-        await self._journal.settled(request, SETTLE_TIMEOUT)
+        await self._journal.wait_until_written(request, SETTLE_TIMEOUT)
 
     async def erase(self, requests: Sequence[str]) -> None:
         """Delete the prompts and tokens of ended requests. Raises StoreError."""

@@ -28,7 +28,7 @@ class ValkeyBackend:
         self._valkey = ValkeyStore(address, credentials, keys.root)
         self.store = MigratingStore(etcd, self._valkey, keys.request_data)
         self.etcd_writer = JournalWriter(etcd)
-        self.etcd_lease = RotatingLease(etcd, ttl=ttl, every=PUBLISH_INTERVAL)
+        self.etcd_lease = RotatingLease(etcd, ttl=ttl, interval=PUBLISH_INTERVAL)
 
     async def run(self) -> None:
         """Also publish the URL, which outlives this gateway for as long as its records do."""

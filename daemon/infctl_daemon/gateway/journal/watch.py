@@ -11,8 +11,8 @@ import structlog
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
 
-RETRY_FIRST = 0.2
-RETRY_MAX = 5.0
+FIRST_RETRY_SECONDS = 0.2
+MAX_RETRY_SECONDS = 5.0
 log = structlog.get_logger()
 
 
@@ -23,11 +23,11 @@ async def follow(
     on_events: Callable[[tuple[WatchEvent, ...]], None],
 ) -> None:
     """Pass the whole prefix to `replace` and later events to `on_events`, until cancelled."""
-    delay = RETRY_FIRST
+    delay = FIRST_RETRY_SECONDS
     while True:
         try:
             listing = await store.range(prefix)
-            delay = RETRY_FIRST
+            delay = FIRST_RETRY_SECONDS
             replace(listing.kvs)
             watch = store.watch(prefix, start_revision=listing.revision + 1)
             async with aclosing(watch) as updates:  # type: ignore[type-var]
@@ -39,4 +39,4 @@ async def follow(
         except StoreError as error:
             log.debug("store.unavailable", prefix=prefix, why=error.message)
         await asyncio.sleep(delay)
-        delay = min(RETRY_MAX, 2 * delay)
+        delay = min(MAX_RETRY_SECONDS, 2 * delay)

@@ -18,7 +18,7 @@ from msgspec import Struct
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Get, Put
-from infctl.store.stream_lookup import LEISURE
+from infctl.store.stream_lookup import BATCH_SECONDS
 from infctl_daemon.gateway.streams.fence import Fence
 
 BATCH = 125  # values per transaction; etcd's limit is 128 (`--max-txn-ops`)
@@ -87,7 +87,7 @@ class JournalWriter:
         """Queue a write, replacing a pending value in place. A callable `value` is evaluated at send time.
 
         `written` is called once it is stored. `fenced`: compare the fence; otherwise the fence only orders the write.
-        `last`: it is the stream's final record. Without `soon` it waits up to `LEISURE` for other writes.
+        `last`: it is the stream's final record. Without `soon` it waits up to `BATCH_SECONDS` for other writes.
         """
         if fence is not None and fence.gone:
             return
@@ -97,7 +97,7 @@ class JournalWriter:
         if soon:
             self._wake.set()
         elif self._flush_timer is None:
-            self._flush_timer = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
+            self._flush_timer = asyncio.get_running_loop().call_later(BATCH_SECONDS, self._wake.set)
         if written is not None:
             self._hurry.set()
 
@@ -120,7 +120,7 @@ class JournalWriter:
     def lag(self) -> int:
         return len(self._pending)
 
-    async def settled(self, name: str, seconds: float) -> None:
+    async def wait_until_written(self, name: str, seconds: float) -> None:
         """Wait up to `seconds` until no pending key contains `name`."""
         self._wake.set()
         self._hurry.set()

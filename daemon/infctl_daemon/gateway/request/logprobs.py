@@ -13,9 +13,9 @@ from typing import Any
 _OUTPUT_LISTS = ("output_token_logprobs", "output_top_logprobs", "output_token_ids_logprobs")
 _LENGTH = "output_token_logprobs_length"
 # requests prompt log probabilities; left out of replays, whose input includes output tokens
-ABOUT_THE_PROMPT = "logprob_start_len"
+PROMPT_LOGPROBS_FIELD = "logprob_start_len"
 OFFSETS = "offsets"  # stored in the journal next to the engine's lists
-PER_ENTRY = 300  # bytes per log probability, including its copy in the engine's last frame
+BYTES_PER_ENTRY = 300  # bytes per log probability, including its copy in the engine's last frame
 
 
 class Logprobs:
@@ -103,7 +103,7 @@ class Logprobs:
     def size(self) -> int:
         """The approximate memory use in bytes."""
         lists = [entries for entries in (*self.lists.values(), *self.prompt.values()) if isinstance(entries, list)]
-        return PER_ENTRY * sum(_count_logprobs(entry) for entries in lists for entry in entries)
+        return BYTES_PER_ENTRY * sum(_count_logprobs(entry) for entries in lists for entry in entries)
 
 
 def _count_logprobs(entry: Any) -> int:

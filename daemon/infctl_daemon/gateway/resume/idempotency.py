@@ -46,7 +46,7 @@ class IdempotencyBinding:
 
 
 class IdempotencyKeys:
-    """`lease` returns the lease for keys; `wait` returns the longest admission wait in seconds."""
+    """`lease` returns the lease for keys; `max_admission_wait` returns the longest admission wait in seconds."""
 
     def __init__(
         self,
@@ -54,14 +54,14 @@ class IdempotencyKeys:
         store: RequestStore,
         takeover: Takeover,
         lease: Callable[[], int],
-        wait: Callable[[], float],
+        max_admission_wait: Callable[[], float],
     ) -> None:
         self._context = context
         self._store = store
         self._keys = context.keys
         self._takeover = takeover
         self._lease = lease
-        self._max_admission_wait = wait
+        self._max_admission_wait = max_admission_wait
 
     def make_entropy(self, request: web.Request, caller: RequestContext) -> bytes:
         """Return the 11 bytes with which a new request's id ends.

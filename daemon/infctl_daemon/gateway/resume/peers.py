@@ -142,7 +142,7 @@ class Peers:
         request_id = request.match_info["id"]
         has_stream = self._requests.find(request_id) is not None
         if not has_stream:
-            await self._journal.settled(request_of(request_id) or request_id, FLUSH_TIMEOUT)
+            await self._journal.wait_until_written(request_of(request_id) or request_id, FLUSH_TIMEOUT)
         return json_response(_ProbeReply(self._context.incarnation, has_stream))
 
     async def _serve_stream(self, request: web.Request) -> web.StreamResponse:

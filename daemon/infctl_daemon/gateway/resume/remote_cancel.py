@@ -22,7 +22,7 @@ from infctl.store.codec import decode, decode_stored
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.records import StreamRecord
 from infctl.store.stamp import now_text
-from infctl.store.stream_intents import about_streams, read_streams, write
+from infctl.store.stream_intents import build_stream_intent, read_streams, write
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
@@ -69,7 +69,7 @@ class RemoteCanceller:
                 running = [record for record in running if record.owner != owner]
         if not running:
             return {"id": request_id, "state": "CANCELLED"}
-        intent = about_streams(IntentKind.CANCEL, request_id, running, by="client")
+        intent = build_stream_intent(IntentKind.CANCEL, request_id, running, by="client")
         revision = await write(self._store, self._keys, intent)
         await self._wait_for_executors(intent, revision)
         latest = await read_streams(self._request_store, self._keys, request_id)

@@ -57,7 +57,7 @@ class ResponseStore:
         self.settings = settings
         # the mark of a deleted response must also outlive its request
         ttl = max(settings.retention, context.limits.resume_window) + 2 * LEASE_INTERVAL
-        self.lease = RotatingLease(blocks.store, ttl=ttl, every=LEASE_INTERVAL)
+        self.lease = RotatingLease(blocks.store, ttl=ttl, interval=LEASE_INTERVAL)
         self._context = context
         self._keys = context.keys
         self._blocks = blocks

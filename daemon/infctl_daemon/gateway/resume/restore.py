@@ -144,7 +144,7 @@ class Restorer:
         job.cached = record.cached_tokens
         if job.request.images:
             job.image_tokens = record.prompt_tokens - len(job.prompt_ids)  # as its first worker counted them
-        stream.allowed = (deadline_ms - started_ms) / 1000.0
+        stream.timeout_seconds = (deadline_ms - started_ms) / 1000.0
         stream.regenerated_from = record.regenerated_from
         stream.chain = tuple(record.chain[:-1])
         stream.placement = replace(stream.placement, engine_version=record.engine_version)

@@ -87,7 +87,7 @@ class StoredRequest:
         return all(choice.complete for choice in self.choices)
 
 
-def wanted(keys: Keys, request: str) -> list[Get]:
+def make_reads(keys: Keys, request: str) -> list[Get]:
     """Return the reads whose results `read_stored` needs."""
     prefixes = (keys.stream(request), keys.prompt(request), keys.request_tokens(request))
     return [Get(prefix, prefix=True) for prefix in prefixes]

@@ -42,7 +42,7 @@ from infctl_daemon.gateway.journal.txn_batch import TxnBatcher, batches
 from infctl_daemon.gateway.metrics import TAKEOVERS
 from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.restore import RestoredRequest, Restorer
-from infctl_daemon.gateway.resume.stored_request import StoredChoice, StoredRequest, read_stored, wanted
+from infctl_daemon.gateway.resume.stored_request import StoredChoice, StoredRequest, make_reads, read_stored
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
@@ -54,7 +54,7 @@ log = structlog.get_logger()
 
 
 class Takeover:
-    """`taken` is called with the id of each stream that becomes ours."""
+    """`on_taken` is called with the id of each stream that becomes ours."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Takeover:
         restorer: Restorer,
         peers: Peers,
         leases: Leases,
-        taken: Callable[[str], None],
+        on_taken: Callable[[str], None],
         guard: RewindGuard,
     ) -> None:
         self._context = context
@@ -80,7 +80,7 @@ class Takeover:
         self._restorer = restorer
         self._peers = peers
         self._leases = leases
-        self._on_taken = taken
+        self._on_taken = on_taken
         self._guard = guard
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -157,7 +157,7 @@ class Takeover:
         if not is_stream_id(request_id):
             return None
         try:
-            return read_stored(self._keys, (await self._reads.txn([], wanted(self._keys, request_id))).gets)
+            return read_stored(self._keys, (await self._reads.txn([], make_reads(self._keys, request_id))).gets)
         except StoreError as error:
             raise _unavailable(error) from None
         except (BadRecord, ValueError) as error:

@@ -49,7 +49,7 @@ class EngineClient:
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None:
         """Abort `rid` on the engine; `settled` is called after the response or a timeout."""
         record = self._table.record(launch)
-        if record is None or self._table.faulted(launch) is not None:
+        if record is None or self._table.fault_of(launch) is not None:
             asyncio.get_running_loop().call_soon(settled)
             return
         self.on_abort(launch)

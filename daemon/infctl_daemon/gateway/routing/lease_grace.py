@@ -103,7 +103,7 @@ class UnverifiedTable(Protocol):
     unverified: UnverifiedLaunches
 
     @property
-    def away(self) -> bool: ...
+    def is_interrupted(self) -> bool: ...
 
     def address(self, launch: str) -> tuple[str, str] | None:
         """Return the URL and API key."""
@@ -139,12 +139,12 @@ class LeaseGrace:
         loop = asyncio.get_running_loop()
         counted_at = loop.time()
         while True:
-            if not unverified and not self._table.away:
+            if not unverified and not self._table.is_interrupted:
                 unverified.added.clear()
                 await unverified.added.wait()
                 counted_at = loop.time()
             started_at = loop.time()
-            unproven = self._table.unproven() if self._table.away else []
+            unproven = self._table.unproven() if self._table.is_interrupted else []
             interval = max(PROBE_INTERVAL, (len(unverified) + len(unproven)) / PROBES_PER_SECOND)
             await asyncio.gather(self._probe_all(), *(self._check_daemon(launch) for launch in unproven))
             probe_seconds = loop.time() - started_at
@@ -154,7 +154,7 @@ class LeaseGrace:
             elapsed = now - counted_at
             counted_at = now
             for launch, state in unverified.items():
-                if not self._table.away:
+                if not self._table.is_interrupted:
                     state.grace_seconds -= elapsed
                 if state.grace_seconds <= 0 or now >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}
@@ -189,7 +189,11 @@ class LeaseGrace:
                 )
                 if daemon_result is ProbeResult.OVER:
                     liveness = Liveness.REFUSED
-                elif daemon_result is ProbeResult.CUT_OFF and liveness is Liveness.ALIVE and not self._table.away:
+                elif (
+                    daemon_result is ProbeResult.CUT_OFF
+                    and liveness is Liveness.ALIVE
+                    and not self._table.is_interrupted
+                ):
                     # we reach etcd and its daemon does not, so the group's owner is unknown
                     liveness = Liveness.SILENT
             self._table.unverified.probed(launch, liveness)

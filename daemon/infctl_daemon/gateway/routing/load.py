@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from infctl.domain.routing.kv_pressure import limit
-from infctl.domain.routing.peer_load import ALONE, PeerLoad, in_the_way, soon
+from infctl.domain.routing.peer_load import ALONE, PeerLoad, in_the_way, predict_load
 
 
 class ClusterLoad:
@@ -63,4 +63,4 @@ class ClusterLoad:
         blocked = in_the_way(of_peers, self._capacity[launch], peer_load.gateways) if of_peers else 0
         self.load[launch] = own + blocked
         self.own_load[launch] = self.load[launch] if launch in self.limits else own
-        self.soon[launch] = soon(own, self._own_at_report.get(launch, 0), of_peers, peer_load.busy)
+        self.soon[launch] = predict_load(own, self._own_at_report.get(launch, 0), of_peers, peer_load.busy)

@@ -64,7 +64,7 @@ class Replica:
         return self.pending
 
     def observe(self, load: EngineLoad, now: float) -> None:
-        self._prefill_rate = self._prefill_rate.looked(
+        self._prefill_rate = self._prefill_rate.after_poll(
             load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6
         )
         self.rate = self._prefill_rate.rate

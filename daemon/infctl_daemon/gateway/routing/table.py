@@ -228,7 +228,7 @@ class RoutingTable:
     def tokenizer(self, digest: str) -> Tokenizer | None:
         return self._tokenizers.get(digest)
 
-    def faulted(self, launch: str) -> FaultNotice | None:
+    def fault_of(self, launch: str) -> FaultNotice | None:
         return self._faults.get(launch)
 
     def set_load(self, launch: str, count: int) -> None:

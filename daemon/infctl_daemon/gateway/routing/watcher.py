@@ -66,7 +66,7 @@ class RoutingWatcher(RoutingTable):
         self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
 
     @property
-    def away(self) -> bool:
+    def is_interrupted(self) -> bool:
         """Whether updates from etcd are interrupted."""
         return bool(self._interrupted)
 

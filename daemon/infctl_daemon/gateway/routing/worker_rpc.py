@@ -52,7 +52,7 @@ class WorkerResponse:
     body: bytes
 
 
-def _allowed(data: bytes) -> float:
+def _timeout_for(data: bytes) -> float:
     return TIMEOUT + len(data) / BYTES_PER_SECOND
 
 
@@ -98,7 +98,7 @@ class WorkerRpc:
                     record, path, data, pin, may_leave=not (once or lost_requests)
                 )
             except TimeoutError:
-                raise WorkerTimeout(f"{record.group} did not answer within {_allowed(data):.0f} s") from None
+                raise WorkerTimeout(f"{record.group} did not answer within {_timeout_for(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
                 if isinstance(error, aiohttp.ClientConnectorError):  # it never received the request
@@ -143,7 +143,7 @@ class WorkerRpc:
 
     async def _send(self, record: EndpointRecord, path: str, data: bytes) -> tuple[int, bytes]:
         headers = {"authorization": f"Bearer {self.table.api_key(record.launch)}", "content-type": "application/json"}
-        timeout = aiohttp.ClientTimeout(total=_allowed(data))
+        timeout = aiohttp.ClientTimeout(total=_timeout_for(data))
         body = data if len(data) < 2**20 else io.BytesIO(data)  # aiohttp warns of large bytes
         send = self.http.post if data else self.http.get
         async with send(f"{record.url}{path}", data=body or None, headers=headers, timeout=timeout) as response:

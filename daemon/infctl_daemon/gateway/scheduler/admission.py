@@ -20,7 +20,7 @@ from infctl.domain.routing.admission import (
     QueueKey,
     QueueRejection,
     Saturation,
-    free,
+    count_free,
     may_wait,
 )
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
@@ -48,7 +48,7 @@ class Admission:
         slot_queue: SlotQueue,
         bounds: AdmissionLimits,
         counters: dict[str, int],
-        streams: Callable[[], int],
+        count_streams: Callable[[], int],
         now: Callable[[], float],
     ) -> None:
         self.bounds = bounds
@@ -56,7 +56,7 @@ class Admission:
         self.count_awaiting_launch: Callable[[], int] = lambda: 0
         self._table = table
         self._counters = counters
-        self._streams = streams
+        self._streams = count_streams
         self._now = now
         self._queues: dict[QueueKey, FairQueue] = {}
         self._futures: dict[Waiter, asyncio.Future[QueueRejection | None]] = {}
@@ -96,7 +96,7 @@ class Admission:
     def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
         priority = _PRIORITIES[waiter.tenant.rank]
         if waiter.count > max(
-            free(members, {}, priority, self.bounds) for members in self._split_by_variant(endpoints)
+            count_free(members, {}, priority, self.bounds) for members in self._split_by_variant(endpoints)
         ):
             why = f"{waiter.count} choices exceed what the groups of {key.model} can run at once"
             raise self._refuse(QueueRejection(why, 1))
@@ -226,7 +226,7 @@ class Admission:
 
     def _count_free(self, endpoints: list[Endpoint], priority: Priority, enough: int) -> int:
         cluster = self._table.cluster_load
-        return free(endpoints, cluster.load, priority, self.bounds, cluster.own_load, enough)
+        return count_free(endpoints, cluster.load, priority, self.bounds, cluster.own_load, enough)
 
     def _fits(self, key: QueueKey, endpoints: list[Endpoint], tenant: Tenant, count: int) -> bool:
         """Check whether the pool has room for `count` streams after those that would start first."""

@@ -14,7 +14,7 @@ from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.poison import ALONE, LONG, TRIED
+from infctl.domain.request.poison import MARKS_FOR_SOLO_TRIAL, MARKS_FOR_TRIAL, MAX_RUN_TOKENS
 from infctl.domain.request.replay import FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.selection import NoRoute, why_not
@@ -25,7 +25,7 @@ from infctl_daemon.gateway.metrics import ATTEMPTS
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.generation import GenerationJob
-from infctl_daemon.gateway.request.logprobs import ABOUT_THE_PROMPT
+from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
@@ -128,10 +128,10 @@ class Dispatcher(StreamObserver):
         """Find a worker and send it what is left of the request. Return None if the stream waits for a slot."""
         if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
             marks = self._crashes.find_marks(stream)
-            if marks > ALONE:
+            if marks > MARKS_FOR_SOLO_TRIAL:
                 return KNOWN_POISON
             if marks:
-                self.replays.take_over(stream, max(marks, TRIED), LONG)
+                self.replays.take_over(stream, max(marks, MARKS_FOR_TRIAL), MAX_RUN_TOKENS)
         outcome = self._dispatch(stream, effect)
         if outcome is None:
             self.replays.remove_waiting(stream)
@@ -149,9 +149,9 @@ class Dispatcher(StreamObserver):
         if (blocker := self.replays.find_blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
             return blocker
         extra = job.request.extra
-        if stream.tokens and ABOUT_THE_PROMPT in extra:
-            extra = {**extra, ABOUT_THE_PROMPT: -1}  # already known, and the input now includes output tokens
-        about_prompt = bool(extra.get("return_logprob")) and extra.get(ABOUT_THE_PROMPT, -1) >= 0
+        if stream.tokens and PROMPT_LOGPROBS_FIELD in extra:
+            extra = {**extra, PROMPT_LOGPROBS_FIELD: -1}  # already known, and the input now includes output tokens
+        about_prompt = bool(extra.get("return_logprob")) and extra.get(PROMPT_LOGPROBS_FIELD, -1) >= 0
         prompt = self.router.lookup(stream)
         route = self.router.route(stream, effect, prompt, about_prompt=about_prompt)
         if route is None:
@@ -162,7 +162,7 @@ class Dispatcher(StreamObserver):
             if stream.tokens and (needed := required(job.sampling)):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
-        worker = route.speaker
+        worker = route.decoder
         prompt_worker = route.prefill or worker
         # A generation would kill an embedding engine, and a pair serves nothing else.
         if not can_serve(worker.task, job.sampling.task) or (job.sampling.task and route.prefill):
@@ -285,7 +285,7 @@ class Dispatcher(StreamObserver):
     def _remember_marks(self, stream: Stream) -> None:
         if (marks := self.replays.marks.get(stream.id)) and self.launches.is_enabled(stream.job.request.model):
             self._crashes.record_end(stream, marks)
-            if marks > ALONE and not stream.finish_reason:
+            if marks > MARKS_FOR_SOLO_TRIAL and not stream.finish_reason:
                 self._condemn_copies(stream, marks)
 
     def _condemn_copies(self, poison: Stream, marks: int) -> None:
@@ -293,7 +293,9 @@ class Dispatcher(StreamObserver):
         copies = [
             stream
             for stream in self.registry.streams.values()
-            if stream.attempt is None and self.replays.marks.get(stream.id, 0) <= ALONE and is_copy(stream, poison)
+            if stream.attempt is None
+            and self.replays.marks.get(stream.id, 0) <= MARKS_FOR_SOLO_TRIAL
+            and is_copy(stream, poison)
         ]
         self.replays.marks |= {stream.id: marks for stream in copies}  # or their ends would record fewer
         for stream in copies:
@@ -306,7 +308,7 @@ class Dispatcher(StreamObserver):
         if stream.finish_reason and stream.state.epoch == FIRST and stream.placement.launch:
             means = self.table.mean_streams
             model = stream.job.request.model
-            means[model] = means[model].add(stream.waited(), len(stream.tokens))
+            means[model] = means[model].add(stream.seconds_since_dispatch(), len(stream.tokens))
         elif stream.error is not None and stream.error[0] is ErrorType.OVERLOADED:
             self.admission.count_refusal(stream.job.request.model)
         if (reservation := stream.caller.reservation) is not None:

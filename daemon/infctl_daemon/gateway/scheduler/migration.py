@@ -13,7 +13,7 @@ import structlog
 
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
-from infctl.domain.request.machine import RUNNING, movable
+from infctl.domain.request.machine import RUNNING, is_movable
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
@@ -97,7 +97,7 @@ class Migrator:
             return NotMigrated("ended", f"it is {state.phase.value}")
         if not state.launch:
             return NotMigrated("searching", "it is waiting for a worker")
-        if not movable(state):
+        if not is_movable(state):
             return NotMigrated("not-recoverable", f"it cannot be continued elsewhere: {stream.contract_reason}")
         if not self._router.can_migrate(stream, to):
             return NotMigrated("no-other-worker", f"no other ready group{f' {to}' if to else ''} can take it")

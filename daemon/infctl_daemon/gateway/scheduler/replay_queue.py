@@ -20,10 +20,20 @@ from infctl.domain.causes import traits
 from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
-from infctl.domain.request.machine import RETRY_MOST, Phase
-from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, trial_delay
+from infctl.domain.request.machine import MAX_RETRY_SECONDS, Phase
+from infctl.domain.request.poison import MARKS_FOR_TRIAL, Blame, blame, is_cleared, may_join, trial_delay
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
-from infctl.domain.routing.replay_budget import LONG, BestRate, Wave, at_once, begins, budget, fits, in_time, urgency
+from infctl.domain.routing.replay_budget import (
+    MIN_SAMPLE_TOKENS,
+    BestRate,
+    Wave,
+    budget,
+    can_start_soon,
+    fits,
+    in_time,
+    max_waiting_replays,
+    urgency,
+)
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -173,16 +183,16 @@ class ReplayQueue:
                 self._condemn(stream, why)
                 continue
             blamed = self.marks.get(stream.id, 0) > old_marks.get(stream.id, 0)
-            if old_marks.get(stream.id, 0) >= TRIED and self.has_one_engine(stream.job.request.model):
+            if old_marks.get(stream.id, 0) >= MARKS_FOR_TRIAL and self.has_one_engine(stream.job.request.model):
                 blamed = False  # it cannot avoid the other suspects, and marks bound its trials
             stream.feed(ev.LaunchLost(launch, Break.FAULT, why, spends=blamed or not unexplained))
         self.wake()
 
     def _widen_trial(self, blamed: Sequence[str]) -> None:
         """On a single engine, try all streams of a crash or none. One that ran free would get the others blamed."""
-        needs_trial = any(self.marks[stream_id] >= TRIED for stream_id in blamed)
+        needs_trial = any(self.marks[stream_id] >= MARKS_FOR_TRIAL for stream_id in blamed)
         if needs_trial and self.has_one_engine(self._model_of(blamed[0])):
-            self.marks |= {stream_id: max(TRIED, self.marks[stream_id]) for stream_id in blamed}
+            self.marks |= {stream_id: max(MARKS_FOR_TRIAL, self.marks[stream_id]) for stream_id in blamed}
 
     def _model_of(self, stream_id: str) -> str:
         stream = self._registry.streams.get(stream_id)
@@ -203,7 +213,7 @@ class ReplayQueue:
         """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
         model = stream.job.request.model
         state = stream.state
-        is_suspect = self.marks.get(stream.id, 0) >= TRIED
+        is_suspect = self.marks.get(stream.id, 0) >= MARKS_FOR_TRIAL
         pause = trial_delay(time.time(), self._peers.number, self._peers.gateways) if is_suspect else 0.0
         if pause:
             self.add_waiting(stream, epoch)
@@ -227,7 +237,7 @@ class ReplayQueue:
         state = stream.state
         now = self._context.now()
         rate = self._prefill_rates.get(stream.job.request.model, BestRate()).trusted(now)
-        if not rate or tokens < LONG or in_time(tokens, max(rate, engine_rate), state.deadline - now):
+        if not rate or tokens < MIN_SAMPLE_TOKENS or in_time(tokens, max(rate, engine_rate), state.deadline - now):
             return None
         why = f"{tokens} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
         return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
@@ -237,25 +247,31 @@ class ReplayQueue:
         own_marks = self.marks.get(stream.id, 0)
         peer_trials = self._peers.trials
         model = stream.job.request.model
-        if own_marks < TRIED and (self.marks or peer_trials) and self.has_one_engine(model) and not stream.tokens:
+        if (
+            own_marks < MARKS_FOR_TRIAL
+            and (self.marks or peer_trials)
+            and self.has_one_engine(model)
+            and not stream.tokens
+        ):
             # if it crashed the engine, a suspect would be blamed
             has_suspects = any(
-                count >= TRIED and self._model_of(stream_id) == model for stream_id, count in self.marks.items()
+                count >= MARKS_FOR_TRIAL and self._model_of(stream_id) == model
+                for stream_id, count in self.marks.items()
             )
             launches = (endpoint.launch for endpoint in self._table.endpoints() if endpoint.model == model)
             return [launch for launch in launches if has_suspects or launch in peer_trials]
-        if own_marks < TRIED or not (self._trials or peer_trials):
+        if own_marks < MARKS_FOR_TRIAL or not (self._trials or peer_trials):
             return ()
-        suspects = sum(count >= TRIED for count in self.marks.values())
+        suspects = sum(count >= MARKS_FOR_TRIAL for count in self.marks.values())
         return [
             launch
             for launch in {**self._trials, **peer_trials}
-            if not may_board(own_marks, [*self._marks_on(launch), *peer_trials.get(launch, ())], suspects)
+            if not may_join(own_marks, [*self._marks_on(launch), *peer_trials.get(launch, ())], suspects)
         ]
 
     def awaits_trial(self, stream: Stream) -> bool:
         """Return whether other suspects keep it from a worker. A new stream may also have to await our turn."""
-        is_new_suspect = stream.state.phase is Phase.ADMITTED and self.marks.get(stream.id, 0) >= TRIED
+        is_new_suspect = stream.state.phase is Phase.ADMITTED and self.marks.get(stream.id, 0) >= MARKS_FOR_TRIAL
         return is_new_suspect or any(self.find_barred_launches(stream))
 
     def _marks_on(self, launch: str) -> list[int]:
@@ -281,7 +297,7 @@ class ReplayQueue:
             self._tokens_in_flight[model] += cost
             self._replays_in_flight[model] += 1
             self._waves[model].sent(stream.id)
-        if self.marks.get(stream.id, 0) >= TRIED:
+        if self.marks.get(stream.id, 0) >= MARKS_FOR_TRIAL:
             for trial_launch in filter(None, (launch, prefill)):
                 self._trials.setdefault(trial_launch, set()).add(stream.id)
             self.on_trial()
@@ -338,12 +354,16 @@ class ReplayQueue:
             pool_budget = self._table.recovery_tokens(model)
             new_budget = budget(self._registry.largest_load(model), pool_budget)
             # do not shrink during a recovery: the lost group's load falls as its streams leave
-            is_recovering = self._tokens_in_flight[model] or now - self._delayed_at.get(model, -math.inf) <= RETRY_MOST
+            is_recovering = (
+                self._tokens_in_flight[model] or now - self._delayed_at.get(model, -math.inf) <= MAX_RETRY_SECONDS
+            )
             allowed = max(allowed, new_budget) if is_recovering and not pool_budget else new_budget
-            max_replays = at_once(sum(endpoint.model == model for endpoint in self._table.endpoints()))
+            max_replays = max_waiting_replays(sum(endpoint.model == model for endpoint in self._table.endpoints()))
             self._budgets[model] = (now, allowed, max_replays)
         in_flight = self._tokens_in_flight[model]
-        room = fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays_in_flight[model], max_replays)
+        room = fits(cost, in_flight, allowed) and can_start_soon(
+            cost, in_flight, self._replays_in_flight[model], max_replays
+        )
         if self._waves[model].admits(now, room=room):
             return True
         self._delayed_at[model] = now
@@ -370,7 +390,7 @@ class ReplayQueue:
                     or (launch not in stream.attempt.launches and stream_id not in held)
                 ):
                     on_trial.discard(stream_id)
-                elif proven(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(stream_id, 0)):
+                elif is_cleared(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(stream_id, 0)):
                     on_trial.discard(stream_id)
                     self.marks[stream_id] = 1
             if not on_trial:
@@ -398,12 +418,12 @@ class ReplayQueue:
         ended = {launch: marks for launch, (_, marks) in self._ended_trials.items()}
         return ended | {launch: self._marks_on(launch) for launch in self._trials}
 
-    def held_against(self, stream: Stream) -> tuple[int, int]:
+    def get_crash_marks(self, stream: Stream) -> tuple[int, int]:
         """Return its marks and its output on the last engine that exited under it, for a takeover."""
         return self.marks.get(stream.id, 0), self._tokens_at_crash.get(stream.id, 0)
 
     def take_over(self, stream: Stream, marks: int, tokens: int) -> None:
-        """Restore what `held_against` returned on the previous gateway."""
+        """Restore what `get_crash_marks` returned on the previous gateway."""
         if marks > 0:
             self.marks[stream.id] = marks
             self._tokens_at_crash[stream.id] = tokens
@@ -412,6 +432,6 @@ class ReplayQueue:
         return {
             "waiting": len(self._waiting),
             "tokens_in_flight": sum(self._tokens_in_flight.values()),
-            "suspects": sum(count >= TRIED for count in self.marks.values()),
+            "suspects": sum(count >= MARKS_FOR_TRIAL for count in self.marks.values()),
             "trials": {launch: len(on_trial) for launch, on_trial in self._trials.items()},
         }

@@ -84,7 +84,7 @@ class Router:
         self, stream: Stream, prompt: PrefixLookup, route: Route, busy: Mapping[str, Endpoint]
     ) -> Preference | None:
         """Return the busy workers that cost less than the free `route`, the wait for them included."""
-        free = route.prefill or route.speaker
+        free = route.prefill or route.decoder
         others = [endpoint for endpoint in busy.values() if endpoint.role is free.role]
         load = self._table.cluster_load.soon
         preferring = self._queue.preferring
@@ -135,8 +135,8 @@ class Router:
     def _switch_variant(self, stream: Stream, route: Route | None) -> None:
         variant = stream.placement.revision, stream.placement.tokenizer_digest
         request = self._find_switchable_request(stream)
-        if route is not None and route.speaker.variant != variant and request is not None and request.switch:
-            request.switch(request, route.speaker.variant)
+        if route is not None and route.decoder.variant != variant and request is not None and request.switch:
+            request.switch(request, route.decoder.variant)
 
     def choose_variant(self, stream: Stream) -> Variant | None:
         """Route a new request as if all variants could take its prompt; most rollouts keep the tokenizer."""
@@ -146,7 +146,7 @@ class Router:
             soon=self._table.cluster_load.soon,
             policy=partial(self._share_with_new_groups, stream, self.lookup(stream).policy),
         )
-        return route.speaker.variant if isinstance(route, Route) else None
+        return route.decoder.variant if isinstance(route, Route) else None
 
     def can_migrate(self, stream: Stream, group: str) -> bool:
         """Return whether another ready worker, of `group` if one is named, could run the stream to its end."""
@@ -204,7 +204,7 @@ class Router:
             # a shorter context could cut the answer off, so it is only for what the longer ones cannot hold
             waiting = self._queue.queued_by_model().get(requirements.model, 0)
             if isinstance(route, Route):
-                may_wait = recovering or waiting < route.speaker.max_queued
+                may_wait = recovering or waiting < route.decoder.max_queued
                 if may_wait or not route.is_busy(is_busy):
                     return route
         return find_route(requirements)

@@ -73,7 +73,7 @@ class Listener:
             tcp_keepalive=False,  # inherited from the listening socket
         )
         return {
-            "protocol_factory": self._limiter.opened(connection),
+            "protocol_factory": self._limiter.protocol_factory(connection),
             "ssl": tls.context if tls else None,
             "ssl_handshake_timeout": HANDSHAKE_SECONDS if tls else None,
             "ssl_shutdown_timeout": 2.0 if tls else None,

@@ -11,7 +11,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 def store_state(table: RoutingWatcher) -> str:
     if table.replaced:
         return "replaced"
-    return "away" if table.away or table.source != "store" else "ok"
+    return "away" if table.is_interrupted or table.source != "store" else "ok"
 
 
 def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[dict[str, Any], int]:

@@ -118,7 +118,7 @@ class Attempt:
         if not frame.ids and not _is_last(frame):
             return False
         if why := self.check_receipt(self.launch, frame):
-            self._broken(Break.NOT_RESTORED, why)
+            self._fail(Break.NOT_RESTORED, why)
         elif self._unconfirmed:
             self._held_frames.append(frame)
         return not self._unconfirmed
@@ -134,7 +134,7 @@ class Attempt:
         if not self.base:
             job.image_tokens = engine_tokens - len(job.prompt_ids)
         elif engine_tokens != (expected := job.prompt_tokens + self.base):
-            self._broken(
+            self._fail(
                 Break.NOT_RESTORED, f"the replay of a chat with images has {engine_tokens} tokens, not {expected}"
             )
             return False
@@ -175,7 +175,7 @@ class Attempt:
         ids = frame.ids
         reason = frame.meta.finish_reason if frame.meta is not None else None
         if reason is not None and reason.get("type") == "abort":
-            self._broken(*_classify_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
+            self._fail(*_classify_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
             return
         first_meta = None if frame.start else frame.meta
         if first_meta is not None and not (
@@ -203,7 +203,7 @@ class Attempt:
         if frame.error is not None:
             self._on_error(frame.error)
         elif reason is not None and not self._closed:
-            self._finished(reason)
+            self._finish(reason)
 
     def _on_error(self, error: dict[str, Any]) -> None:
         kind, why = _classify_error(error)
@@ -216,7 +216,7 @@ class Attempt:
                 return
             kind = Break.NOT_RESTORED  # another worker has parsed the carried tokens
         self.stream.job.parsed_differently |= kind is Break.NOT_RESTORED
-        self._broken(kind, why)
+        self._fail(kind, why)
 
     def on_drained(self, fast_paths: dict[int, FastPath], fd: int) -> None:
         frames = self.upstream.frames
@@ -227,7 +227,7 @@ class Attempt:
         if end.bug:
             self.stream.feed(ev.GatewayFailed(end.why))
         elif not (self._held_frames and _is_last(self._held_frames[-1])):
-            self._broken(*_classify_end(end))
+            self._fail(*_classify_end(end))
 
     def close(self) -> None:
         """Close the connection; nothing from this attempt reaches the stream afterwards."""
@@ -237,7 +237,7 @@ class Attempt:
             self.prefill.close()
             self.prefill = None  # breaks a reference cycle
 
-    def _finished(self, reason: dict[str, Any]) -> None:
+    def _finish(self, reason: dict[str, Any]) -> None:
         total = self.base + self.upstream.frames.count
         matched = reason.get("matched")
         self._finished_cleanly = True
@@ -247,7 +247,7 @@ class Attempt:
         event = ev.AttemptFinished(self.epoch, self.launch, str(reason.get("type")), total)
         self.stream.complete(event, matched if isinstance(matched, str | int) else None)
 
-    def _broken(self, kind: Break, why: str) -> None:
+    def _fail(self, kind: Break, why: str) -> None:
         if self._closed:
             return
         if kind is Break.ENGINE_FAILED and self.silent and self.placement.transfer is not None:
@@ -285,13 +285,13 @@ class PrefillAttempt:
         attempt.last_seen.frame(self.launch)
         reason = frame.meta.finish_reason if frame.meta is not None else None
         if frame.error is not None:
-            self._broken(*_classify_error(frame.error))
+            self._fail(*_classify_error(frame.error))
         elif reason is not None and reason.get("type") == "abort":
-            self._broken(*_classify_abort(reason))
+            self._fail(*_classify_abort(reason))
         elif reason is not None and not attempt.fits_transfer(frame):
             self._release()
         elif reason is not None and (why := attempt.check_receipt(self.launch, frame)):
-            self._broken(Break.NOT_RESTORED, why)
+            self._fail(Break.NOT_RESTORED, why)
         elif reason is not None and self._release():
             if (transfer := attempt.placement.transfer) is not None:
                 seconds = self.upstream.frames.last_meta.get("after_prefill")  # with --enable-metrics
@@ -309,12 +309,12 @@ class PrefillAttempt:
         if end.bug:
             self._attempt.stream.feed(ev.GatewayFailed(end.why))
         else:
-            self._broken(*_classify_end(end))
+            self._fail(*_classify_end(end))
 
     def close(self) -> None:
         self.upstream.close(gently=not self._release())
 
-    def _broken(self, kind: Break, why: str) -> None:
+    def _fail(self, kind: Break, why: str) -> None:
         attempt = self._attempt
         if not self._release():
             return

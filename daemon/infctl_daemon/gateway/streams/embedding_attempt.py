@@ -56,7 +56,7 @@ class _WholeBodyConnection(EngineConnection):
         if self._status == 200:
             body = bytes(self._buffer)
             self._buffer.clear()
-            self._frame(body)
+            self._handle_frame(body)
         super().on_message_complete()
 
 
@@ -74,4 +74,4 @@ class EmbeddingAttempt(Attempt):
             # with `top_n`, the engine reports only the documents that it returns
             job.image_tokens = max(tokens, job.image_tokens) if "top_n" in job.request.extra else tokens
         self.events.first_token(self.stream)
-        self._finished({"type": "stop"})
+        self._finish({"type": "stop"})

@@ -42,24 +42,24 @@ class AttemptRecord:
 class AttemptHistory:
     """A stream's attempts on this gateway, oldest first; `forgotten` counts those dropped."""
 
-    tried: deque[AttemptRecord] = field(default_factory=lambda: deque(maxlen=MAX_ATTEMPTS))
+    attempts: deque[AttemptRecord] = field(default_factory=lambda: deque(maxlen=MAX_ATTEMPTS))
     forgotten: int = 0
 
     def add(self, attempt: AttemptRecord) -> None:
-        if len(self.tried) == MAX_ATTEMPTS:
+        if len(self.attempts) == MAX_ATTEMPTS:
             self.forgotten += 1
-        self.tried.append(attempt)
+        self.attempts.append(attempt)
 
     def first_token(self, now: float, last_token_at: float) -> None:
         """Record the current attempt's first token; `last_token_at` is the time of the token before (0: none)."""
-        if self.tried and not (last := self.tried[-1]).has_token:
+        if self.attempts and not (last := self.attempts[-1]).has_token:
             last.has_token = True
             last.silence = now - last_token_at if last_token_at else None
             last.first_token_ms = time.time() * 1000.0
 
     def left(self, why: str, now: float, last_token_at: float) -> None:
         """Record that the current attempt failed or was migrated away."""
-        if self.tried and not (last := self.tried[-1]).left:
+        if self.attempts and not (last := self.attempts[-1]).left:
             last.left = why
             last.left_ms = time.time() * 1000.0
             last.last_token_ms = last.left_ms - (now - last_token_at) * 1000.0 if last_token_at else 0.0

@@ -56,7 +56,7 @@ class ClientRequest:
         )
 
     @property
-    def over(self) -> bool:
+    def has_ended(self) -> bool:
         return all(stream.ended.is_set() for stream in self.streams)
 
     @property
@@ -96,7 +96,7 @@ class RequestRegistry(StreamObserver):
 
     def resumable(self) -> list[ClientRequest]:
         """Return the running requests that a client may come back to."""
-        return [request for request in self._requests.values() if request.retained and not request.over]
+        return [request for request in self._requests.values() if request.retained and not request.has_ended]
 
     def closed(self, stream: Stream) -> None:
         self.stream_ended(stream.id)
@@ -104,7 +104,7 @@ class RequestRegistry(StreamObserver):
     def stream_ended(self, stream_id: str) -> None:
         """Retain or drop the request once its last stream has ended."""
         client_request = self.find(stream_id)
-        if client_request is None or client_request.id in self._ended or not client_request.over:
+        if client_request is None or client_request.id in self._ended or not client_request.has_ended:
             return
         client_request.switch = None  # frees the request's text
         if not client_request.retained or not all(stream.state.owned for stream in client_request.streams):

@@ -2,7 +2,7 @@
 
 Events go through `feed`: the machine decides and `_execute` acts (R10). Events raised meanwhile are queued, so that
 each step sees the state that the last one left. Frames that only add tokens to the live attempt skip the machine,
-through `grow` or a fast path; `machine.straight` says when that gives the same result.
+through `grow` or a fast path; `machine.can_skip_step` says when that gives the same result.
 """
 
 from __future__ import annotations
@@ -64,7 +64,6 @@ class Stream:
         "_state",
         "_timers",
         "_uncounted_tokens",
-        "allowed",
         "attempt",
         "buffer",
         "caller",
@@ -96,6 +95,7 @@ class Stream:
         "started_ms",
         "subscribers",
         "target_group",
+        "timeout_seconds",
         "tokens",
     )  # fmt: skip
 
@@ -132,7 +132,7 @@ class Stream:
         )
         self.contract, self.contract_reason = contract
         self.caller = caller
-        self.allowed = state.deadline - context.now()  # its timeout, in seconds
+        self.timeout_seconds = state.deadline - context.now()  # its timeout, in seconds
         self.target_group = ""  # the target group of a planned migration
         self.moved_as_suspect = False  # it left a stall that it may have caused
         self.tokens: list[int] = []
@@ -166,7 +166,7 @@ class Stream:
         if self.fast_path is not None:
             self.fast_path.sync()
         if self._uncounted_tokens:
-            self._state = machine.grown(self._state, self._state.committed + self._uncounted_tokens)
+            self._state = machine.with_committed(self._state, self._state.committed + self._uncounted_tokens)
             self._uncounted_tokens = 0
         return self._state
 
@@ -191,7 +191,7 @@ class Stream:
             while self._queue:
                 self._step(*self._queue.popleft())
         except Exception as error:
-            self.failed(error)
+            self.on_internal_error(error)
         finally:
             self._busy = False
 
@@ -220,14 +220,16 @@ class Stream:
             while self._queue:
                 self._step(*self._queue.popleft())
         except Exception as error:
-            self.failed(error)
+            self.on_internal_error(error)
         finally:
             self._busy = False
         return True
 
     def _only_grows(self, epoch: Epoch, launch: str) -> bool:
         return (
-            machine.straight(self._state, epoch, launch) and not self.context.recorder.on and self.job.logprobs is None
+            machine.can_skip_step(self._state, epoch, launch)
+            and not self.context.recorder.on
+            and self.job.logprobs is None
         )
 
     def offer_fast_path(
@@ -249,13 +251,13 @@ class Stream:
         if self.fast_path is not None:
             self.fast_path.close()
 
-    def passed(self, count: int, crc: int, last_token_at: float) -> None:
+    def count_fast_path_tokens(self, count: int, crc: int, last_token_at: float) -> None:
         """Account for `count` tokens that the fast path has added to `tokens`."""
         self._uncounted_tokens += count
         self.crc = crc
         self.last_token_at = last_token_at
 
-    def failed(self, error: Exception) -> None:
+    def on_internal_error(self, error: Exception) -> None:
         """End this stream, in whatever state, after a bug in the gateway."""
         log.error("stream.failed", stream=self.id, exc_info=error)
         self._queue.clear()
@@ -415,7 +417,7 @@ class Stream:
         text = self.detok.text
         return text[: len(text) - len(self._final_text)] if self._final_text else text
 
-    def show(self, subscriber: Subscriber, position: int = 0) -> None:
+    def subscribe(self, subscriber: Subscriber, position: int = 0) -> None:
         """Subscribe from `position`, delivering what is already committed, and the end if it was reached."""
         self.close_fast_path()
         tokens = self.tokens
@@ -430,7 +432,7 @@ class Stream:
             subscriber.on_meta(self._meta)
         if position:
             skipped_ids = tokens[:position]
-            skipped_text = text if position == len(tokens) else self.detok.again(skipped_ids)
+            skipped_text = text if position == len(tokens) else self.detok.decode_prefix(skipped_ids)
             subscriber.skip(skipped_ids, skipped_text)
             text = text[len(skipped_text) :]
         if position < len(tokens):
@@ -464,17 +466,17 @@ class Stream:
         return self.detok.text
 
     @property
-    def shown(self) -> int:
+    def released_tokens(self) -> int:
         """The number of tokens released to subscribers."""
         return len(self.tokens) if self.buffer is None else self.buffer.count
 
-    def held(self, on_tokens: Callable[[], None]) -> OutputBuffer:
+    def start_buffering(self, on_tokens: Callable[[], None]) -> OutputBuffer:
         """Start buffering output; `on_tokens` is called whenever tokens are added."""
         self.close_fast_path()
         self.buffer = OutputBuffer(self.subscribers, len(self.tokens), self.crc, len(self.text), on_tokens)
         return self.buffer
 
-    def leave(self, subscriber: Subscriber) -> None:
+    def unsubscribe(self, subscriber: Subscriber) -> None:
         """Unsubscribe, because the response has ended."""
         if subscriber in self.subscribers:
             self.subscribers.remove(subscriber)
@@ -494,7 +496,7 @@ class Stream:
         self.pause()
         if recovering:
             self.history.left(self._state.lost, self.context.now(), self.last_token_at)
-        if self.tokens and (stop := self.detok.stopped(self.tokens)):
+        if self.tokens and (stop := self.detok.find_stop_string(self.tokens)):
             # the previous owner committed the stop token but did not record the end
             self.complete(ev.NothingLeft(epoch, "stop"), stop)
             return
@@ -561,7 +563,7 @@ class Stream:
         loop = asyncio.get_running_loop()
         self._timers[name] = loop.call_later(delay, self.feed, ev.TimerFired(name, epoch))
 
-    def waited(self) -> float:
+    def seconds_since_dispatch(self) -> float:
         """Return the seconds since the attempt was sent."""
         return self.context.now() - self._dispatched_at
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from infctl.domain.causes import Cause, traits
-from infctl.domain.operations.slo import LONGEST, FaultImpact, step_of
+from infctl.domain.operations.slo import RETENTION_SECONDS, FaultImpact, gap_bucket_ms
 from infctl.store import stamp
 from infctl.store.fault_impact import event_of
 from infctl.store.records import EventRecord
@@ -21,9 +21,9 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.table import RoutingTable
 
 MAX_FAULTS = 256  # the oldest is evicted first
-QUIET = 120.0  # seconds without updates after which a fault is dropped
+QUIET_SECONDS = 120.0  # seconds without updates after which a fault is dropped
 LEASE_EVERY = 3600.0  # seconds between lease rotations for these events
-RETENTION = LONGEST + LEASE_EVERY
+RETENTION = RETENTION_SECONDS + LEASE_EVERY
 WRITE_INTERVAL = 0.1  # minimum seconds between writes
 POLL_INTERVAL = 2.0  # seconds between checks for requests still sent to an ended launch
 
@@ -69,7 +69,7 @@ class FaultImpactTracker:
     def resumed(self, launch: str, cause: str, gap: float, tokens: int) -> None:
         """Count a stream that resumed after `gap` seconds, with `tokens` committed before."""
         if (fault := self._touch_fault(launch, cause)) is not None:
-            fault.gaps[step_of(gap)] += 1
+            fault.gaps[gap_bucket_ms(gap)] += 1
             fault.tokens += tokens
 
     def ended(self, launch: str, cause: str, tokens: int) -> None:
@@ -114,7 +114,7 @@ class FaultImpactTracker:
             if fault.dirty or self._last_dispatch_ms(fault) > fault.last_ms:
                 fault.dirty = False
                 yield fault.event, self._build_event(fault)
-            elif self._context.now() - fault.updated_at > QUIET + self._table.longest_launch_wait():
+            elif self._context.now() - fault.updated_at > QUIET_SECONDS + self._table.longest_launch_wait():
                 del self._faults[launch]
 
     def _last_dispatch_ms(self, fault: _Fault) -> float:

@@ -75,7 +75,9 @@ class LoadReport(StreamObserver):
     probes: RecentCounts = field(default_factory=RecentCounts)
 
     def first_token(self, stream: Stream) -> None:
-        self.latency.first_token(stream.attempt, stream.placement.launch, stream.waited(), self.context.now())
+        self.latency.first_token(
+            stream.attempt, stream.placement.launch, stream.seconds_since_dispatch(), self.context.now()
+        )
         if not stream.caller.pin:
             self.served.add(stream.placement.launch, self.context.now())
         attempt = stream.attempt
@@ -115,7 +117,11 @@ class LoadReport(StreamObserver):
         recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired, *stragglers))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
-            waits = [attempt.stream.waited() for attempt in self.registry.attempts_on(launch) if attempt.silent]
+            waits = [
+                attempt.stream.seconds_since_dispatch()
+                for attempt in self.registry.attempts_on(launch)
+                if attempt.silent
+            ]
             latency = latencies.get(launch, LatencyStats())
             rate, kv_tokens = self.prefills.stats(launch)
             hits = self.hits.of(launch, now)

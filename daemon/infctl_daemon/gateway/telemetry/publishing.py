@@ -16,7 +16,7 @@ from infctl_daemon.gateway.streams.history import AttemptRecord
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.tracer import Tracer
-from infctl_engine.publish_times import KEPT
+from infctl_engine.publish_times import MAX_REQUESTS
 
 POLL_SECONDS = 0.25  # seconds between two polls of a daemon, for all requests of a launch together
 TIMEOUT = 10.0  # a prompt without new blocks is never reported
@@ -41,8 +41,8 @@ class PublishWatcher(StreamObserver):
         if (waiting := self._waiting.get(transfer.source)) is None:
             waiting = self._waiting[transfer.source] = {}
             self.context.spawn(self._poll(transfer.source))
-        waiting[stream.placement.rid] = stream, stream.history.tried[-1], self.context.now() + TIMEOUT
-        if len(waiting) > KEPT:
+        waiting[stream.placement.rid] = stream, stream.history.attempts[-1], self.context.now() + TIMEOUT
+        if len(waiting) > MAX_REQUESTS:
             del waiting[next(iter(waiting))]
 
     async def _poll(self, launch: str) -> None:

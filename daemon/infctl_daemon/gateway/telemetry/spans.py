@@ -81,14 +81,14 @@ def trace_context_of(stream: Stream, epoch: Epoch, *, sampled: bool) -> TracePar
 def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
     """Return the spans of a stream that has just ended or moved to another gateway."""
     state = stream.state
-    attempts = list(stream.history.tried)
+    attempts = list(stream.history.attempts)
     now = time.time() * 1000.0
     clock_offset = now - stream.context.now() * 1000.0  # offset from the loop's clock to Unix time
     # after a takeover, the earlier spans belong to the previous gateway
     term = attempts[0].epoch.term if attempts else state.epoch.term
     is_first_owner = not stream.chain
     sent = attempts[0].began_ms if attempts else now
-    arrived = (state.deadline - stream.allowed) * 1000.0 + clock_offset if is_first_owner else sent
+    arrived = (state.deadline - stream.timeout_seconds) * 1000.0 + clock_offset if is_first_owner else sent
     root_id = stream_span(stream, term)
     parent = stream.caller.trace.span if stream.caller.trace is not None else ""
     failed = str(stream.error[0]) if stream.error is not None else ""
@@ -142,7 +142,7 @@ def _attempt_spans(
         "infctl.node": attempt.node,
         "infctl.position": attempt.start,
     }
-    notice = table.faulted(attempt.launch) if attempt.left_ms else None
+    notice = table.fault_of(attempt.launch) if attempt.left_ms else None
     if notice is not None:
         attributes["infctl.fault_id"] = notice.fault_id
     spans = [

@@ -58,7 +58,7 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
         "most_tokens": job.sampling.max_new,
         "received": attempt.base + attempt.received if attempt else state.committed,
         "committed": state.committed,
-        "shown": stream.shown,
+        "shown": stream.released_tokens,
         "written": [subscriber.position for subscriber in stream.subscribers],
         "journalled": journalled,
         "migrations": state.migrations,
@@ -76,7 +76,7 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
 
 
 def _describe_attempts(stream: Stream) -> list[dict[str, Any]]:
-    attempts = list(stream.history.tried)
+    attempts = list(stream.history.attempts)
     if not attempts:
         return []
     ends = [attempt.start for attempt in attempts[1:]] + [stream.state.committed]

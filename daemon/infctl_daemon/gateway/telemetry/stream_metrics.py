@@ -14,7 +14,7 @@ from typing import Any
 
 import structlog
 
-from infctl.domain.causes import Cause, named, traits
+from infctl.domain.causes import Cause, parse_cause, traits
 from infctl.domain.ids import request_of
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
@@ -95,7 +95,7 @@ class StreamMetrics(StreamObserver):
 
     def _on_resumed(self, stream: Stream, event: ev.Announce) -> None:
         attempt = stream.attempt
-        attempts = stream.history.tried
+        attempts = stream.history.attempts
         self._metrics.count(of.REPLAYED, by=stream.job.prompt_tokens + (attempt.base if attempt else 0))
         if (move := self._moves.pop(stream.id, None)) is None:
             return
@@ -110,7 +110,7 @@ class StreamMetrics(StreamObserver):
             move.launch, fault, seconds if silence is None else silence, attempt.base if attempt else 0
         )
         extra: dict[str, Any] = {} if silence is None else {"gap_ms": round(silence * 1000.0, 1)}
-        if (notice := self._table.faulted(move.launch)) is not None:
+        if (notice := self._table.fault_of(move.launch)) is not None:
             extra["fault_id"] = notice.fault_id
         self._log(
             "info", stream, event, fault=fault, recovery_action=move.action, took_ms=round(seconds * 1000.0, 1), **extra
@@ -137,21 +137,21 @@ class StreamMetrics(StreamObserver):
                 self.impacts.ended(move.launch, fault, state.committed)
         if state.owned and _is_unrecoverable(stream):
             launch = move.launch if move is not None else stream.placement.launch
-            notice = self._table.faulted(launch)
+            notice = self._table.fault_of(launch)
             self.impacts.bound(launch, notice.reason if notice else Cause.OTHER)
 
     def _classify_fault(self, move: _Migration) -> tuple[str, str]:
         """Return the kind and cause of the fault behind a migration."""
         if move.action == "take-over":
             return of.GATEWAY_LOST, "gateway-lost"
-        notice = self._table.faulted(move.launch)
+        notice = self._table.fault_of(move.launch)
         cause = Cause.MOVED if move.action == "move" else cause_of(move.break_kind, notice.reason if notice else "")
         return str(traits(cause).kind), str(cause)
 
     # faults
     def noticed(self, notice: FaultNotice) -> None:
         """Record how late a fault notice arrived, and how long we kept sending to its launch."""
-        self._metrics.count(of.FAULTS, str(named(notice.reason)))
+        self._metrics.count(of.FAULTS, str(parse_cause(notice.reason)))
         self.impacts.noticed(notice.launch, notice.reason, notice.at_ms, notice.fault_id)
         if notice.at_ms:
             self._metrics.add(of.NOTICE, max(0.0, stamp.now_ms() - notice.at_ms) / 1000.0)
@@ -166,7 +166,7 @@ class StreamMetrics(StreamObserver):
         state = stream.state
         table = self._table
         launch = event.launch or stream.placement.launch
-        notice = table.faulted(launch) if launch else None
+        notice = table.fault_of(launch) if launch else None
         record = table.record(launch) if launch else None
         fields = {
             "request_id": request_of(stream.id) or stream.id,

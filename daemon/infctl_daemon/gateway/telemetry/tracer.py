@@ -72,7 +72,7 @@ class Tracer(StreamObserver):
         """Export the span of a response that began at `began` (Unix ms); `stream` is the request's first."""
         if not self.is_traced(stream):
             return
-        attempts = stream.history.tried
+        attempts = stream.history.attempts
         root_id = stream_span(stream, attempts[0].epoch.term if attempts else stream.state.epoch.term)
         span = Span("client write", span_of(root_id, "client write", began), root_id, began, time.time() * 1000.0,
                     failed="" if whole else "cut")  # fmt: skip

@@ -147,14 +147,14 @@ class UsageMeter(StreamObserver):
                 usage.model = request[MODEL]
             if not request.get(IS_REPEAT):
                 self._count(usage)
-        elif client_request.over:
+        elif client_request.has_ended:
             self._end_request(client_request, usage)
         else:
             self._running[client_request.id] = usage
 
     def closed(self, stream: Stream) -> None:
         client_request = self._requests.find(stream.id)
-        if client_request is None or not client_request.over:
+        if client_request is None or not client_request.has_ended:
             return
         usage = self._running.pop(client_request.id, None)
         if usage is None and stream.state.epoch.term > 1:  # taken over

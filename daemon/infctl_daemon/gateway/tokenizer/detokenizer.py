@@ -84,7 +84,7 @@ class Detokenizer:
             ends=self._ends,
         )
 
-    def again(self, ids: Sequence[int]) -> str:
+    def decode_prefix(self, ids: Sequence[int]) -> str:
         """Return the text that had been emitted after `ids`, a prefix of this stream."""
         return self.fresh().feed(ids)
 
@@ -225,7 +225,7 @@ class Detokenizer:
         self._emitted.append(rest)
         return rest
 
-    def stopped(self, ids: Sequence[int]) -> str:
+    def find_stop_string(self, ids: Sequence[int]) -> str:
         """Return the stop string that the last id completed, or "".
 
         Like SGLang 0.5.23, this searches the text of the last ids, including special tokens.

@@ -265,9 +265,9 @@ class EngineConnection(asyncio.Protocol):
         if data == b"[DONE]":
             self._done = True
             return
-        self._frame(data)
+        self._handle_frame(data)
 
-    def _frame(self, data: bytes) -> None:
+    def _handle_frame(self, data: bytes) -> None:
         listener = self._listener
         if listener is None:
             return

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 
 class LastSeen:
-    """`last` is keyed by launch. A timer advances `awake_until`; a frame that arrives later calls `on_wake` first."""
+    """`frame_at` is keyed by launch. A timer advances `awake_until`; a frame that arrives later calls `on_wake` first."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self.last: dict[str, float] = {}
+        self.frame_at: dict[str, float] = {}
         self.awake_until = math.inf
         self.on_wake: Callable[[], None] = lambda: None
         self.probe_due_at = math.inf  # of `server.shedding`
@@ -30,5 +30,5 @@ class LastSeen:
 
     def frame(self, launch: str) -> float:
         """Record a frame, and return the current time."""
-        self.last[launch] = now = self.awake()
+        self.frame_at[launch] = now = self.awake()
         return now

@@ -24,7 +24,7 @@ MAX_BATCH: Final = 128
 CATCH_UP_SECONDS: Final = 0.1  # seconds of delay, from which a batch has every ready socket
 READ_SIZE: Final = 64 * 1024
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
-LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
+VECTORED_WRITE_BYTES: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
 READABLE: Final[int] = select.EPOLLIN
 read: Final = os.read
 write: Final = os.write
@@ -84,7 +84,7 @@ def _send(chunks: list[Chunk]) -> None:
 
 def _write(transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
     """Write the pieces, joining them if that is cheaper than a vectored write."""
-    if size < LONG:
+    if size < VECTORED_WRITE_BYTES:
         transport.write(b"".join(pieces))
     else:
         transport.writelines(pieces)
@@ -176,7 +176,7 @@ class Poller:
         """Send what the fast paths accept, and return the remaining data."""
         now = self._last_seen.awake()  # first, because a process pause closes all fast paths
         fast_paths = self._fast_paths
-        last_frame_at = self._last_seen.last
+        last_frame_at = self._last_seen.frame_at
         chunks: list[Chunk] = []
         rest: list[tuple[int, bytes]] = []
         for fd, data in pieces:

@@ -115,7 +115,7 @@ class NvmlMonitor:
             self._mark_down(f"paused for {seconds:.0f} s")
             self._finish()
 
-    async def let_go(self, seconds: float) -> None:
+    async def release_gpus(self, seconds: float) -> None:
         """Pause, and wait until the child has exited or is found to be stuck."""
         self.pause(seconds)
         with suppress(TimeoutError):

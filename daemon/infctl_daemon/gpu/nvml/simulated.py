@@ -52,7 +52,7 @@ class SimulatedGpus:
     def pause(self, seconds: float) -> None:
         """Do nothing: no process has the GPUs open."""
 
-    async def let_go(self, seconds: float) -> None:
+    async def release_gpus(self, seconds: float) -> None:
         return None
 
     async def run(self) -> None:

@@ -18,7 +18,7 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], membershi
     """Yield the node's metrics. A multi-host group is reported by its owner only."""
     yield from process_metrics("noded", context.node)
     counters = context.counters
-    specs = context.world.specs
+    specs = context.cluster.specs
     current_rows: dict[Metric, Rows] = {
         metrics.STUCK: {(): sum(bool(loop.executor.stuck) for loop in loops.values())},
         metrics.DRAINING: {(): counters.draining},

@@ -89,7 +89,7 @@ class NodeReporter:
 
     def _describe_group(self, loop: GroupLoop) -> dict[str, Any]:
         local = of_group(loop)
-        spec = self._context.world.specs.get(local.group)
+        spec = self._context.cluster.specs.get(local.group)
         return {
             "group": local.group,
             "pool": spec[0].pool if spec else "",

@@ -55,7 +55,7 @@ class _Listener:
         if self._runner.server is None:
             await self._runner.setup()
         self._server = await asyncio.get_running_loop().create_server(
-            self._limiter.opened(self._runner.server),
+            self._limiter.protocol_factory(self._runner.server),
             host,
             port,
             ssl=self._tls.context if self._tls else None,

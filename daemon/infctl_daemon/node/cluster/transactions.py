@@ -23,7 +23,7 @@ from infctl.domain.errors import LeaseLost, StoreFull, StoreUnavailable
 from infctl.domain.ids import launch_id
 from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Relation, Store, Target, TxnResult
 from infctl.store.codec import Record, decode, decode_stored, encode
-from infctl.store.fault_notice import ended, event_of, withdrawn
+from infctl.store.fault_notice import event_of, launch_end_ops, withdrawal_ops
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
 from infctl.store.records import (
@@ -283,7 +283,7 @@ class GroupTransactions:
                         return True  # it ended so long ago that its notice has expired
                 registration = Registration(launch, registered.generation, kv.mod_revision)
                 notice = msgspec.structs.replace(notice, generation=registration.generation)
-            ops = withdrawn(keys, group)
+            ops = withdrawal_ops(keys, group)
             try:
                 ops += await self._notice_ops(notice)
                 compares = [
@@ -366,7 +366,7 @@ class GroupTransactions:
         record = self._launches.get(notice.group)
         if record is None or record.launch != notice.launch:
             record = LaunchRecord(launch=notice.launch, group=notice.group, node=self._node)
-        return ended(self._keys, notice, record, await self._spare_lease.take())
+        return launch_end_ops(self._keys, notice, record, await self._spare_lease.take())
 
 
 async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejected | None:

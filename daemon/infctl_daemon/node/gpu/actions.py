@@ -154,7 +154,7 @@ class GpuActions:
 
     def _remote_suspicions(self, launch: str) -> dict[str, RankPart]:
         """Return the rank keys of other hosts that report a GPU suspicion."""
-        rank_keys = self._context.world.parts.get(launch, {})
+        rank_keys = self._context.cluster.parts.get(launch, {})
         return {node: part for node, part in sorted(rank_keys.items()) if part.doubt and node != self._context.node}
 
     # stopping launches

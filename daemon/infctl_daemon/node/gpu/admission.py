@@ -15,7 +15,7 @@ from infctl.domain.gpu import devices
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.state import Findings
 from infctl.domain.gpu.start_check import CANARY, StartRules, chosen, lifted_by, occupied, refuse, unmonitored
-from infctl.domain.gpu.status import PERIODS, fresh, views
+from infctl.domain.gpu.status import MAX_MISSED_SAMPLES, is_fresh, views
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.node.context import NodeContext
@@ -66,7 +66,9 @@ class GpuAdmission:
         gpu_names = self._gpu_names(spec)
         uses = self._uses()
         # use the age of the whole sample, so that one lost GPU does not block the others
-        is_fresh = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
+        is_fresh = (
+            self._sources.age <= MAX_MISSED_SAMPLES * self._sources.period and not state.silent and state.monitor_up
+        )
         # a pending check is started below and is no reason to refuse
         gpu_views = tuple(replace(view, needs_canary=0) for view in views(state, now))
         own_pids = frozenset(use.pid for use in uses if use.pid) | standby_pids
@@ -79,7 +81,7 @@ class GpuAdmission:
         gpus = self._choose_gpus(spec)
         pcis = tuple(gpus)
         refusal = refuse(
-            gpu_views, sample, gpu_names, ranks=ranks, ours=own_pids, several=ranks > 1, fresh=is_fresh, rules=rules
+            gpu_views, sample, gpu_names, ranks=ranks, own_pids=own_pids, several=ranks > 1, fresh=is_fresh, rules=rules
         )
         if refusal:
             self._resample(pcis)
@@ -112,7 +114,7 @@ class GpuAdmission:
         used = {use.pci for use in self._uses()}
         used |= {
             device.gpu.pci
-            for device in devices.every(sample.gpus)
+            for device in devices.list_devices(sample.gpus)
             if device.gpu.left_alone or occupied(device, self._rules)
         }
         for pci, level in state.canary_asked.items():
@@ -120,13 +122,13 @@ class GpuAdmission:
                 self._notify(ev.CanaryEnded(level, (pci,), tried=False))
                 continue
             spec = self._group_for(pci)
-            device = devices.named(sample.gpus, pci)
+            device = devices.find_device(sample.gpus, pci)
             if spec is None or device is None:
                 continue
             peers = self._choose_gpus(spec)
             needs_all_reduce = level > 2 and pci in peers
             gpus = peers if needs_all_reduce else {pci: peers.get(pci, device.name)}
-            if all(peer not in used and fresh(state, peer, now) for peer in gpus):
+            if all(peer not in used and is_fresh(state, peer, now) for peer in gpus):
                 self._canaries.begin(spec, gpus, level, incident=True)
 
     def _resample(self, pcis: Collection[str]) -> None:
@@ -154,7 +156,7 @@ class GpuAdmission:
 
     def _group_for(self, pci: str) -> GroupSpec | None:
         """Return a group whose interpreter can check this GPU, preferably one that is assigned to it."""
-        specs = [spec for spec, _ in self._context.world.specs.values()]
+        specs = [spec for spec, _ in self._context.cluster.specs.values()]
         specs += [
             member.executor.launch.spec for member in self._members.values() if member.executor.launch is not None
         ]

@@ -36,7 +36,7 @@ class GpuAssignment:
 def pcis_of(gpu_names: Iterable[str], sample: NodeSample | None) -> tuple[str, ...]:
     """Resolve indexes, UUIDs or addresses to PCI addresses, with "" for an unknown GPU."""
     gpus = sample.gpus if sample is not None else ()
-    matches = (devices.named(gpus, name) for name in gpu_names)
+    matches = (devices.find_device(gpus, name) for name in gpu_names)
     return tuple(device.gpu.pci if device else "" for device in matches)
 
 
@@ -113,7 +113,9 @@ def _rank_pids(launch: Launch) -> list[int]:
     """Return the pids of the local ranks, in rank order."""
     living = launch.tree.living if launch.tree else []
     ranks = [
-        process for process in living if roles.serves(process.title, process.parent) and roles.ranks([process.title])
+        process
+        for process in living
+        if roles.is_serving_process(process.title, process.parent) and roles.count_ranks([process.title])
     ]
     return [
         process.ident.pid

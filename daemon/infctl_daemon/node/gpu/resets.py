@@ -61,7 +61,7 @@ class GpuResetter:
 
     def start_if_needed(self, views: tuple[GpuView, ...]) -> None:
         """Start a reset if one is needed and allowed."""
-        if not self._context.world.policy.gpu_reset.enabled or (self._task is not None and not self._task.done()):
+        if not self._context.cluster.policy.gpu_reset.enabled or (self._task is not None and not self._task.done()):
             return
         for view in views:
             finding = wanted(view)
@@ -85,7 +85,7 @@ class GpuResetter:
         return next((gpu for gpu in sample.gpus if gpu.pci == pci), None) if sample is not None else None
 
     def _find_obstacle(self, view: GpuView) -> str:
-        policy = self._context.world.policy.gpu_reset
+        policy = self._context.cluster.policy.gpu_reset
         uses = self._uses()
         now = time.time()
         return refuse(

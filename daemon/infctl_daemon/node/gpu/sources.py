@@ -78,7 +78,7 @@ class GpuSources:
     async def pause(self, seconds: float) -> None:
         """Pause NVML for a reset. Return once its process has exited or is found to be stuck."""
         if self._monitor is not None:
-            await self._monitor.let_go(seconds)
+            await self._monitor.release_gpus(seconds)
 
     def resume(self) -> None:
         """Resume NVML."""

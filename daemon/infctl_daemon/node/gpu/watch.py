@@ -135,7 +135,7 @@ class GpuWatch:
         self._in_use = in_use
         caches = weight_cache.find_daemons(sample)  # their clients must be placed on these very GPUs
         occupants = {}
-        for device in devices.every(sample.gpus):
+        for device in devices.list_devices(sample.gpus):
             pci = device.gpu.pci
             if device.mig or pci in recently_used:
                 continue
@@ -151,8 +151,8 @@ class GpuWatch:
         by_pci: dict[str, set[str]] = {}
         for use in self.uses():
             by_pci.setdefault(use.pci, set()).add(use.group)
-        for group, (spec, _) in self._context.world.specs.items():
-            if group in self._context.world.holds and spec.template_hash:
+        for group, (spec, _) in self._context.cluster.specs.items():
+            if group in self._context.cluster.holds and spec.template_hash:
                 continue
             local_host = next((host for host in spec.placement if host.node == self._context.node), None)
             for pci in pcis_of(local_host.gpus if local_host else (), self._complete_sample()):
@@ -251,7 +251,7 @@ class GpuWatch:
     def policy_changed(self) -> None:
         """Apply the cluster's Xid rules over the catalogue. A rule with an unknown class is logged and ignored."""
         rules = []
-        for rule in self._context.world.policy.xids:
+        for rule in self._context.cluster.policy.xids:
             try:
                 rules.append(Rule(rule.number, FaultClass(rule.fault_class), rule.reason, rule.switch))
             except ValueError:

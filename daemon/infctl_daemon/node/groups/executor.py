@@ -362,7 +362,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     @property
     def _is_draining(self) -> bool:
         """Whether the group is draining, including a drain from a previous run that has not resumed yet."""
-        hold = self._context.world.holds.get(self._group)
+        hold = self._context.cluster.holds.get(self._group)
         return self.draining or (hold is not None and hold.state == "draining")
 
     async def _publish(self, name: str, generation: int, state: str) -> None:

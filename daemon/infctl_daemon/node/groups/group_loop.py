@@ -171,7 +171,7 @@ class GroupLoop:
             seconds -= standby.seconds_to_gate
         elif standby.is_coming:
             return
-        pool = self._context.world.pools.get(launch.spec.pool)
+        pool = self._context.cluster.pools.get(launch.spec.pool)
         if pool is not None and pool.launch_wait and seconds != self._published_seconds:
             self._published_seconds = seconds
             launch_time = LaunchTime(seconds=round(max(0.0, seconds), 3))
@@ -209,7 +209,7 @@ class GroupLoop:
 
     def publish_status(self) -> None:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
-        cluster = self._context.world
+        cluster = self._context.cluster
         owner = cluster.owners.get(self.name, self._context.node)
         has_new_owner = owner != self._context.node and owner in cluster.nodes
         if not cluster.listed or self.name not in cluster.watched or has_new_owner:

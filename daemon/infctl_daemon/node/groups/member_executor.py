@@ -176,7 +176,7 @@ class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
         while not launch.ending:
             if await launch.engine.part_loaded(PROBE_TIMEOUT):
                 await launch.tree.scan(deep=True)
-                rank_count = roles.ranks(launch.titles)
+                rank_count = roles.count_ranks(launch.titles)
                 if has_all_ranks(launch):
                     launch.tree.loading = False
                     launch.checked = True
@@ -192,7 +192,7 @@ class MemberExecutor(BaseExecutor[MemberEffect, MemberEvent]):
             self._post(ev.LeaderProbed(name, True))
             return
         try:
-            await EngineClient(self._context.http, None, plan.url, "").answers(PROBE_TIMEOUT)
+            await EngineClient(self._context.http, None, plan.url, "").ready_status(PROBE_TIMEOUT)
         except NotReady as error:
             self._post(ev.LeaderProbed(name, False, error.message))
         else:

@@ -60,7 +60,7 @@ class MemberRegistry:
         return self._context.state.read(group).launch
 
     def _has_owner_key(self, plan: LaunchPlan) -> bool:
-        return plan.owner in self._context.world.parts.get(plan.launch, {})
+        return plan.owner in self._context.cluster.parts.get(plan.launch, {})
 
     def _ensure_loop(self, group: str) -> MemberLoop:
         if group not in self.loops:

@@ -15,7 +15,7 @@ import msgspec
 from infctl.config.host_address import within_reach
 from infctl.domain.errors import NotReady, RequestStoreUnavailable, StoreError
 from infctl.domain.request.machine import RUNNING
-from infctl.domain.request.orphans import EngineWork, OrphanAction, exact, judge
+from infctl.domain.request.orphans import EngineWork, OrphanAction, has_full_rid, judge
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.gateway_records import GatewayRecord
@@ -125,7 +125,7 @@ class OrphanReaper:
                     continue
                 is_owner_gone = record.owner == name if name else record.owner not in self._gateways
                 is_old_enough = not started_before or record.started_at < started_before
-                is_running = record.launch in launches and record.state in RUNNING and exact(_work_of(record))
+                is_running = record.launch in launches and record.state in RUNNING and has_full_rid(_work_of(record))
                 if is_owner_gone and is_old_enough and is_running and _can_probe(record):
                     orphans.append(_Orphan(_work_of(record), record))
             return orphans

@@ -78,7 +78,7 @@ class GroupDrain:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self.finished = asyncio.Event()
         self._streams: list[str] = []
-        spec_entry = context.world.specs.get(loop.name)
+        spec_entry = context.cluster.specs.get(loop.name)
         self._pool = spec_entry[0].pool if spec_entry else ""
         relaunch_seconds = (
             spec_entry[0].restart.longest_load + spec_entry[0].restart.canary_deadline if spec_entry else 960.0
@@ -115,7 +115,7 @@ class GroupDrain:
             await self.finished.wait()
             if self._streams:
                 stays = self.state.gave_up or self.state.result is Result.UNDRAINED
-                pool = self._context.world.pools.get(self._pool)
+                pool = self._context.cluster.pools.get(self._pool)
                 self.moved, self.cut = await drain_outcome.count(
                     self._context,
                     self.state.launch,
@@ -236,7 +236,7 @@ class GroupDrain:
             self.feed(ev.StoreFailed(effect_name))
 
     async def _request_permit(self) -> None:
-        pool = self._context.world.pools.get(self._pool)
+        pool = self._context.cluster.pools.get(self._pool)
         if pool is None:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
             return

@@ -41,7 +41,7 @@ class DrillFaults:
         order = read_order(entry.intent.target, entry.intent.parameters)
         if isinstance(order, str):
             raise IntentRefused(order)
-        if not resumed and not self._context.world.policy.drills.enabled:
+        if not resumed and not self._context.cluster.policy.drills.enabled:
             raise IntentRefused(NOT_ALLOWED)
         status = await self._handlers.begin(entry, [], [], resumed)
         if order.fault is DaemonFaultKind.XID_79:
@@ -62,7 +62,9 @@ class DrillFaults:
 
     async def _pause_feeds(self, seconds: float) -> str:
         """Leave gateways' requests for block hashes unanswered. Raises IntentRefused."""
-        launches = [loop.executor.launch for loop in map(self._loop_of, self._context.world.specs) if loop is not None]
+        launches = [
+            loop.executor.launch for loop in map(self._loop_of, self._context.cluster.specs) if loop is not None
+        ]
         feeds = [launch.kv_feed for launch in launches if launch is not None and launch.kv_feed is not None]
         if not feeds:
             raise IntentRefused("no launch on this node publishes KV events")
@@ -83,10 +85,10 @@ class DrillFaults:
         serving = [
             process
             for process in tree.living
-            if process.ident == tree.main or roles.serves(process.title, process.parent)
+            if process.ident == tree.main or roles.is_serving_process(process.title, process.parent)
         ]
         ranks = sorted(
-            (process for process in serving if roles.ranks([process.title])), key=lambda process: process.title
+            (process for process in serving if roles.count_ranks([process.title])), key=lambda process: process.title
         )
         victims: list[WatchedProcess] = ranks[-1:] if order.fault is DaemonFaultKind.KILL_RANK else serving
         if not victims:

@@ -57,7 +57,7 @@ class IntentHandlers:
 
     def groups_on(self, node: str) -> list[str]:
         """Return this node's groups that are placed on, running on or held by a drain of `node`."""
-        cluster = self._context.world
+        cluster = self._context.cluster
         groups = []
         for group, (spec, _) in sorted(cluster.specs.items()):
             loop = self._loop_of(group)
@@ -71,7 +71,7 @@ class IntentHandlers:
 
     def may_lift_hold(self, group: str, intent: Intent) -> bool:
         """Check that this daemon may lift the hold: as owner, or as the target if the owner is not an executor."""
-        owner = self._context.world.owners.get(group, "")
+        owner = self._context.cluster.owners.get(group, "")
         if owner == self._context.node:
             return True
         return intent.target == f"node/{self._context.node}" and owner not in intent.executors
@@ -103,7 +103,7 @@ class IntentHandlers:
         context = self._context
         intent = entry.intent
         keys = self._context.keys
-        holds = context.world.holds
+        holds = context.cluster.holds
         to_drain = []
         controller_drains = self._controller_drains(groups) if by.startswith("node/") else {}
         for group in groups:
@@ -149,7 +149,7 @@ class IntentHandlers:
         for group in to_drain:
             if (latest_hold := holds.get(group)) is None or latest_hold.intent != intent.intent:
                 continue  # undrained while other groups were still draining
-            is_deleted = group not in self._context.world.specs
+            is_deleted = group not in self._context.cluster.specs
             if is_deleted or (group in drains and drains[group].state.result is not Result.DRAINED):
                 ops.append(Delete(keys.group_hold(group)))
                 continue
@@ -161,7 +161,7 @@ class IntentHandlers:
 
     def _controller_drains(self, groups: list[str]) -> dict[str, GroupDrain]:
         """Return the controller's running drains of these groups."""
-        holds = self._context.world.holds
+        holds = self._context.cluster.holds
         return {
             group: self._drains[group]
             for group in groups
@@ -172,7 +172,7 @@ class IntentHandlers:
         context = self._context
         if (other_intent := self._drain_of.get(group)) is not None:
             raise IntentRefused(f"group/{group} is being drained or restarted by intent {other_intent}")
-        if (hold := context.world.holds.get(group)) is not None:
+        if (hold := context.cluster.holds.get(group)) is not None:
             raise IntentRefused(f"group/{group} is {hold.state} by {hold.actor}: undrain it first")
         if cordoned := self._find_cordoned_host(group):
             raise IntentRefused(f"node/{cordoned} is cordoned, so the group would not start again")
@@ -212,7 +212,7 @@ class IntentHandlers:
     ) -> dict[str, GroupDrain]:
         """Drain the groups concurrently, within the disruption budget, and report progress in the status."""
         intent = entry.intent
-        specs = self._context.world.specs
+        specs = self._context.cluster.specs
         began = asyncio.get_running_loop().time() - max(0.0, now_ms() - status.began_ms) / 1000.0
         progressed = asyncio.Event()
         drains: dict[str, GroupDrain] = {}
@@ -295,7 +295,7 @@ class IntentHandlers:
     async def undrain_group(self, entry: IntentEntry, group: str) -> None:
         active = await self._cancel_drains([group], entry.intent.actor)
         keys = self._context.keys
-        cluster = self._context.world
+        cluster = self._context.cluster
         if not active and group not in cluster.holds:
             await self.close(entry, State.DONE, "unchanged", "is not drained")
             return
@@ -312,7 +312,7 @@ class IntentHandlers:
         intent = entry.intent
 
         def list_held_groups() -> list[str]:
-            held = [group for group, hold in context.world.holds.items() if hold.by == f"node/{node}"]
+            held = [group for group, hold in context.cluster.holds.items() if hold.by == f"node/{node}"]
             return sorted(group for group in held if self.may_lift_hold(group, intent))
 
         await self._cancel_drains(list_held_groups(), intent.actor)
@@ -361,9 +361,9 @@ class IntentHandlers:
 
     def _find_cordoned_host(self, group: str) -> str:
         """Return a cordoned host of the group, or ""."""
-        spec_entry = self._context.world.specs.get(group)
+        spec_entry = self._context.cluster.specs.get(group)
         nodes = [host.node for host in spec_entry[0].placement] if spec_entry else []
-        return next((node for node in nodes if node in self._context.world.cordons), "")
+        return next((node for node in nodes if node in self._context.cluster.cordons), "")
 
     async def _read_node_spec(self) -> Stored[NodeSpec]:
         """Read this node's specification, retrying through store outages."""

@@ -102,7 +102,7 @@ class IntentRunner:
             self._release_stale_permits(set(self._open)), name="intents: old disruptions"
         )
         self._tasks[""] = sweep
-        for group in set(self._context.world.holds) - set(self._context.world.specs):
+        for group in set(self._context.cluster.holds) - set(self._context.cluster.specs):
             self.on_group_deleted(group)
         self.start_open()
 
@@ -148,7 +148,7 @@ class IntentRunner:
             return self._context.node in (name, *intent.executors)
         if kind == "gpu":
             return self._context.node in intent.executors
-        return name in self._context.world.specs
+        return name in self._context.cluster.specs
 
     @staticmethod
     def _parse_target(intent: Intent) -> tuple[str, str]:
@@ -239,7 +239,7 @@ class IntentRunner:
 
     def _build_hold_deletes(self, intent: Intent) -> list[Op]:
         """Return deletes for the intent's holds, so that an abandoned drain does not hold its groups forever."""
-        holds = self._context.world.holds.items()
+        holds = self._context.cluster.holds.items()
         groups = [
             group
             for group, hold in holds

@@ -100,7 +100,7 @@ def _check_serving_processes(state: GroupState, exit_text: str = "") -> None:
     serving = (
         process
         for process in state.processes
-        if process is state.processes[0] or roles.serves(process.title, process.parent)
+        if process is state.processes[0] or roles.is_serving_process(process.title, process.parent)
     )
     ended = [
         f"{process.title or 'main process'} (pid {process.pid})"

@@ -23,7 +23,7 @@ STORE_DEADLINE = 2.0
 def report(context: NodeContext, launch: Launch) -> None:
     """Write what the launch's plugin has noted since the last report."""
     pool = launch.spec.pool
-    if pool not in context.world.pools:
+    if pool not in context.cluster.pools:
         return
     folder = temporary_of(context, launch.name)
     for feature in FEATURES:

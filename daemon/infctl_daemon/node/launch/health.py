@@ -71,7 +71,7 @@ class HealthWatch:
 
     def on_suspicions_changed(self) -> None:
         """Handle a change in the gateways' suspicions about this launch."""
-        suspicions = self._context.world.suspicions.get((self._launch.spec.name, self._launch.name), {})
+        suspicions = self._context.cluster.suspicions.get((self._launch.spec.name, self._launch.name), {})
         self.feed(
             ev.Suspected(
                 tuple(
@@ -94,7 +94,7 @@ class HealthWatch:
         now = asyncio.get_running_loop().time()
         self.health, effects = machine.step(self.health, event, now)
         context.recorder.step("health", group, now, event, effects)
-        context.stalled[group] = machine.bad(self.health, now)
+        context.stalled[group] = machine.looks_bad(self.health, now)
         self._launch.rank_stopped = self.health.told is Reason.RANK_STOPPED
         for effect in effects:
             match effect:
@@ -174,7 +174,7 @@ class HealthWatch:
         launch = self._launch
         assert launch.engine is not None and launch.model is not None
         try:
-            if (status := await launch.engine.answers(timeout)) != 200:
+            if (status := await launch.engine.ready_status(timeout)) != 200:
                 return ev.ModelSeen(Reason.NOT_READY, f"/ready: status {status}")
             version = await launch.engine.weight_version(timeout)
         except NotReady:
@@ -183,7 +183,7 @@ class HealthWatch:
             return ev.ModelSeen(Reason.NOT_READY, error.message)
         if version != launch.model.revision:
             return ev.ModelSeen(Reason.WRONG_WEIGHTS, f"serves weights {version!r}, not {launch.model.revision!r}")
-        ranks = roles.ranks(launch.titles)
+        ranks = roles.count_ranks(launch.titles)
         expected_ranks = launch.spec.ranks_per_host
         if ranks < expected_ranks:
             return ev.ModelSeen(Reason.RANKS_MISSING, f"{ranks} ranks of {expected_ranks}")

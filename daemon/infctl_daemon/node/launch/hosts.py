@@ -25,7 +25,7 @@ LOADED = "loaded"
 
 def find_obstacle(context: NodeContext, spec: GroupSpec) -> str:
     """Return why a launch on these hosts cannot start now, or ""."""
-    cluster = context.world
+    cluster = context.cluster
     members = [host.node for host in spec.placement[1:]]
     if not members:
         return ""
@@ -67,25 +67,25 @@ def member_nodes(launch: Launch) -> list[str]:
 
 def find_lost(context: NodeContext, launch: Launch) -> tuple[str, ...]:
     """Return the hosts without a rank key; none until the store has been read."""
-    if not context.world.listed:
+    if not context.cluster.listed:
         return ()
-    parts = context.world.parts.get(launch.name, {})
+    parts = context.cluster.parts.get(launch.name, {})
     return tuple(node for node in member_nodes(launch) if node not in parts)
 
 
 def find_remaining(context: NodeContext, launch: str) -> list[str]:
     """Return the other hosts that still have a rank key for the launch."""
-    return sorted(node for node in context.world.parts.get(launch, {}) if node != context.node)
+    return sorted(node for node in context.cluster.parts.get(launch, {}) if node != context.node)
 
 
 def describe_pending(context: NodeContext, launch: Launch, wanted: Collection[str] = (LOADED,)) -> str:
     """Describe the member hosts that are in none of the `wanted` states; "" if there are none."""
-    parts = context.world.parts.get(launch.name, {})
+    parts = context.cluster.parts.get(launch.name, {})
     phrases = []
     for node in member_nodes(launch):
         part = parts.get(node)
         if part is None:
-            is_registered = node in context.world.nodes
+            is_registered = node in context.cluster.nodes
             phrases.append(f"{node} has not started" if is_registered else f"no daemon is registered on {node}")
         elif part.state not in wanted:
             phrases.append(f"{node} is {part.state}" + (f" ({part.message})" if part.message else ""))
@@ -105,7 +105,7 @@ def publish_state(context: NodeContext, launch: Launch, state: str, message: str
             node_rank=launch.node_rank,
             state=state,
             pid=launch.tree.main.pid if launch.tree else 0,
-            ranks=roles.ranks(launch.titles),
+            ranks=roles.count_ranks(launch.titles),
             wanted=launch.spec.ranks_per_host,
             message=message,
             doubt=suspicion.why,

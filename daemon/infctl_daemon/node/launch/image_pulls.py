@@ -62,7 +62,7 @@ class ImagePulls:
 
     def _find_wanted(self) -> dict[PullKey, list[GroupSpec]]:
         wanted = {}
-        for pool in self._context.world.pools.values():
+        for pool in self._context.cluster.pools.values():
             if roles := [role for role in pool.roles.values() if role.template.image]:
                 revision = template_hash(pool)
                 wanted["pool", pool.name, revision] = [
@@ -70,7 +70,7 @@ class ImagePulls:
                     for role in roles
                     if role.placement.selector.items() <= self._labels.items()
                 ]
-        for spec, _ in self._context.world.specs.values():
+        for spec, _ in self._context.cluster.specs.values():
             if spec.image and not spec.template_hash:
                 wanted["group", spec.name, launch_hash(spec, "")] = [spec]
         return wanted

@@ -77,7 +77,7 @@ def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> st
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
     for host in launch.spec.placement[1:]:
-        lease = context.world.nodes.get(host.node)
+        lease = context.cluster.nodes.get(host.node)
         if lease is None or not lease.kv_store:
             return f"node/{host.node} runs an older infctl-noded"
     return kv_store.why_not(launch.spec, version)
@@ -91,7 +91,7 @@ def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
     """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
     failures = context.kv_store_failures
     settings = _hash_settings(launch)
-    if launch.kv_identity and kv_store.blamed(log):
+    if launch.kv_identity and kv_store.is_in_traceback(log):
         failures[settings] = MAX_FAILED_STARTS
     elif launch.kv_identity and not launch.checked:
         failures[settings] = failures.get(settings, 0) + 1

@@ -41,7 +41,7 @@ def create_tree(
     context: NodeContext, launch: Launch, main: ProcessId, on_exit: Callable[[WatchedProcess], None]
 ) -> ProcessTree:
     """Create the launch's process tree, which records each new process in the state file."""
-    tree = ProcessTree(main, on_exit, lambda: context.record_soon(record(context, launch)), roles.serves)
+    tree = ProcessTree(main, on_exit, lambda: context.record_soon(record(context, launch)), roles.is_serving_process)
     tree.container = launch.container
     return tree
 
@@ -172,11 +172,11 @@ def exit_event(launch: Launch, process: WatchedProcess) -> tuple[str, str] | Non
     if launch.tree is not None and process.ident == launch.tree.main:
         return process.title or "main process", launch.status_of(process)
     title = process.title
-    if not roles.serves(title, process.parent):
+    if not roles.is_serving_process(title, process.parent):
         # it may have set its title after the last scan; the kernel keeps the short name until it is reaped
         stat = procfs.stat(process.ident.pid)
         title = stat.name if stat is not None and stat.ident == process.ident else title
-    return (title, launch.status_of(process)) if roles.serves(title, process.parent) else None
+    return (title, launch.status_of(process)) if roles.is_serving_process(title, process.parent) else None
 
 
 async def end(
@@ -209,7 +209,7 @@ async def end(
         features.report(context, launch)
         if not context.is_standby and (launch.kv_feed is not None or launch.pool.kv_store):
             log = await asyncio.to_thread(_read_log_tail, context, launch)
-            if launch.kv_feed is not None and kv_events.blamed(log):
+            if launch.kv_feed is not None and kv_events.is_in_traceback(log):
                 context.kv_events_failed.add(launch.spec.name)
             if not grace_seconds:
                 kv_store.note_failure(context, launch, log)
@@ -291,7 +291,7 @@ async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str
     recorded = [process.ident for process in context.state.leftovers(group)]
     if state.launch:
         # that daemon may have died between starting a process and recording it
-        recorded += await asyncio.to_thread(procfs.marked, command_line.MARK, state.launch)
+        recorded += await asyncio.to_thread(procfs.find_by_env, command_line.MARK, state.launch)
     container = await find_container(context, state)
     if state.launch and not isinstance(container, OciContainer):
         recorded += await _find_escaped(context, state.launch)

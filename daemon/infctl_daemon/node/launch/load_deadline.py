@@ -30,7 +30,7 @@ async def extend_on_progress(context: NodeContext, launch: Launch, set_deadline:
         has_advanced = await asyncio.to_thread(progress.has_advanced, pids)
         if has_advanced:
             context.rank_keys.report_progress(launch.spec.name, launch.name, context.node)
-        parts = context.world.parts.get(launch.name, {}).values()
+        parts = context.cluster.parts.get(launch.name, {}).values()
         reports = {part.advanced_at for part in parts if part.advanced_at and part.node != context.node}
         if has_advanced or reports - last_reports:
             set_deadline(min(restart.load_deadline, final_deadline - time.monotonic()))

@@ -84,7 +84,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     version = await check_engine(context, spec, warn)
     launch.model = await _identify(context, launch, spec)
     launch.address = context.address
-    if not ports.is_ours(launch.address):
+    if not ports.is_local_address(launch.address):
         raise StartFailed(f"{launch.address} is not an address of this host; check address in node.yaml")
     # SGLang gives its certificate to the server of rank 0 alone (0.5.23)
     tls = context.engine_tls if launch.node_rank == 0 else None
@@ -134,9 +134,9 @@ def _set_up_kv_events(
     if spec.name in context.kv_events_failed:
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
-    members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
+    members = (context.cluster.nodes.get(host.node) for host in spec.placement[1:])
     all_hosts_support_events = all(lease and lease.kv_events for lease in members)
-    if not all_hosts_support_events or not kv_events.wanted(spec, launch.pool, version, sockets):
+    if not all_hosts_support_events or not kv_events.should_publish(spec, launch.pool, version, sockets):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
@@ -147,7 +147,7 @@ def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
     if launch.node_rank:
         return "" if launch.plan is not None and launch.plan.engine_plugin else "the owner starts it without the plugin"
     for host in launch.spec.placement[1:]:
-        lease = context.world.nodes.get(host.node)
+        lease = context.cluster.nodes.get(host.node)
         if lease is None or not lease.engine_plugin:
             return f"node/{host.node} ran an older infctl-noded at the launch"
     return ""
@@ -159,7 +159,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
     """
     plan = launch.plan
-    old_daemons = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
+    old_daemons = {name for name, lease in context.cluster.nodes.items() if not lease.content_revisions}
     folder = context.state_dir / "tokenizers"
     user = context.containers.user
     tokenizer = await tokenizer_for(
@@ -303,7 +303,7 @@ def core_binding(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> dict[
     """Reserve a CPU engine's share of the cores if its spec leaves that to the daemon, and return the variables."""
     if spec.env.get(cores.BIND) != cores.AUTO:
         return {}
-    others = [other for other, _ in context.world.specs.values() if other.name != spec.name]
+    others = [other for other, _ in context.cluster.specs.values() if other.name != spec.name]
     context.cores = {other.name: context.cores[other.name] for other in others if other.name in context.cores}
     staying = [
         other.name for other in others if other.env.get(cores.BIND) == cores.AUTO and not _is_replaced(other, spec)

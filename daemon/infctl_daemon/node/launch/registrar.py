@@ -46,11 +46,11 @@ class Registrar:
     async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
         """Claim the next launch, or defer if a prerequisite is missing."""
         context = self._context
-        spec_entry = context.world.specs.get(self._group)
+        spec_entry = context.cluster.specs.get(self._group)
         if spec_entry is None:
             return ev.ClaimDeferred("the group's specification was deleted"), None
         spec, _ = spec_entry
-        pool = context.world.pools.get(spec.pool)
+        pool = context.cluster.pools.get(spec.pool)
         if pool is None:
             return ev.ClaimDeferred(f"waiting for pool {spec.pool}, which does not exist"), None
         if obstacle := hosts.find_obstacle(context, spec):
@@ -78,8 +78,8 @@ class Registrar:
         claimed = state.begun(claim.launch, lease=lease, generation=claim.generation)
         await asyncio.to_thread(context.state.write, claimed)
         # use the latest specification, as the state machine assumes
-        spec = context.world.specs.get(self._group, spec_entry)[0]
-        pool = pool_for_revision(context.world.pools.get(spec.pool, pool), pool_status, spec.template_hash)
+        spec = context.cluster.specs.get(self._group, spec_entry)[0]
+        pool = pool_for_revision(context.cluster.pools.get(spec.pool, pool), pool_status, spec.template_hash)
         launch = Launch(claim.launch, spec, pool, claim.generation, lease=lease)
         return ev.LaunchClaimed(claim.launch, claim.generation), launch
 
@@ -87,7 +87,7 @@ class Registrar:
         """Return the pool as a launch of this spec would get it."""
         async with asyncio.timeout(STORE_DEADLINE):
             pool_status = await self._read_pool_status(spec.pool) if spec.template_hash else None
-        pool = self._context.world.pools.get(spec.pool)
+        pool = self._context.cluster.pools.get(spec.pool)
         return pool_for_revision(pool, pool_status, spec.template_hash) if pool else None
 
     async def _read_pool_status(self, pool: str) -> PoolStatus | None:
@@ -151,7 +151,7 @@ class Registrar:
             was_draining = await self._was_draining()
 
             def is_withdrawn() -> bool:
-                return draining() or (was_draining and not self._context.world.listed)
+                return draining() or (was_draining and not self._context.cluster.listed)
 
             while True:
                 as_draining = is_withdrawn()
@@ -164,7 +164,7 @@ class Registrar:
 
     async def _was_draining(self) -> bool:
         """Check for a previous run's drain directly, since the lease may be held before the store is listed."""
-        if self._context.world.listed:
+        if self._context.cluster.listed:
             return False
         kv = await self._context.store.get(self._context.keys.group_hold(self._group))
         return kv is not None and decode(Hold, kv.value).state == "draining"

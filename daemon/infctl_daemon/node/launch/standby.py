@@ -87,7 +87,7 @@ class Standby:
     @property
     def _spec(self) -> GroupSpec | None:
         """The group's latest spec, if it asks for a standby."""
-        entry = self._context.world.specs.get(self._group)
+        entry = self._context.cluster.specs.get(self._group)
         return entry[0] if entry and entry[0].standby and not self._is_stopped else None
 
     def follow(self, group: Group, active_launch: Launch | None) -> None:
@@ -133,7 +133,7 @@ class Standby:
         self._on_change()
 
     async def _reconcile(self) -> None:
-        if not self._context.world.listed and not self._is_stopped:
+        if not self._context.cluster.listed and not self._is_stopped:
             return
         async with self._lock:
             spec = self._spec
@@ -234,7 +234,7 @@ class Standby:
         return ""
 
     async def _is_outdated(self, launch: Launch, spec: GroupSpec) -> bool:
-        settings = (spec, self._context.world.pools.get(spec.pool))
+        settings = (spec, self._context.cluster.pools.get(spec.pool))
         if settings == self._checked_settings and time.monotonic() < self._next_inputs_check:
             return False
         self._checked_settings = settings

@@ -119,7 +119,7 @@ class Launch:
     def titles(self) -> list[str]:
         """The titles of the serving processes."""
         return (
-            [process.title for process in self.tree.living if roles.serves(process.title, process.parent)]
+            [process.title for process in self.tree.living if roles.is_serving_process(process.title, process.parent)]
             if self.tree
             else []
         )

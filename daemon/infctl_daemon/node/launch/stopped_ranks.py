@@ -16,7 +16,7 @@ def stopped_ranks(launch: Launch) -> tuple[tuple[str, int], ...]:
     """Return the title and the CPU time, in clock ticks, of each stopped rank on this host."""
     ranks = []
     for process in launch.tree.living if launch.tree else ():
-        if roles.serves(process.title, process.parent) and roles.ranks([process.title]):
+        if roles.is_serving_process(process.title, process.parent) and roles.count_ranks([process.title]):
             with contextlib.suppress(OSError, IndexError):  # it has just exited
                 fields = os.pread(process.stat_fd, 1024, 0).rpartition(b")")[2].split(None, 13)
                 if fields[0] == b"T":

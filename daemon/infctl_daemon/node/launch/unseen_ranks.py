@@ -13,7 +13,7 @@ GRACE_SECONDS = 2.0  # an engine that has just lost a rank answers for a moment,
 
 def has_all_ranks(launch: Launch) -> bool:
     """Check the ranks of an engine that says it has loaded. Raises StartFailed if some stay unseen."""
-    count = roles.ranks(launch.titles)
+    count = roles.count_ranks(launch.titles)
     wanted = launch.spec.ranks_per_host
     if count >= wanted:
         return True

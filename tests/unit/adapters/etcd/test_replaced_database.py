@@ -53,7 +53,7 @@ async def test_foreign_member_is_dropped(members: Any, store: EtcdStore) -> None
     assert await reason(store.put("k", b"")) == "StoreUnavailable"
     b.answer = b.plain
     await store.put("k", b"")
-    assert calls(a) == calls_before and store.endpoint == b.endpoint and not store.held
+    assert calls(a) == calls_before and store.endpoint == b.endpoint and not store.is_replaced
 
 
 async def test_all_members_foreign_fails_every_call(
@@ -83,7 +83,7 @@ async def test_lower_revision_blocks_store_permanently(members: Any, store: Etcd
     calls_before = [calls(member) for member in members]
     for call in (store.get("k"), store.range("k"), store.txn((), (Put("k", b""),)), store.grant(5), store.status()):
         assert await reason(call) == "StoreReplaced"
-    assert [calls(member) for member in members] == calls_before and store.held
+    assert [calls(member) for member in members] == calls_before and store.is_replaced
 
 
 async def test_stale_read_fails_over(members: Any, store: EtcdStore) -> None:
@@ -91,7 +91,7 @@ async def test_stale_read_fails_over(members: Any, store: EtcdStore) -> None:
     await store.get("k")
     members[0].revision = 4
     assert (await store.range("k")).revision == 5
-    assert store.endpoint == members[1].endpoint and not store.held
+    assert store.endpoint == members[1].endpoint and not store.is_replaced
 
 
 async def test_a_revision_seen_by_a_watch_counts_too(members: Any, store: EtcdStore) -> None:
@@ -159,7 +159,7 @@ async def test_a_watch_does_not_resume_in_another_history(members: Any, store: E
         assert isinstance(first, Events) and isinstance(await anext(watch), Interrupted)
         assert isinstance(await anext(watch), Events) and streams == 2, "the same history: it goes on"
         assert isinstance(await anext(watch), Interrupted)
-    await until(lambda: store.held, 10, "the store notices the other history")
+    await until(lambda: store.is_replaced, 10, "the store notices the other history")
     assert streams == 2, "revision 7 was another change there"
     calls_before = calls(a) + calls(b)
     await asyncio.sleep(0.6)  # longer than the watch's longest backoff

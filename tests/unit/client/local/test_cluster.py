@@ -29,7 +29,7 @@ class FakeRegistry:
 def make_cluster(folder: Path, log: str) -> tuple[LocalCluster, FakeRegistry]:
     cluster = LocalCluster(Layout(folder), lambda _: None, listen="127.0.0.1:8080")
     registry = FakeRegistry()
-    cluster.book = registry  # type: ignore[assignment]
+    cluster.processes = registry  # type: ignore[assignment]
     cluster.layout.logs.mkdir(parents=True)
     (cluster.layout.logs / "gateway.log").write_text(log)
     return cluster, registry

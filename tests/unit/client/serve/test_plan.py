@@ -11,7 +11,7 @@ import yaml
 
 from infctl.cli.entry import run
 from infctl.config.documents.load import load_documents
-from infctl.domain.engine.flags import BREAKS, OURS
+from infctl.domain.engine.flags import BREAKS_RECOVERY, RESERVED
 from tests.support.gpu import nvml
 
 CPU = f"org/model --device cpu --python {sys.executable}"
@@ -104,7 +104,7 @@ def test_defaults_of_unsupported_flags_are_accepted(plan):
     assert "--nccl-port is ignored" in notes and "requests pause after a crash" in notes
 
 
-@pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS} - {"--help"}))
+@pytest.mark.parametrize("flag", sorted({*RESERVED, *BREAKS_RECOVERY} - {"--help"}))
 def test_no_reserved_flag_reaches_the_engine(serve, flag):
     code, out, err = serve(f"{SIM} --dry-run {flag}=2")
     assert code in (0, 2), err
@@ -174,7 +174,7 @@ def test_the_replicas_get_only_free_gpus(plan, gpus):
 
 
 def test_small_processes_and_unified_memory_leave_a_gpu_free_and_mig_instances_count(plan, gpus):
-    gpus.say(count=3)
+    gpus.configure(count=3)
     gpus.gpu(0, owner=f"4242 {30 << 20}")
     gpus.gpu(1, numa=1, used=40 << 30)
     for number in (10, 11):
@@ -190,7 +190,7 @@ def test_visible_devices_and_the_base_gpu_are_honoured(plan, gpus, monkeypatch):
 
 @pytest.mark.parametrize(("count", "message"), [(3, "4 needed (2 x 2 ranks), 3 found"), (0, "add --device cpu")])
 def test_too_few_gpus_are_refused(serve, gpus, count, message):
-    gpus.say(count=count)
+    gpus.configure(count=count)
     code, _, err = serve("org/model --replicas 2 --tp 2 --python true")
     assert code == 2 and message in err
 

@@ -51,7 +51,7 @@ def test_replay_restores_state_without_secrets(tmp_path: Path) -> None:
     states = []
     with closing(Recording(tmp_path / "tape")) as recording:
         assert (recording.head.cluster, recording.head.origin) == ("c", "context x")
-        for frame in recording.moments():
+        for frame in recording.frames():
             changed = apply(snapshot, frame)
             tokens = {name: record.committed for name, record in snapshot.streams.items()}
             states.append((frame.away, frame.missing, snapshot.revision, tokens, changed))
@@ -78,7 +78,7 @@ def test_a_broken_line_is_named(tmp_path: Path) -> None:
     lines = (tmp_path / "tape").read_text().splitlines()
     (tmp_path / "tape").write_text("\n".join([*lines[:2], lines[2][: len(lines[2]) // 2]]))
     with closing(Recording(tmp_path / "tape")) as recording:
-        frames = recording.moments()
+        frames = recording.frames()
         assert json.loads(lines[1])["revision"] == next(frames).revision
         with pytest.raises(ConfigError, match="line 3"):
             next(frames)

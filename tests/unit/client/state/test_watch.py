@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from infctl.adapters.memory_store import MemoryStore
 from infctl.client.state.read import EVERYTHING, read_prefixes
-from infctl.client.state.watch import LiveSnapshot, following, gathering
+from infctl.client.state.watch import LiveSnapshot, following, load_and_watch
 from infctl.ports.store import Delete, Interrupted, Relist
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -57,9 +57,9 @@ async def test_changes_are_coalesced_and_outages_reported() -> None:
             changed |= await live.next_changes()
         assert changed == {("pools", "x", "spec"), ("pools", "y", "spec")}
         live._apply_item(K, "pools", Interrupted("no member answers"))
-        assert (await live.next_changes(), live.away) == (frozenset(), "no member answers")
+        assert (await live.next_changes(), live.outage) == (frozenset(), "no member answers")
         live._apply_item(K, "pools", Relist((), 99))
-        assert (await live.next_changes(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
+        assert (await live.next_changes(), live.outage, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
 
 
 async def test_streams_are_loaded_last() -> None:
@@ -67,7 +67,7 @@ async def test_streams_are_loaded_last() -> None:
     records = cluster()
     for key, record in records.items():
         await store.put(key, encode(record))
-    async with gathering(store, K, EVERYTHING) as live, asyncio.timeout(20):
+    async with load_and_watch(store, K, EVERYTHING) as live, asyncio.timeout(20):
         while live.missing:
             await live.next_changes()
             assert not live.snapshot.streams or live.missing <= {"streams"}

@@ -22,7 +22,7 @@ from infctl.domain.drill.plan import (
     Process,
     Undo,
     aim,
-    drawn,
+    draw_faults,
 )
 
 
@@ -166,8 +166,8 @@ def test_fault_without_failover_is_refused() -> None:
 def test_seed_determines_drawn_faults() -> None:
     faults = tuple(Fault(Act.KILL, Part.RANK, after=float(n)) for n in range(5))
     drill = Drill("x", "x", "x", faults, draw=2)
-    assert drawn(drill, 7) == drawn(drill, 7)
-    pairs = {drawn(drill, seed) for seed in range(20)}
+    assert draw_faults(drill, 7) == draw_faults(drill, 7)
+    pairs = {draw_faults(drill, seed) for seed in range(20)}
     assert len(pairs) == 20
     assert all(len(set(pair)) == 2 for pair in pairs)
 

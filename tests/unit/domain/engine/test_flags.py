@@ -6,7 +6,7 @@ import pytest
 
 from infctl.config.documents.load import load_documents
 from infctl.domain.engine import env as engine_env
-from infctl.domain.engine.flags import BREAKS, OURS, refusal, refused, value_of
+from infctl.domain.engine.flags import BREAKS_RECOVERY, RESERVED, refusal, refused, value_of
 from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError
 from infctl_daemon.engine.argv import uses_gpus
@@ -34,9 +34,9 @@ _FINE = """
 FINE = _FINE.split()
 
 
-@pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS}))
+@pytest.mark.parametrize("flag", sorted({*RESERVED, *BREAKS_RECOVERY}))
 def test_document_and_daemon_refuse_flag_alike(flag: str) -> None:
-    reason = OURS.get(flag) or BREAKS[flag]
+    reason = RESERVED.get(flag) or BREAKS_RECOVERY[flag]
     with pytest.raises(ConfigError) as by_daemon:
         build(spec(engine_args=[flag, "x"]))
     with pytest.raises(ConfigError) as by_document:
@@ -45,7 +45,7 @@ def test_document_and_daemon_refuse_flag_alike(flag: str) -> None:
     assert by_document.value.message == f"g.yaml:4: spec.engineArgs[0]: {by_daemon.value.message}"
 
 
-@pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS}))
+@pytest.mark.parametrize("flag", sorted({*RESERVED, *BREAKS_RECOVERY}))
 def test_no_spelling_gets_through(flag: str) -> None:
     for spelling in (f"{flag}=1", flag.replace("-", "_").replace("__", "--", 1), flag[:-1], flag[:-1] + "=1"):
         assert refusal(spelling), spelling

@@ -159,7 +159,7 @@ def test_the_fabric_concerns_groups_of_several_gpus_only() -> None:
 
 def test_own_processes_do_not_block_start() -> None:
     gpu_views, sample = sample_host(owners=(Owner(7, 50 << 30),), memory_used=51 << 30)
-    assert refuse(gpu_views, sample, ["0"], ours=frozenset({7})) == ""
+    assert refuse(gpu_views, sample, ["0"], own_pids=frozenset({7})) == ""
 
 
 def test_unknown_state_blocks_start() -> None:

@@ -9,7 +9,7 @@ import pytest
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 from infctl.domain.gpu.kernel.parse import concerns_gpu, join_lost, parse, parse_message, parse_stream, unescape
 from infctl.domain.gpu.kernel.record import Record, split_record
-from tests.support.gpu.kernel_lines import samples, shown
+from tests.support.gpu.kernel_lines import fields_of, samples
 
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "
 
@@ -26,7 +26,7 @@ def test_sample_count() -> None:
 
 @pytest.mark.parametrize(("text", "parts"), samples(), ids=[f"{i}" for i in range(72)])
 def test_samples_parse_as_expected(text: str, parts: dict[str, object]) -> None:
-    assert shown(parse(text)) == parts
+    assert fields_of(parse(text)) == parts
 
 
 @pytest.mark.parametrize(("text", "parts"), samples(), ids=[f"{i}" for i in range(72)])

@@ -9,7 +9,7 @@ TIMES = DrainSchedule(hand_over=120.0, stop=870.0, kill=900.0)
 
 
 def stream(max_tokens: int, *, age: float = 10.0, left: float = 600.0, movable: bool = True) -> RunningStream:
-    return RunningStream(age=age, asked=max_tokens, prompt=100, left=left, movable=movable)
+    return RunningStream(age=age, max_tokens=max_tokens, prompt=100, left=left, movable=movable)
 
 
 def test_streams_finish_move_or_are_cut() -> None:

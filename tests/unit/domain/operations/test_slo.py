@@ -17,27 +17,27 @@ from infctl.domain.operations.slo import (
     Indicator,
     Objective,
     ObjectiveResult,
+    gap_bucket_ms,
     measure,
-    merged,
-    step_of,
+    merge_impacts,
 )
-from infctl.store.fault_impact import damage_of, event_of
+from infctl.store.fault_impact import event_of, impact_of
 from infctl.store.slo_records import SloPolicy
 from infctl.view.reports.slo import COLUMNS, objectives, spenders
-from infctl_daemon.gateway.telemetry.fault_impact import MAX_FAULTS, QUIET, FaultImpactTracker
+from infctl_daemon.gateway.telemetry.fault_impact import MAX_FAULTS, QUIET_SECONDS, FaultImpactTracker
 
 NOW = 1_800_000_000_000.0
 HOUR = 3_600_000.0
 
 
 def measure_objective(impacts: list[FaultImpact], objective: Objective) -> ObjectiveResult:
-    (result,) = measure([objective], merged(impacts), NOW)
+    (result,) = measure([objective], merge_impacts(impacts), NOW)
     return result
 
 
 def test_without_a_fault_nothing_is_spent() -> None:
     for result in measure(DEFAULTS, [], NOW):
-        assert result.kept and result.burn == 0 and result.good is None
+        assert result.is_met and result.burn == 0 and result.good is None
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,13 @@ def test_without_a_fault_nothing_is_spent() -> None:
 )
 def test_units_of_each_objective(aim: Indicator, limit: float | None, total: int, bad: int) -> None:
     kill = FaultImpact(
-        "f1", NOW - HOUR, late=0.2, gaps={step_of(0.3): 98, step_of(6.0): 2}, ended=1, tokens=10_000, lost=50
+        "f1",
+        NOW - HOUR,
+        late=0.2,
+        gaps={gap_bucket_ms(0.3): 98, gap_bucket_ms(6.0): 2},
+        ended=1,
+        tokens=10_000,
+        lost=50,
     )
     idle = FaultImpact("f2", NOW - HOUR / 2, late=3.0, bound=4)
     result = measure_objective([kill, idle], Objective(aim, 0.99, 86400.0, limit))
@@ -61,7 +67,7 @@ def test_units_of_each_objective(aim: Indicator, limit: float | None, total: int
 
 
 def test_goodput_uses_request_rto_limit() -> None:
-    slow = FaultImpact("f1", NOW, gaps={step_of(3.0): 1})
+    slow = FaultImpact("f1", NOW, gaps={gap_bucket_ms(3.0): 1})
     for limit, bad in ((5.0, 0), (2.0, 1)):
         aims = [Objective(Indicator.REQUEST_RTO, 0.9, 60.0, limit), Objective(Indicator.GOODPUT, 0.9, 60.0)]
         assert [result.bad for result in measure(aims, [slow], NOW)] == [bad, bad]
@@ -69,21 +75,21 @@ def test_goodput_uses_request_rto_limit() -> None:
 
 def test_fault_outside_window_is_ignored() -> None:
     old = FaultImpact("f1", NOW - 2 * HOUR, ended=1, tokens=9, lost=9)
-    assert not measure_objective([old], Objective(Indicator.TOKEN_RPO, 0.9, 7201.0)).kept
+    assert not measure_objective([old], Objective(Indicator.TOKEN_RPO, 0.9, 7201.0)).is_met
     assert measure_objective([old], Objective(Indicator.TOKEN_RPO, 0.9, 7199.0)).total == 0
 
 
 @given(st.floats(0, 600), st.floats(0, 600))
 def test_gap_buckets_are_ordered_and_within_two_percent(a: float, b: float) -> None:
     low, high = sorted((a, b))
-    assert step_of(low) <= step_of(high)
-    assert low * 1000 - 0.001 <= step_of(low) <= max(1.0, low * 1000) * 1.02 + 1
+    assert gap_bucket_ms(low) <= gap_bucket_ms(high)
+    assert low * 1000 - 0.001 <= gap_bucket_ms(low) <= max(1.0, low * 1000) * 1.02 + 1
 
 
 counts = st.integers(0, 50)
 IMPACTS = st.builds(
     FaultImpact, st.sampled_from(["f1", "f2"]), st.just(NOW), late=st.none() | st.floats(0, 9),
-    gaps=st.dictionaries(st.sampled_from([step_of(0.1), step_of(9.0)]), st.integers(1, 50)),
+    gaps=st.dictionaries(st.sampled_from([gap_bucket_ms(0.1), gap_bucket_ms(9.0)]), st.integers(1, 50)),
     ended=counts, tokens=st.integers(50, 99), lost=counts, bound=counts,
 )  # fmt: skip
 
@@ -93,7 +99,7 @@ def test_merge_order_does_not_matter(impacts: list[FaultImpact], chance: Any) ->
     mixed = list(impacts)
     chance.shuffle(mixed)
     for result, other in zip(
-        measure(DEFAULTS, merged(impacts), NOW), measure(DEFAULTS, merged(mixed), NOW), strict=True
+        measure(DEFAULTS, merge_impacts(impacts), NOW), measure(DEFAULTS, merge_impacts(mixed), NOW), strict=True
     ):
         assert (result.total, result.bad) == (other.total, other.bad) and 0 <= result.bad <= result.total
         assert sum(spent.bad for spent in result.spent) == result.bad
@@ -101,7 +107,7 @@ def test_merge_order_does_not_matter(impacts: list[FaultImpact], chance: Any) ->
 
 @given(IMPACTS)
 def test_impact_event_round_trip(impact: FaultImpact) -> None:
-    decoded = damage_of(event_of(impact, "a-1", impact.fault, "gw1"))
+    decoded = impact_of(event_of(impact, "a-1", impact.fault, "gw1"))
     assert decoded is not None and decoded.late == pytest.approx(impact.late, abs=0.0001)
     assert (decoded.gaps, decoded.ended, decoded.tokens, decoded.lost, decoded.bound) == (
         impact.gaps, impact.ended, impact.tokens, impact.lost, impact.bound,
@@ -130,9 +136,9 @@ def test_tracker_reports_only_changes() -> None:
     tracker.bound("a-22222222", Cause.CRASH)
     ((again, event),) = tracker.events()
     assert again == first and event.message == "1 of 3 streams resumed" and event.fault_id == "f1"
-    impact = damage_of(event)
-    assert impact == FaultImpact("f1", NOW, "a", "process-exited", 1.5, {step_of(0.25): 1}, 1, 100, 60, 1)
-    clock.now = QUIET + 1
+    impact = impact_of(event)
+    assert impact == FaultImpact("f1", NOW, "a", "process-exited", 1.5, {gap_bucket_ms(0.25): 1}, 1, 100, 60, 1)
+    clock.now = QUIET_SECONDS + 1
     assert not list(tracker.events())
     tracker.resumed("a-22222222", Cause.CRASH, 0.25, 40)
     assert next(tracker.events())[0] != first, "it was forgotten"
@@ -145,10 +151,10 @@ def test_planned_stop_uses_no_budget() -> None:
     tracker = make_tracker()
     tracker.resumed("a-22222222", Cause.CONNECTION_CUT, 9.0, 40)
     ((first, event),) = tracker.events()
-    assert damage_of(event) is not None
+    assert impact_of(event) is not None
     tracker.noticed("a-22222222", Cause.OPERATOR, NOW, "f1")
     ((again, event),) = tracker.events()
-    assert again == first and damage_of(event) is None
+    assert again == first and impact_of(event) is None
     tracker.noticed("b-22222222", Cause.OPERATOR, NOW, "f2")
     assert not list(tracker.events())
 
@@ -157,7 +163,7 @@ def test_lost_gateway_gets_fault_id() -> None:
     tracker = make_tracker()
     tracker.resumed("", "gateway-lost", 2.0, 40)
     ((_, event),) = tracker.events()
-    impact = damage_of(event)
+    impact = impact_of(event)
     assert impact is not None and impact.fault == event.fault_id != "" and event.subject == "gateway/gw1"
     results = measure(DEFAULTS, [impact], impact.at_ms)
     assert [result.total for result in results] == [0, 1, 40, 1], "no launch was over"
@@ -165,7 +171,14 @@ def test_lost_gateway_gets_fault_id() -> None:
 
 def test_budget_display_never_rounds_up() -> None:
     worst = FaultImpact(
-        "f1", NOW - HOUR, "a", "hang", gaps={step_of(0.1): 99_999, step_of(9.0): 1}, ended=2000, tokens=9, lost=9
+        "f1",
+        NOW - HOUR,
+        "a",
+        "hang",
+        gaps={gap_bucket_ms(0.1): 99_999, gap_bucket_ms(9.0): 1},
+        ended=2000,
+        tokens=9,
+        lost=9,
     )
     documents = objectives(measure(SloPolicy().objectives(), [worst], NOW), NOW - 2 * HOUR, NOW)
     rows = {row[0]: row[1:] for row in ([column.cell(document, None) for column in COLUMNS] for document in documents)}  # type: ignore[arg-type]

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from infctl.domain.parsing.deltas import CallTracker, merged
+from infctl.domain.parsing.deltas import CallTracker, merge_deltas
 
 CALL = ("call", "look")
 DELTAS = st.one_of(
@@ -19,7 +19,7 @@ def track(batches, *, single=False, is_cut=False):
     tracker = CallTracker(single=single)
     deltas = [delta for batch in batches for delta in tracker.take(batch)]
     deltas += tracker.finish(is_cut=is_cut)
-    return merged(deltas), tracker.in_call
+    return merge_deltas(deltas), tracker.in_call
 
 
 @given(st.lists(DELTAS, max_size=10), st.booleans(), st.booleans())

@@ -10,13 +10,13 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import (
     EXCLUSION_SECONDS,
-    RETRY_MOST,
+    MAX_RETRY_SECONDS,
     TERMINAL,
     Phase,
     Request,
-    grown,
+    can_skip_step,
     step,
-    straight,
+    with_committed,
 )
 
 E1 = Epoch(1, 1)
@@ -187,8 +187,8 @@ def test_fast_path_equals_step(state: Request) -> None:
     for epoch in (E1, E2, Epoch(1, 1)):
         for launch in ("a-1", "b-1", ""):
             for start in range(7):
-                if start == state.committed and straight(state, epoch, launch):
-                    short = grown(state, start + 2)
+                if start == state.committed and can_skip_step(state, epoch, launch):
+                    short = with_committed(state, start + 2)
                     assert (short, (ev.Deliver(0, 2),)) == step(state, ev.TokensArrived(epoch, launch, start, 2), 1.0)
                     taken += 1
     assert bool(taken) == (state.phase is Phase.DECODING), "most frames are to go this way"
@@ -374,7 +374,7 @@ def test_search_backs_off_with_jitter() -> None:
         assert isinstance(effects[0], ev.SetTimer) and effects[0].name == "retry"
         delays.append(effects[0].delay)
         state = after(state, ev.TimerFired("retry", E2), now=1.0)
-    assert delays == sorted(delays) and delays[0] < 0.1 and RETRY_MOST / 2 <= delays[-1] <= RETRY_MOST
+    assert delays == sorted(delays) and delays[0] < 0.1 and MAX_RETRY_SECONDS / 2 <= delays[-1] <= MAX_RETRY_SECONDS
     other = replace(MIGRATING, id="another")
     _, effects = step(other, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), 1.0)
     assert isinstance(effects[0], ev.SetTimer) and effects[0].delay != delays[0], "they do not come back together"

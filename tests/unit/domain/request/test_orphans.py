@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from infctl.domain.ids import Epoch, engine_rid
-from infctl.domain.request.orphans import EngineWork, OrphanAction, exact, judge
+from infctl.domain.request.orphans import EngineWork, OrphanAction, has_full_rid, judge
 
 SID = "r" + "a" * 26
 WORK = EngineWork(SID, "gw1", 1, "DECODING", engine_rid(SID, Epoch(1, 2), 77), "a-23456723")
@@ -52,5 +52,5 @@ def test_live_gateway_keeps_its_requests() -> None:
 )
 def test_partial_or_foreign_rid_is_never_aborted(rid: str) -> None:
     work = replace(WORK, rid=rid)
-    assert not exact(work) and decide(abandoned=work, recorded=work) is OrphanAction.LEAVE
-    assert exact(WORK)
+    assert not has_full_rid(work) and decide(abandoned=work, recorded=work) is OrphanAction.LEAVE
+    assert has_full_rid(WORK)

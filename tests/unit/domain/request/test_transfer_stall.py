@@ -7,7 +7,7 @@ def overdue_at(snapshots, *, queued=0, ahead=100, migrations=0):
     """Return the second at which a prompt of 100 tokens is overdue. Each snapshot is (prefilled, running)."""
     stall = TransferStall.begin(0, queued, 100)
     for now, (prefilled, running) in enumerate(snapshots, 1):
-        stall = stall.looked(prefilled, running, now)
+        stall = stall.after_poll(prefilled, running, now)
         if stall.stalled(now, 2.0, ahead, migrations):
             return now
     return None
@@ -29,4 +29,6 @@ def test_large_transfers_and_requests_that_have_moved_get_more_time():
 
 
 def test_one_late_snapshot_proves_nothing():
-    assert not TransferStall.begin(0, 0, 100).looked(100, 0, 1.0).looked(100, 0, 60.0).stalled(60.0, 2.0, 100, 0)
+    assert (
+        not TransferStall.begin(0, 0, 100).after_poll(100, 0, 1.0).after_poll(100, 0, 60.0).stalled(60.0, 2.0, 100, 0)
+    )

@@ -56,12 +56,12 @@ def test_cache_aware_choice(known, load, chosen):
 def test_of_a_pair_the_prefill_worker_is_chosen_by_its_cache():
     workers = [replace(A, role=Role.PREFILL), replace(B, role=Role.PREFILL), replace(C, role=Role.DECODE)]
     pair = route(workers, Requirements("m"), {"b": 2}, policy=partial(cache_aware, prompt(b=CacheState(2000))))
-    assert (pair.prefill.group, pair.speaker.group) == ("b", "c")
+    assert (pair.prefill.group, pair.decoder.group) == ("b", "c")
 
 
 def test_a_full_group_is_passed_over_whatever_it_has_cached():
     policy = partial(by_session, next(s for s in "stuvwxyz" if by_session(s, [A, B], {}) is B))
-    assert route([A, B], Requirements("m"), {"b": 64}, policy=policy).speaker is A
+    assert route([A, B], Requirements("m"), {"b": 64}, policy=policy).decoder is A
 
 
 def test_sessions_spread_by_slots_and_only_those_of_a_lost_group_move():

@@ -14,7 +14,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import NodeStatus
 from infctl.view.reports.capacity import Loss, each_loss, plan, worst_first
 from infctl.view.state.snapshot import Snapshot
-from tests.unit.view.dashboard.test_board import put, stream, world
+from tests.unit.view.dashboard.test_board import put, serving_snapshot, stream
 
 K = Keys()
 
@@ -84,7 +84,7 @@ def serving(snapshot: Snapshot, rate: float = 1000.0) -> None:
 
 
 def test_group_loss_report() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     serving(snapshot)
     (report,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))], within=10.0)
     status = report["status"]
@@ -98,7 +98,7 @@ def test_group_loss_report() -> None:
 
 
 def test_worst_loss_is_listed_first() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     serving(snapshot)
     reports = worst_first(plan(snapshot, each_loss(snapshot)))
     assert [report["metadata"]["name"] for report in reports] == ["node/n", "group/a", "group/b"]
@@ -106,14 +106,14 @@ def test_worst_loss_is_listed_first() -> None:
 
 
 def test_unknown_rate_gives_no_estimate() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     serving(snapshot, rate=0.0)
     (report,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))])
     assert (report["status"]["survives"], report["status"]["seconds"]) == (None, None)
 
 
 def test_nodes_that_share_a_label_are_lost_together() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     put(snapshot, K.node_status("n"), NodeStatus(node="n", labels={"rack": "r7"}))
     assert [loss.what for loss in each_loss(snapshot, "rack")][-1] == "rack=r7"
     assert list(each_loss(snapshot, "rack"))[-1].groups == snapshot.endpoints.keys()

@@ -48,7 +48,7 @@ def test_one_trial_request_after_open_period() -> None:
     opened = broken(FAILURES_TO_OPEN)
     trial = opened.sent(110.0)
     assert not trial.allows(110.1) and trial.allows(110.0 + TRIAL_SECONDS)
-    assert trial.spoke().allows(110.2)
+    assert trial.after_first_token().allows(110.2)
     again = trial.failed(110.05)
     assert not again.allows(110.05 + 1.5 * FIRST_OPEN_SECONDS) and again.allows(110.05 + 2 * FIRST_OPEN_SECONDS)
 
@@ -75,4 +75,4 @@ def test_workers_that_went_without_a_notice_are_forgotten() -> None:
     for number in range(1000):
         time[0] += 10.0
         breakers.on_failure(f"a-{number}", Break.EOF, "closed")
-    assert len(breakers._known) <= HISTORY_SECONDS / 10.0 + 1
+    assert len(breakers._breakers) <= HISTORY_SECONDS / 10.0 + 1

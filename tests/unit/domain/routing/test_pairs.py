@@ -8,8 +8,8 @@ import pytest
 
 from infctl.domain.ids import Epoch, engine_rid, room_of
 from infctl.domain.model import Endpoint, EndpointState, Role
-from infctl.domain.operations.disruption import strength
-from infctl.domain.routing.admission import AdmissionLimits, Priority, free
+from infctl.domain.operations.disruption import count_complete_workers
+from infctl.domain.routing.admission import AdmissionLimits, Priority, count_free
 from infctl.domain.routing.pairs import Route, complete, route, serving, undivided
 from infctl.domain.routing.selection import NoRoute, Requirements
 
@@ -67,14 +67,14 @@ def test_new_request_needs_room_on_both_halves() -> None:
     assert route([P1, D1], WANTED, full, ignore_caps=True) == Route(D1, P1)
     endpoints = serving([P1, D1], WANTED)
     assert not isinstance(endpoints, NoRoute)
-    assert free(endpoints, {"p1-1": 6}, Priority.STANDARD, AdmissionLimits()) == 2
-    assert free(endpoints, {"d1-1": 7}, Priority.STANDARD, AdmissionLimits()) == 1
+    assert count_free(endpoints, {"p1-1": 6}, Priority.STANDARD, AdmissionLimits()) == 2
+    assert count_free(endpoints, {"d1-1": 7}, Priority.STANDARD, AdmissionLimits()) == 1
 
 
 def test_pair_admits_up_to_capacity() -> None:
     endpoints = serving([P1, D1], WANTED)
     assert not isinstance(endpoints, NoRoute)
-    assert free(endpoints, {"p1-1": 4, "d1-1": 4}, Priority.STANDARD, AdmissionLimits(), {"d1-1": 4}) == 4
+    assert count_free(endpoints, {"p1-1": 4, "d1-1": 4}, Priority.STANDARD, AdmissionLimits(), {"d1-1": 4}) == 4
 
 
 def test_full_prefill_falls_back_to_unified() -> None:
@@ -110,7 +110,7 @@ def test_suspect_prefill_worker_is_last_resort() -> None:
     assert route([doubted, D1], WANTED, {}, last_resort=True) == Route(D1, doubted)
     assert isinstance(route([doubted, D1], WANTED, {}), NoRoute), "a replay waits for a ready one"
     endpoints = serving([doubted, D1], WANTED)
-    assert not isinstance(endpoints, NoRoute) and free(endpoints, {}, Priority.STANDARD, AdmissionLimits()) == 8
+    assert not isinstance(endpoints, NoRoute) and count_free(endpoints, {}, Priority.STANDARD, AdmissionLimits()) == 8
 
 
 def test_bootstrap_rooms_are_unique() -> None:
@@ -120,9 +120,9 @@ def test_bootstrap_rooms_are_unique() -> None:
 
 
 def test_pair_counts_as_one_worker() -> None:
-    assert strength(["prefill", "prefill", "decode"]) == 1
-    assert strength(["prefill", "prefill"]) == 0
-    assert strength(["unified", "decode", "prefill", "unified"]) == 3
+    assert count_complete_workers(["prefill", "prefill", "decode"]) == 1
+    assert count_complete_workers(["prefill", "prefill"]) == 0
+    assert count_complete_workers(["unified", "decode", "prefill", "unified"]) == 3
 
 
 def test_halves_pair_only_within_a_template() -> None:
@@ -132,7 +132,7 @@ def test_halves_pair_only_within_a_template() -> None:
     assert route([P1, new_p, D1, new_d], WANTED, {"p2-1": 3, "d1-1": 1}) == Route(new_d, new_p)
     crossed = {"p2-1": 8, "d1-1": 8}
     assert route([P1, new_p, D1, new_d], WANTED, crossed) is NoRoute.ALL_FULL
-    assert free([P1, new_p, D1, new_d], crossed, Priority.STANDARD, AdmissionLimits()) == 0
+    assert count_free([P1, new_p, D1, new_d], crossed, Priority.STANDARD, AdmissionLimits()) == 0
 
 
 def test_a_pair_that_has_not_passed_its_canary_is_the_last_resort() -> None:
@@ -143,7 +143,7 @@ def test_a_pair_that_has_not_passed_its_canary_is_the_last_resort() -> None:
     assert route([P1, P2, d1, d2], WANTED, {"d1-1": 8}) is NoRoute.ALL_FULL
     assert route([P1, d2, worker("a")], WANTED, {"a-1": 7}) == Route(worker("a"))
     assert route([P1, d2], WANTED, {}) == Route(d2, P1) and serving([P1, d2], WANTED) == [d2, P1]
-    assert route([P1, P2, d1, d2], WANTED, {}, pin="d2").speaker == d2
+    assert route([P1, P2, d1, d2], WANTED, {}, pin="d2").decoder == d2
 
 
 def test_a_pair_that_answered_wrongly_is_never_used() -> None:

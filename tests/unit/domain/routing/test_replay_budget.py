@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from infctl.domain.model import Endpoint
-from infctl.domain.request.poison import blame, proven
+from infctl.domain.request.poison import blame, is_cleared
 from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.replay_budget import FLOOR, BestRate, budget, fits, in_time, update_rate, urgency
+from infctl.domain.routing.replay_budget import MIN_BUDGET_TOKENS, BestRate, budget, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
 
 
 def test_budget_default_and_override() -> None:
     assert budget(1_000_000, 0) > 1_000_000
-    assert budget(10, 0) == FLOOR
+    assert budget(10, 0) == MIN_BUDGET_TOKENS
     assert budget(1_000_000, 5000) == 5000
 
 
 def test_single_replay_always_fits() -> None:
-    assert fits(10**9, 0, FLOOR)
+    assert fits(10**9, 0, MIN_BUDGET_TOKENS)
     assert fits(100, 900, 1000) and not fits(101, 900, 1000)
 
 
@@ -54,8 +54,8 @@ def test_poison_verdict_needs_three_marks() -> None:
 
 
 def test_poison_trial_length_is_capped() -> None:
-    assert proven(28, 20) and not proven(27, 20)
-    assert proven(72, 5000) and not proven(71, 5000)
+    assert is_cleared(28, 20) and not is_cleared(27, 20)
+    assert is_cleared(72, 5000) and not is_cleared(71, 5000)
 
 
 def test_a_rate_refuses_requests_only_while_it_is_well_known() -> None:

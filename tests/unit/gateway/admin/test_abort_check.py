@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from infctl.adapters.memory_store import MemoryStore
-from infctl.domain.request.abort_check import ALARM_AFTER, AbortLatency, Excess, fresh
+from infctl.domain.request.abort_check import ALARM_AFTER, AbortLatency, Excess, have_all_advanced
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.metrics import CANCEL_TO_IDLE, WASTED
 from infctl_daemon.gateway.telemetry.latency import LatencyTracker
@@ -34,9 +34,9 @@ def test_interrupted_excess_does_not_alarm() -> None:
 
 
 def test_counts_are_fresh_when_every_scheduler_wrote_again() -> None:
-    assert fresh((1.0, 1.0), (2.0, 2.0))
-    assert not fresh((1.0, 1.0), (2.0, 1.0))
-    assert not fresh((), (2.0,)) and not fresh((), ())
+    assert have_all_advanced((1.0, 1.0), (2.0, 2.0))
+    assert not have_all_advanced((1.0, 1.0), (2.0, 1.0))
+    assert not have_all_advanced((), (2.0,)) and not have_all_advanced((), ())
 
 
 def test_abort_latency_quantiles() -> None:
@@ -59,7 +59,7 @@ async def test_wasted_tokens_are_estimated_from_itl() -> None:
     tracker.first_token("it", "a-1", 0.1, 0.0)
     tracker.ended("it", "a-1", tokens=11, now=1.0)  # a tenth of a second for each
     engines = SimpleNamespace(loads=loads)
-    table = SimpleNamespace(record=lambda launch: "there", faulted=lambda launch: None, load={})
+    table = SimpleNamespace(record=lambda launch: "there", fault_of=lambda launch: None, load={})
     check = AbortCheck(context(now=lambda: next(clock), metrics=metrics), table, engines, None, tracker, MemoryStore())
     engines.on_abort("a-1")
     await asyncio.wait_for(check._tasks["a-1"], 60)

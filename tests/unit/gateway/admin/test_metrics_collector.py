@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families as read_text
 
 from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
-from infctl_daemon.runtime.exposition import MOST_SERIES, metrics_response, written
+from infctl_daemon.runtime.exposition import MAX_SERIES, encode_metrics, metrics_response
 from infctl_daemon.runtime.metrics import Catalogue, Family, MetricStore
 from tests.support.clusters.in_process import in_process
 from tests.support.monitoring.promtool import promtool
@@ -33,8 +33,8 @@ def families() -> list[Family]:
     return [(SEEN, metrics.rows(SEEN)), (HELD, {(): 1.5}), (TOOK, metrics.rows(TOOK))]
 
 
-def text_of(metric_families: Iterable[Family], *, openmetrics: bool, most: int = MOST_SERIES) -> str:
-    return "".join(written(metric_families, openmetrics=openmetrics, most=most))
+def text_of(metric_families: Iterable[Family], *, openmetrics: bool, most: int = MAX_SERIES) -> str:
+    return "".join(encode_metrics(metric_families, openmetrics=openmetrics, most=most))
 
 
 def test_text_and_openmetrics_agree() -> None:
@@ -94,7 +94,7 @@ async def test_large_scrape_is_complete_and_yields(
         await asyncio.sleep(0)
     body = scrape.result().body.decode()
     by_name = {family.name: family for family in read_text(body)}
-    assert sum(len(family.samples) for family in by_name.values()) <= MOST_SERIES
+    assert sum(len(family.samples) for family in by_name.values()) <= MAX_SERIES
     assert len(by_name["infctl_gateway_group_streams"].samples) == 1000
     assert {sample.labels["state"]: sample.value for sample in by_name["infctl_gateway_endpoints"].samples}[
         "ready"

@@ -26,13 +26,13 @@ from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
-from infctl_daemon.gateway.upstream.poller import LONG, Poller
+from infctl_daemon.gateway.upstream.poller import VECTORED_WRITE_BYTES, Poller
 from infctl_engine.protocol import WireFrame
-from tests.unit.gateway.delivery.test_readers import BUNDLE, FORMS, Reader, stream_of
+from tests.unit.gateway.delivery.test_readers import BATCH, FORMS, Reader, stream_of
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 from tests.unit.gateway.upstream.test_connection import HEAD
 
-PARSED = replace(BUNDLE, parsing=ParserOptions(engine_calls=True))
+PARSED = replace(BATCH, parsing=ParserOptions(engine_calls=True))
 ENCODERS = {**FORMS, "parsed": partial(ParsedChatResponseEncoder, PARSED, 1, TOKENIZER, None, "r1")}
 
 
@@ -86,8 +86,8 @@ class Relay:
         self.client.setblocking(False)
         outward.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         self.transport, _ = await loop.create_connection(asyncio.Protocol, sock=outward)
-        self.answer = ResponseWriter(ENCODERS[kind](), PARSED if self.is_parsed else BUNDLE, poller=self.poller)
-        stream.show(self.answer.join("r1", stream.job))
+        self.answer = ResponseWriter(ENCODERS[kind](), PARSED if self.is_parsed else BATCH, poller=self.poller)
+        stream.subscribe(self.answer.join("r1", stream.job))
         self.answer.expect(SimpleNamespace(transport=self.transport, begin=bytes))
         attempt = self.attempt = stream.attempt = RecordingAttempt(
             stream, Epoch(1, 1), stream.placement, b"", frames, SimpleNamespace(attempt_ended=id), None, self.last_seen
@@ -187,7 +187,7 @@ def test_both_paths_send_the_same_bytes(kind, stops, steps):
                     observations.append((stream.state.committed, stream.text))
                 case "join":
                     other = Reader("completion")
-                    stream.show(other.part)
+                    stream.subscribe(other.part)
                     await relay.send_tokens(ids)
                     other.read()
                     observations.append((other.ids, other.text, other.marks))
@@ -198,7 +198,7 @@ def test_both_paths_send_the_same_bytes(kind, stops, steps):
                     observations.append(waiter.reached.is_set())
                     stream.subscribers.remove(waiter)
                 case "hold":
-                    buffer = stream.held(lambda: None)
+                    buffer = stream.start_buffering(lambda: None)
                     await relay.send_tokens(ids)
                     observations.append((relay.received_bytes, buffer.crc))
                     buffer.release(len(stream.tokens))
@@ -254,7 +254,7 @@ async def test_deltas_of_several_chunks_stay_on_the_fast_path():
 )
 async def test_batched_frames_skip_no_error(before):
     async def scenario(relay):
-        relay.attempt._broken = lambda kind, why: setattr(relay.attempt, "why", why)
+        relay.attempt._fail = lambda kind, why: setattr(relay.attempt, "why", why)
         fast_path = relay.stream.fast_path
         await relay.send((chunk(before) if before else relay.next([70])) + relay.next([71]))
         assert before or relay.stream.fast_path is fast_path
@@ -275,7 +275,7 @@ async def test_normal_path_continues_repeated_tokens(kind):
     await assert_paths_agree(kind, scenario)
 
 
-@pytest.mark.parametrize("length", [256, LONG])
+@pytest.mark.parametrize("length", [256, VECTORED_WRITE_BYTES])
 async def test_full_socket_keeps_order_and_reopens(length):
     async def scenario(relay):
         await relay.send_tokens(ids_of("a") * length)
@@ -286,7 +286,7 @@ async def test_full_socket_keeps_order_and_reopens(length):
         await relay.send(b"")
         await relay.send_tokens([72])
         assert relay.received_bytes.endswith(b"id: %d-%08x\n\n\r\n" % (len(relay.ids), crc_of(relay.ids)))
-        assert length == LONG or (relay.stream.fast_path is not None) == relay.attempt.fast_paths
+        assert length == VECTORED_WRITE_BYTES or (relay.stream.fast_path is not None) == relay.attempt.fast_paths
 
     await assert_paths_agree("generate", scenario)
 
@@ -325,7 +325,7 @@ async def test_paused_gateway_holds_output():
     async with open_relay() as relay:
         before = relay.received_bytes
         relay.last_seen.awake_until = 0.0
-        relay.last_seen.on_wake = lambda: relay.stream.held(lambda: None)
+        relay.last_seen.on_wake = lambda: relay.stream.start_buffering(lambda: None)
         await relay.send_tokens([70])
         assert relay.received_bytes == before and relay.stream.tokens == relay.ids
 
@@ -336,5 +336,5 @@ async def test_fast_path_updates_last_seen_and_text():
         began = time.monotonic()
         for _ in range(10):
             await relay.send_tokens([70] * 64)
-        assert relay.stream.fast_path is fast_path and relay.last_seen.last["a-1"] > began
+        assert relay.stream.fast_path is fast_path and relay.last_seen.frame_at["a-1"] > began
         assert len(relay.stream.detok.text) == len(relay.ids)

@@ -32,12 +32,12 @@ from infctl_daemon.runtime.metrics import MetricStore
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 
 PROMPT = ids_of("say: ")
-ASKED = GenerationRequest(model="m", prompt=PROMPT, sampling={}, max_new=99)
-BUNDLE = RequestBatch([ASKED], stream=True, token_ids=True, include_usage=True)
+REQUEST = GenerationRequest(model="m", prompt=PROMPT, sampling={}, max_new=99)
+BATCH = RequestBatch([REQUEST], stream=True, token_ids=True, include_usage=True)
 FORMS = {
-    "completion": partial(CompletionResponseEncoder, BUNDLE, 1, TOKENIZER, "r1"),
-    "chat": partial(ChatResponseEncoder, BUNDLE, 1, TOKENIZER, "r1"),
-    "generate": partial(GenerateResponseEncoder, BUNDLE, "rev"),
+    "completion": partial(CompletionResponseEncoder, BATCH, 1, TOKENIZER, "r1"),
+    "chat": partial(ChatResponseEncoder, BATCH, 1, TOKENIZER, "r1"),
+    "generate": partial(GenerateResponseEncoder, BATCH, "rev"),
 }
 
 
@@ -68,7 +68,7 @@ def observe(stream, observer):
 
 def stream_of(stops=()) -> Stream:
     state = machine.Request("r1", 600.0, phase=machine.Phase.PREFILLING, epoch=Epoch(1, 1), launch="a-1")
-    job = GenerationJob(ASKED, PROMPT, Sampling(99), tuple(stops))
+    job = GenerationJob(REQUEST, PROMPT, Sampling(99), tuple(stops))
     detokenizer = Detokenizer(TOKENIZER, PROMPT, stops=stops)
     return Stream(
         context(),
@@ -82,7 +82,7 @@ def stream_of(stops=()) -> Stream:
     )
 
 
-def say(stream: Stream, ids: list[int]) -> None:
+def feed_tokens(stream: Stream, ids: list[int]) -> None:
     """As an attempt does: the first tokens by an event, the next ones the short way."""
     if not stream.grow(Epoch(1, 1), "a-1", len(stream.tokens), ids):
         stream.feed(ev.TokensArrived(Epoch(1, 1), "a-1", len(stream.tokens), len(ids)), ids)
@@ -92,8 +92,8 @@ class Reader:
     """A client: what it was sent, as one frame after the other."""
 
     def __init__(self, kind: str) -> None:
-        self.answer = ResponseWriter(FORMS[kind](), BUNDLE)
-        self.part = self.answer.join("r1", GenerationJob(ASKED, PROMPT, Sampling(99), ()))
+        self.answer = ResponseWriter(FORMS[kind](), BATCH)
+        self.part = self.answer.join("r1", GenerationJob(REQUEST, PROMPT, Sampling(99), ()))
         self.ids: list[int] = []
         self.text = ""
         self.marks: list[str] = []
@@ -141,25 +141,25 @@ def test_resume_at_any_position_is_exact(kind, text, cut, back, whole, stops, sl
     stream = stream_of(stops)
     unbroken = Reader(kind)
     first = Reader(kind)
-    stream.show(unbroken.part)
-    stream.show(first.part)
+    stream.subscribe(unbroken.part)
+    stream.subscribe(first.part)
     for token in ids[:cut]:
-        say(stream, [token])
+        feed_tokens(stream, [token])
         first.read()
     stream.subscribers.remove(first.part)
     for number, token in enumerate(ids[cut:back]):
-        say(stream, [token])
+        feed_tokens(stream, [token])
         if number not in slow:
             unbroken.read()
             assert (unbroken.ids, unbroken.marks[-1]) == (stream.tokens, f"{len(stream.tokens)}-{stream.crc:08x}")
     if whole:
-        say(stream, ids[back:])
+        feed_tokens(stream, ids[back:])
         stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
     second = Reader(kind)
-    stream.show(second.part, cut)
+    stream.subscribe(second.part, cut)
     if not whole:
         second.read()
-        say(stream, ids[back:])
+        feed_tokens(stream, ids[back:])
         stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
     second.read()
     unbroken.read()
@@ -180,15 +180,15 @@ def test_late_reader_gets_the_same_output(joins, slow):
     stream = stream_of()
     reader = Reader("generate")
     late = Reader("completion")
-    stream.show(reader.part)
+    stream.subscribe(reader.part)
     for number, token in enumerate(ids):
-        say(stream, [token])
+        feed_tokens(stream, [token])
         if not slow:
             reader.read()
             assert reader.ids == ids[: number + 1]
             assert reader.text == TOKENIZER.decode(reader.ids).rstrip("\ufffd")
         if number == joins:
-            stream.show(late.part)
+            stream.subscribe(late.part)
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
     reader.read()
     late.read()
@@ -199,19 +199,19 @@ def test_large_batch_keeps_order_for_a_slow_client():
     many = ids_of("many ") * 60
     stream = stream_of()
     reader = Reader("generate")
-    stream.show(reader.part)
+    stream.subscribe(reader.part)
     for ids in ([65], [66], many, [67]):
-        say(stream, ids)
+        feed_tokens(stream, ids)
     reader.read()
     assert reader.ids == [65, 66, *many, 67] and reader.text == TOKENIZER.decode(reader.ids)
 
 
 async def test_late_reader_gets_the_streams_error():
     stream = stream_of()
-    say(stream, [65])
+    feed_tokens(stream, [65])
     stream.feed(ev.CancelRequested("client"))
     late = Reader("completion")
-    stream.show(late.part, 1)
+    stream.subscribe(late.part, 1)
     assert late.answer.done.is_set() and late.answer.error == stream.error
     stream._close()
 

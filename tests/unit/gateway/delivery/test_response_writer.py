@@ -24,7 +24,7 @@ from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.poller import Poller
 from tests.support.clients.stream_client import until
-from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
+from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
 
 
 class Transport(asyncio.Transport):
@@ -183,10 +183,10 @@ async def test_encoding_error_fails_only_its_response(
     other, choice = answer.choices
     other.tokens([7], "c", 1, crc_of([7]), "")
     setattr(choice.choice_encoder, fails, lambda *_: 1 // 0)
-    stream.show(choice)
-    stream.show(healthy.part)
-    say(stream, [65])
-    say(stream, [66])
+    stream.subscribe(choice)
+    stream.subscribe(healthy.part)
+    feed_tokens(stream, [65])
+    feed_tokens(stream, [66])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 2))
     healthy.read()
     assert healthy.ids == [65, 66] and healthy.end == "length" and stream.error is None

@@ -36,7 +36,7 @@ class Worker:
             quarantine=lambda launch, why, silent: True,
             release=lambda launch: None,
         )
-        self.last = {"a-1": 0.0}
+        self.frame_at = {"a-1": 0.0}
         self.detector = OutputStallDetector(
             context(now=lambda: self.time),
             self.table,
@@ -54,7 +54,7 @@ class Worker:
         self.steps += 30 * decodes
         for number in producing:
             self.attempts[number].stream.tokens += [7] * 30
-            self.last["a-1"] = self.time
+            self.frame_at["a-1"] = self.time
         load = EngineLoad(self.time, 3, waiting, [float(self.steps)], prefilled)
         attempts = [attempt for number, attempt in enumerate(self.attempts) if number not in self.moved]
         self.detector.observe_load("a-1", [load] * self.schedulers, attempts)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from infctl.domain.request.events import Break
-from infctl.domain.routing.partition import APART, AT_ONCE, HOLD, PartitionDetector
+from infctl.domain.routing.partition import COOLDOWN_SECONDS, HOLD_SECONDS, SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl_daemon.gateway.health import quarantine as module
 from infctl_daemon.gateway.health.quarantine import Quarantine
 from tests.unit.gateway.delivery.test_readers import context
@@ -31,7 +31,7 @@ def test_half_failing_at_once_blames_the_network() -> None:
     ("hosts", "broke", "why"),
     [
         (HOSTS, [("a", 1.0), ("a", 1.0), ("a", 1.1)], "one group with many connections"),
-        (HOSTS, [("a", 1.0), ("c", 1.1 + AT_ONCE)], "one after the other"),
+        (HOSTS, [("a", 1.0), ("c", 1.1 + SIMULTANEOUS_SECONDS)], "one after the other"),
         (HOSTS, [("a", 1.0), ("b", 1.0)], "one host was lost"),
         ({"a": "n1", "b": "n2", "c": "n3"}, [("a", 1.0), ("b", 1.0), ("c", 1.0)], "too few to tell"),
         ({**HOSTS, "e": "n3"}, [("a", 1.0), ("c", 1.0)], "less than half"),
@@ -49,10 +49,10 @@ def test_network_is_suspected_with_a_single_host() -> None:
 
 def test_network_suspicion_expires() -> None:
     state = detector_after(HOSTS, ("a", 1.0), ("c", 1.0))
-    for at in (1.0 + HOLD, 1.0 + HOLD + APART / 2):
+    for at in (1.0 + HOLD_SECONDS, 1.0 + HOLD_SECONDS + COOLDOWN_SECONDS / 2):
         state = state.broke("a", at, HOSTS).broke("c", at, HOSTS)
         assert not state.holds(at)
-    at = 1.0 + HOLD + APART
+    at = 1.0 + HOLD_SECONDS + COOLDOWN_SECONDS
     assert state.broke("a", at, HOSTS).broke("c", at, HOSTS).holds(at)
 
 
@@ -64,7 +64,7 @@ class Gateway:
         self.closed: list[str] = []
         self.reported: list[str] = []
         table = SimpleNamespace(
-            faulted=lambda launch: None,
+            fault_of=lambda launch: None,
             record=lambda launch: SimpleNamespace(group=launch[0], launch=launch, node=HOSTS[launch[0]]),
             hosts=lambda: HOSTS,
             quarantine=lambda launch, why: launch not in self.quarantined and not self.quarantined.add(launch),
@@ -79,7 +79,7 @@ class Gateway:
 async def test_failed_worker_is_quarantined_then_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "AT_ONCE", 0.01)
+    monkeypatch.setattr(module, "SIMULTANEOUS_SECONDS", 0.01)
     gateway = Gateway()
     assert not gateway.quarantine.on_failure("a-1", Break.EOF, "closed")
     assert gateway.quarantined == {"a-1"} and gateway.reported == []
@@ -88,7 +88,7 @@ async def test_failed_worker_is_quarantined_then_reported(
 
 
 async def test_network_fault_quarantines_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "AT_ONCE", 0.01)
+    monkeypatch.setattr(module, "SIMULTANEOUS_SECONDS", 0.01)
     gateway = Gateway()
     excused = [gateway.quarantine.on_failure(launch, Break.RESET, "reset") for launch in ("a-1", "c-1", "d-1", "b-1")]
     assert excused == [False, True, True, True]

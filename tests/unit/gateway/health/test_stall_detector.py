@@ -88,7 +88,7 @@ async def test_stall_is_timed_from_the_last_frame():
         await asyncio.sleep(0.1)
         worker.heartbeat = worker.heartbeat + 1
         worker.moving = False
-        last = detector.last["a-1"] = asyncio.get_running_loop().time()
+        last = detector.frame_at["a-1"] = asyncio.get_running_loop().time()
         await until(lambda: frozen, 20, "frozen")
         assert asyncio.get_running_loop().time() - last < 30
 
@@ -109,7 +109,7 @@ async def test_tokens_with_a_still_heartbeat_are_fine():
         detector._context.limits = replace(LIMITS, stall=1.0)
         loop = asyncio.get_running_loop()
         for _ in range(100):
-            detector.last["a-1"] = loop.time()
+            detector.frame_at["a-1"] = loop.time()
             await asyncio.sleep(0.02)
         assert frozen == []
 

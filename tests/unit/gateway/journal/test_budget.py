@@ -32,7 +32,7 @@ class WithRoles(MemoryStore):
     ],
 )
 async def test_only_a_dedicated_etcd_is_compacted(monkeypatch, kind, other_key, setting, size, compacted):
-    monkeypatch.setattr(compaction, "HISTORY", 0.0)
+    monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0.0)
     store = kind()
     await store.put(other_key, b"{}")
     await store.put(KEYS.prompt("r1"), b"x" * size)

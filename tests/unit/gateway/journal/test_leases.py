@@ -10,7 +10,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 
 async def test_a_rotating_lease_is_replaced_when_it_has_enough_keys():
     store = MemoryStore()
-    lease = RotatingLease(store, ttl=900, every=3600)
+    lease = RotatingLease(store, ttl=900, interval=3600)
     journal = JournalWriter(store)
     task = asyncio.create_task(lease.run())
     for number in range(1000):

@@ -17,7 +17,7 @@ from infctl_daemon.gateway.journal import ownership as module
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
-from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
+from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
 
 KEY = Keys().stream("r1")
 
@@ -34,7 +34,7 @@ class Gateway:
         self.stream = stream_of()
         self.reader = Reader("completion")
         self.time = 0.0
-        self.stream.show(self.reader.part)
+        self.stream.subscribe(self.reader.part)
         self.stream.fence = Fence(KEY, "a", 7, 1, lambda term: self.stream.feed(ev.TermSeen(term)))
         self.last_seen = SimpleNamespace(awake_until=3.0, on_wake=None)
         gateway_context = context(now=lambda: self.time, limits=SimpleNamespace(lease_ttl=10.0))
@@ -46,7 +46,7 @@ class Gateway:
         """As an attempt does it."""
         if self.time > self.last_seen.awake_until:
             self.last_seen.on_wake()
-        say(self.stream, [token])
+        feed_tokens(self.stream, [token])
 
     def delivered_ids(self) -> list[int]:
         if self.reader.answer.error is None:
@@ -140,7 +140,7 @@ async def test_takeover_during_pause_hides_the_end() -> None:
     assert gateway.delivered_ids() == [65] and not gateway.reader.end
     assert gateway.reader.answer.error is not None, "its client is sent away, and comes back"
     late = Reader("completion")
-    gateway.stream.show(late.part, 1)
+    gateway.stream.subscribe(late.part, 1)
     assert late.answer.done.is_set() and late.answer.error, "nor does anybody wait here for that end"
 
 

@@ -162,8 +162,8 @@ async def test_settled_waits_for_the_write():
     lease = 0
     async with running(store) as journal:
         journal.put("/streams/r1", b"v", lambda: lease)
-        await asyncio.wait_for(journal.settled("r2", 60), 20)
-        settling = asyncio.create_task(journal.settled("r1", 60))
+        await asyncio.wait_for(journal.wait_until_written("r2", 60), 20)
+        settling = asyncio.create_task(journal.wait_until_written("r1", 60))
         await asyncio.sleep(0.1)
         assert not settling.done()
         lease = (await store.grant(60)).id
@@ -233,7 +233,7 @@ async def test_deferred_write_joins_the_next_batch(monkeypatch):
                 await asyncio.sleep(0.1)
             await until(lambda: journal.lag == 0, 20, "everything written")
             journal.put("asked", b"v", lambda: lease.id, soon=False)
-            await journal.settled("asked", 20)
+            await journal.wait_until_written("asked", 20)
             assert store.sizes == [3, 1]
         journal.put("alone", b"v", lambda: lease.id, soon=False)
         await until(lambda: journal.lag == 0, 20, "that one, too")

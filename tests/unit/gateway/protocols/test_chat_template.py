@@ -103,7 +103,7 @@ async def test_a_failing_worker_is_skipped(first: Answer | None, suspected: bool
 async def test_render_timeout_limits_retries(
     monkeypatch: pytest.MonkeyPatch, stalls: bool, size: int, workers_tried: int
 ) -> None:
-    monkeypatch.setattr(module, "_allowed", lambda data: 2.0)
+    monkeypatch.setattr(module, "_timeout_for", lambda data: 2.0)
     done = asyncio.Event()
     blocked = []
 

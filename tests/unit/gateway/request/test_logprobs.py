@@ -1,6 +1,6 @@
 """Log probabilities stay aligned with the committed tokens across attempts."""
 
-from infctl_daemon.gateway.request.logprobs import PER_ENTRY, Logprobs
+from infctl_daemon.gateway.request.logprobs import BYTES_PER_ENTRY, Logprobs
 
 
 def meta(*entries, top=True, **fields):
@@ -13,7 +13,7 @@ def meta(*entries, top=True, **fields):
     return {**meta_info, **fields}
 
 
-def take(logprobs, meta_info, start, ids, skip=0):
+def commit_frame(logprobs, meta_info, start, ids, skip=0):
     logprobs.on_meta(meta_info, start, ids)
     logprobs.commit(skip, len(ids) - skip)
     logprobs.offsets += [0] * (len(ids) - skip)
@@ -21,16 +21,16 @@ def take(logprobs, meta_info, start, ids, skip=0):
 
 def test_cumulative_lists_are_taken_once():
     logprobs = Logprobs()
-    take(logprobs, meta((-1.0, 5)), 0, [5])
-    take(logprobs, meta((-1.0, 5), (-2.0, 6), (-3.0, 7)), 1, [6, 7])
+    commit_frame(logprobs, meta((-1.0, 5)), 0, [5])
+    commit_frame(logprobs, meta((-1.0, 5), (-2.0, 6), (-3.0, 7)), 1, [6, 7])
     assert logprobs.lists["output_token_logprobs"] == [[-1.0, 5, None], [-2.0, 6, None], [-3.0, 7, None]]
     assert logprobs.at(2) == (-3.0, [[-3.0, 7, None]])
 
 
 def test_a_second_attempt_appends_to_the_first():
     logprobs = Logprobs()
-    take(logprobs, meta((-1.0, 5), input_token_logprobs=[[None, 1, None], [-9.0, 2, None]]), 0, [5])
-    take(logprobs, meta((-2.0, 6), input_token_logprobs=[]), 0, [6])
+    commit_frame(logprobs, meta((-1.0, 5), input_token_logprobs=[[None, 1, None], [-9.0, 2, None]]), 0, [5])
+    commit_frame(logprobs, meta((-2.0, 6), input_token_logprobs=[]), 0, [6])
     assert [entry[0] for entry in logprobs.lists["output_token_logprobs"]] == [-1.0, -2.0]
     assert logprobs.at_prompt(1)[0] == -9.0, "the first attempt's prompt log probabilities are kept"
     assert logprobs.at_prompt(0) == (None, [])
@@ -38,15 +38,15 @@ def test_a_second_attempt_appends_to_the_first():
 
 def test_repeated_tokens_add_no_entries():
     logprobs = Logprobs()
-    take(logprobs, meta((-1.0, 5)), 0, [5])
-    take(logprobs, meta((-1.0, 5), (-2.0, 6)), 0, [5, 6], skip=1)
+    commit_frame(logprobs, meta((-1.0, 5)), 0, [5])
+    commit_frame(logprobs, meta((-1.0, 5), (-2.0, 6)), 0, [5, 6], skip=1)
     assert [entry[1] for entry in logprobs.lists["output_token_logprobs"]] == [5, 6]
 
 
 def test_missing_entries_are_padded():
     logprobs = Logprobs()
-    take(logprobs, {}, 0, [5])
-    take(logprobs, meta((-1.0, 5), (-2.0, 6)), 1, [6])
+    commit_frame(logprobs, {}, 0, [5])
+    commit_frame(logprobs, meta((-1.0, 5), (-2.0, 6)), 1, [6])
     assert logprobs.lists["output_token_logprobs"] == [[None, 5, None], [-2.0, 6, None]]
     assert logprobs.lists["output_top_logprobs"] == [None, [[-2.0, 6, None]]]
     assert logprobs.at(0) == (None, []) and logprobs.mean() == -2.0
@@ -54,8 +54,8 @@ def test_missing_entries_are_padded():
 
 def test_native_meta_shows_the_whole_stream():
     logprobs = Logprobs()
-    take(logprobs, meta((-1.0, 5), input_token_logprobs=[[None, 1, None]]), 0, [5])
-    take(logprobs, meta((-2.0, 6), input_token_logprobs=[]), 0, [6])
+    commit_frame(logprobs, meta((-1.0, 5), input_token_logprobs=[[None, 1, None]]), 0, [5])
+    commit_frame(logprobs, meta((-2.0, 6), input_token_logprobs=[]), 0, [6])
     merged = logprobs.into({**meta((-2.0, 6), input_token_logprobs=[]), "id": "x"}, 2)
     assert len(merged["output_token_logprobs"]) == merged["output_token_logprobs_length"] == 2
     assert merged["input_token_logprobs"] == [[None, 1, None]] and merged["id"] == "x"
@@ -63,7 +63,7 @@ def test_native_meta_shows_the_whole_stream():
 
 def test_malformed_entries_have_no_value():
     logprobs = Logprobs()
-    take(
+    commit_frame(
         logprobs,
         {"output_token_logprobs": ["x", [], [True, 1], [None]], "output_top_logprobs": [[["a"], 5]]},
         0,
@@ -74,5 +74,5 @@ def test_malformed_entries_have_no_value():
 
 def test_the_size_counts_every_alternative_of_output_and_prompt():
     logprobs = Logprobs()
-    take(logprobs, meta((-1.0, 5), (-2.0, 6), input_top_logprobs=[None, [[-1.0, 1, None]] * 20]), 0, [5, 6])
-    assert logprobs.size == PER_ENTRY * (2 + 2 + 21)
+    commit_frame(logprobs, meta((-1.0, 5), (-2.0, 6), input_top_logprobs=[None, [[-1.0, 1, None]] * 20]), 0, [5, 6])
+    assert logprobs.size == BYTES_PER_ENTRY * (2 + 2 + 21)

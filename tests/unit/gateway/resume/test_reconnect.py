@@ -24,17 +24,17 @@ from infctl.store.records import StreamRecord
 from infctl.store.stamp import ms_of, now_ms, text_of
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.delivery import respond
-from infctl_daemon.gateway.delivery.respond import caught_up
+from infctl_daemon.gateway.delivery.respond import wait_for_positions
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.completions.request import read_completion
-from infctl_daemon.gateway.request.logprobs import PER_ENTRY, Logprobs
+from infctl_daemon.gateway.request.logprobs import BYTES_PER_ENTRY, Logprobs
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.stored_request import StoredChoice
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from tests.support.clusters.in_process import in_process
-from tests.unit.gateway.delivery.test_readers import BUNDLE, Reader, context, say, stream_of
+from tests.unit.gateway.delivery.test_readers import BATCH, Reader, context, feed_tokens, stream_of
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 
@@ -61,7 +61,7 @@ async def test_takeover_after_a_stop_string_ends_the_stream() -> None:
     stream._dispatcher.dispatch = lambda *_, **__: pytest.fail("a worker would go on past the end")
     stream.restore(ids)
     stream.feed(ev.TakenOver())
-    stream.show(reader.part)
+    stream.subscribe(reader.part)
     reader.read()
     assert (reader.text, reader.ids, reader.end) == ("a ", ids, "stop")
     assert (stream.state.phase, stream.matched) == (Phase.COMPLETED, "STOP")
@@ -95,19 +95,19 @@ async def test_takeover_keeps_the_deadline() -> None:
         choices = [StoredChoice(Stored(record, {}), [5])]
         (stream,) = gateway.restorer.restore([record], stored("completion", batch), choices).client_request.streams
     # as its record says it for the next owner
-    assert stream.started_ms + stream.allowed * 1000.0 == pytest.approx(ms_of(record.deadline_at), abs=1)
+    assert stream.started_ms + stream.timeout_seconds * 1000.0 == pytest.approx(ms_of(record.deadline_at), abs=1)
 
 
 async def test_client_ahead_of_the_stream_gets_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(respond, "CATCH_UP", 0.0)
+    monkeypatch.setattr(respond, "CATCH_UP_SECONDS", 0.0)
     for error in (None, (ErrorType.NOT_RECOVERABLE, "no worker is left")):
         stream = stream_of()
-        say(stream, [5])
+        feed_tokens(stream, [5])
         stream.state = replace(stream.state, epoch=Epoch(2, 1))
         stream.error = error
-        client_request: Any = SimpleNamespace(principal=ANYONE, batch=BUNDLE, streams=[stream])
+        client_request: Any = SimpleNamespace(principal=ANYONE, batch=BATCH, streams=[stream])
         responder = respond.Responder(
             context(),
             SimpleNamespace(find=lambda request_id, client_request=client_request: client_request),
@@ -123,17 +123,17 @@ async def test_client_ahead_of_the_stream_gets_an_error(
 
 async def test_caught_up_waits_and_keeps_the_note() -> None:
     stream = stream_of()
-    say(stream, [5])
+    feed_tokens(stream, [5])
     stream.note = "infctl taken-over term=2 at=1"
-    waiter = asyncio.create_task(caught_up([(stream, 3)], 60))
+    waiter = asyncio.create_task(wait_for_positions([(stream, 3)], 60))
     await asyncio.sleep(0)
-    say(stream, [6])
+    feed_tokens(stream, [6])
     await asyncio.sleep(0.01)
     assert not waiter.done()
-    say(stream, [7])
+    feed_tokens(stream, [7])
     await asyncio.wait_for(waiter, 20)
     assert stream.subscribers == [] and stream.note, "the next reader is told of the move"
-    waiter = asyncio.create_task(caught_up([(stream, 9)], 60))
+    waiter = asyncio.create_task(wait_for_positions([(stream, 9)], 60))
     await asyncio.sleep(0)
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 3))
     await asyncio.wait_for(waiter, 20)
@@ -185,14 +185,14 @@ async def test_late_journal_fails_readers_until_written() -> None:
     stream = stream_of()
     late = Reader("completion")
     after = Reader("completion")
-    buffer = stream.held(lambda: None)
-    say(stream, [5])
+    buffer = stream.start_buffering(lambda: None)
+    feed_tokens(stream, [5])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 1))
     buffer.expire()
-    stream.show(late.part)
+    stream.subscribe(late.part)
     assert late.answer.error is not None and late.answer.error[0] is ErrorType.UNAVAILABLE
     buffer.release(1)
-    stream.show(after.part)
+    stream.subscribe(after.part)
     after.read()
     assert after.ids == [5] and after.end == "length", "it did later"
 
@@ -201,5 +201,5 @@ def test_request_size_includes_logprobs() -> None:
     stream = stream_of()
     stream.job.logprobs = Logprobs()
     stream.job.logprobs.lists = {"output_top_logprobs": [[[-1.0, 5, None]] * 20] * 100}
-    client_request = ClientRequest("r1", ANYONE, BUNDLE, lambda: None, {}, [stream])  # type: ignore[arg-type, return-value]
-    assert client_request.size >= 100 * 20 * PER_ENTRY
+    client_request = ClientRequest("r1", ANYONE, BATCH, lambda: None, {}, [stream])  # type: ignore[arg-type, return-value]
+    assert client_request.size >= 100 * 20 * BYTES_PER_ENTRY

@@ -12,12 +12,12 @@ from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.logprobs import Logprobs
-from infctl_daemon.gateway.resume.stored_request import StoredRequest, read_stored, wanted
+from infctl_daemon.gateway.resume.stored_request import StoredRequest, make_reads, read_stored
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
-from tests.unit.gateway.request.test_logprobs import meta, take
+from tests.unit.gateway.request.test_logprobs import commit_frame, meta
 
 KEYS = Keys()
 REQUEST = "r" + "a" * 26
@@ -35,7 +35,7 @@ async def read_request(store: MemoryStore, term: int = 1) -> StoredRequest:
     for name in (f"{REQUEST}00", f"{REQUEST}01"):
         record = StreamRecord(stream=name, owner="a", term=term, attempt=1, state="DECODING")
         await store.put(KEYS.stream(name), encode(record))
-    stored = read_stored(KEYS, (await store.txn([], wanted(KEYS, REQUEST))).gets)
+    stored = read_stored(KEYS, (await store.txn([], make_reads(KEYS, REQUEST))).gets)
     assert stored is not None
     return stored
 
@@ -54,7 +54,7 @@ async def test_logprobs_survive_takeovers(top: int) -> None:
         for number in range(300):
             meta_info = meta((-number / 7, number), input_token_logprobs=[[None, 1, None]])
             meta_info["output_top_logprobs"] = [[[-number / 7, other, None] for other in range(top)]]
-            take(logprobs, meta_info, 0, [number])
+            commit_frame(logprobs, meta_info, 0, [number])
             with_logprobs.tokens.append(number)
             plain.tokens.append(-number)
             if number % 17 == 0:

@@ -224,7 +224,7 @@ async def test_cut_off_daemon_withdraws_its_launch(cluster: Cluster) -> None:
 async def test_cut_off_daemon_is_ignored_in_a_store_outage(cluster: Cluster) -> None:
     cluster.host.reply = {**GOOD, "lease": "uncertain"}
     cluster.store.unavailable = True
-    await until(lambda: cluster.table.away, 15, "away")
+    await until(lambda: cluster.table.is_interrupted, 15, "away")
     await until(lambda: cluster.host.daemon_probes > 5, 15, "the daemon is asked")
     await cluster.wait_until_routable()
     assert cluster.host.engine_probes == 0
@@ -235,14 +235,14 @@ async def test_cut_off_daemon_is_ignored_in_a_store_outage(cluster: Cluster) -> 
 
 async def test_daemon_ends_a_launch_in_a_store_outage(cluster: Cluster) -> None:
     cluster.store.unavailable = True
-    await until(lambda: cluster.table.away, 15, "away")
+    await until(lambda: cluster.table.is_interrupted, 15, "away")
     cluster.host.reply = {**GOOD, "over": True}
     await until(lambda: cluster.routable() == [], 15, "not routable")
     probes = cluster.host.daemon_probes
     await asyncio.sleep(0.3)
     assert cluster.host.daemon_probes == probes, "over is for good: it is asked no more"
     cluster.store.unavailable = False
-    await until(lambda: not cluster.table.away, 15, "the store is back")
+    await until(lambda: not cluster.table.is_interrupted, 15, "the store is back")
     await cluster.publish(2)
     await until(lambda: cluster.routable() == [LAUNCH], 15, "the store's own word counts more")
 

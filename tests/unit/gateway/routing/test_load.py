@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from infctl.domain.model import Endpoint
-from infctl.domain.routing.admission import AdmissionLimits, Priority, free
+from infctl.domain.routing.admission import AdmissionLimits, Priority, count_free
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.load import ClusterLoad
@@ -43,7 +43,7 @@ def test_each_gateway_may_fill_its_share(
         PeerLoad(gateways, busy=gateways - 1, load={"a-1": 100 if gateways > 1 else 0}), {"a-1": 100}
     )
     own_load = 0
-    while free([group], cluster_load.load, Priority.STANDARD, AdmissionLimits(), ours={"a-1": own_load}) > 0:
+    while count_free([group], cluster_load.load, Priority.STANDARD, AdmissionLimits(), own_load={"a-1": own_load}) > 0:
         own_load += 1
         cluster_load.set_own_count("a-1", own_load)
     assert 0.9 * (100 // gateways) <= own_load <= max(1, 100 // gateways)
@@ -63,12 +63,12 @@ def test_kv_pressure_limits_admission() -> None:
         )  # fmt: skip
 
     def room() -> int:
-        return free(
+        return count_free(
             table.endpoints(),
             table.cluster_load.load,
             Priority.STANDARD,
             AdmissionLimits(),
-            ours=table.cluster_load.own_load,
+            own_load=table.cluster_load.own_load,
         )
 
     running = 40  # a burst that nobody could foresee

@@ -162,7 +162,7 @@ async def test_snapshot_endpoint_needs_a_probe(outage, tokenizer):
         body, status = outage.ready()
         assert status == 200 and body["store"] == "away" and body["snapshot_revision"] == 40
         assert 5000 <= body["snapshot_age_ms"] < 15_000
-        assert outage.table.faulted("b-9") is not None and outage.expected == [(7, 40)]
+        assert outage.table.fault_of("b-9") is not None and outage.expected == [(7, 40)]
 
 
 async def test_store_replaces_snapshot_but_generations_never_fall(outage, tokenizer):

@@ -233,7 +233,7 @@ class FourLaunches:
 
     def __init__(self, silent):
         self.unverified = UnverifiedLaunches()
-        self.away = False
+        self.is_interrupted = False
         self.silent = silent
         for n in range(4):
             self.unverified.add(f"l{n}", 60.0, proven=True)
@@ -270,11 +270,11 @@ async def test_half_of_probes_timing_out_blames_no_worker(monkeypatch):
 
 async def test_interrupted_watch_is_an_outage(cluster):
     async with running(cluster):
-        assert not cluster.table.away
+        assert not cluster.table.is_interrupted
         cluster.store.unavailable = True
-        await until(lambda: cluster.table.away, 15, "away")
+        await until(lambda: cluster.table.is_interrupted, 15, "away")
         cluster.store.unavailable = False
-        await until(lambda: not cluster.table.away, 15, "back")
+        await until(lambda: not cluster.table.is_interrupted, 15, "back")
 
 
 async def test_fault_notice_overrides_the_endpoint(cluster):
@@ -427,7 +427,7 @@ async def test_relist_keeps_faults_and_unverifies_endpoints(cluster):
         await cluster.table._follow(KEYS.faults, relist())
         assert (
             "a-1" in cluster.table.unverified
-            and cluster.table.faulted("a-9") is not None
+            and cluster.table.fault_of("a-9") is not None
             and cluster.table.revision >= 99
         )
 

@@ -14,7 +14,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
-from infctl.domain.routing.replay_budget import EACH, EBB, FLOOR, WAVE
+from infctl.domain.routing.replay_budget import MIN_BUDGET_TOKENS, REPLAYS_PER_GROUP, WAVE_SECONDS, WAVE_TIMEOUT_SECONDS
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.scheduler import replay_queue as module
@@ -115,24 +115,24 @@ async def test_concurrent_replays_are_limited() -> None:
     gateway = Gateway(tokens=0)
     replays = gateway.replays
     replays._registry.largest_load = lambda model: 1_000_000
-    cost = FLOOR // EACH
-    streams = [gateway.stream(f"s{number}") for number in range(EACH + 2)]
-    for stream in streams[:EACH]:
+    cost = MIN_BUDGET_TOKENS // REPLAYS_PER_GROUP
+    streams = [gateway.stream(f"s{number}") for number in range(REPLAYS_PER_GROUP + 2)]
+    for stream in streams[:REPLAYS_PER_GROUP]:
         assert replays.find_blocker(stream, E2, cost, recovering=True) is None
         replays.record_sent(stream, "b-1", cost, recovering=True)
-    for stream in streams[EACH:]:
+    for stream in streams[REPLAYS_PER_GROUP:]:
         assert replays.find_blocker(stream, E2, cost, recovering=True) is not None
     replays.wake()
     await asyncio.sleep(0)
     assert gateway.events == [], "there is no room: nobody is asked"
     replays.first_token(streams[0])
     await asyncio.sleep(0)
-    assert {name for name, _ in gateway.events} == {stream.id for stream in streams[EACH:]}
+    assert {name for name, _ in gateway.events} == {stream.id for stream in streams[REPLAYS_PER_GROUP:]}
 
 
 async def test_short_replays_all_go_at_once() -> None:
     gateway = Gateway(tokens=0)
-    for number in range(EACH * 2):
+    for number in range(REPLAYS_PER_GROUP * 2):
         stream = gateway.stream(f"s{number}")
         assert gateway.replays.find_blocker(stream, E2, 100, recovering=True) is None
         gateway.replays.record_sent(stream, "b-1", 100, recovering=True)
@@ -307,8 +307,8 @@ async def test_marks_survive_a_takeover() -> None:
     stream = old.stream("s")
     stream.state.committed = 40
     old.end_launch("a-1", stream)
-    new.replays.take_over(new.stream("s"), *old.replays.held_against(stream))
-    assert new.replays.marks == {"s": 1} and new.replays.held_against(stream) == (1, 40)
+    new.replays.take_over(new.stream("s"), *old.replays.get_crash_marks(stream))
+    assert new.replays.marks == {"s": 1} and new.replays.get_crash_marks(stream) == (1, 40)
 
 
 @pytest.mark.parametrize("stuck", [False, True])
@@ -321,18 +321,18 @@ async def test_replay_waves_leave_time_to_decode(stuck: bool) -> None:
     for stream in (first, second):
         replays.record_sent(stream, "b-1", 50, recovering=True)
     assert replays.find_blocker(third, E2, 50, recovering=True) is not None
-    now[0] = WAVE
+    now[0] = WAVE_SECONDS
     replays.first_token(first)
     assert replays.find_blocker(third, E2, 50, recovering=True) is not None, (
         "it fits, and the engine would never decode"
     )
     if stuck:
-        now[0] += EBB
+        now[0] += WAVE_TIMEOUT_SECONDS
     else:
         replays.first_token(second)
     assert replays.find_blocker(third, E2, 50, recovering=True) is None
     replays.record_sent(third, "b-1", 50, recovering=True)
     assert replays.find_blocker(first, E2, 60, recovering=True) is not None
-    now[0] += WAVE
+    now[0] += WAVE_SECONDS
     replays.first_token(third)
     assert replays.find_blocker(first, E2, 50, recovering=True) is None, "nobody is waited for twice"

@@ -28,7 +28,7 @@ class Echo(asyncio.Protocol):
 
 async def test_connection_limit_per_address() -> None:
     limiter = ConnectionLimiter(3, 10.0, per_address=2)
-    server = await asyncio.get_running_loop().create_server(limiter.opened(Echo), "127.0.0.1", 0)
+    server = await asyncio.get_running_loop().create_server(limiter.protocol_factory(Echo), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
 
     async def connect(address: str) -> tuple[bytes, asyncio.StreamWriter]:
@@ -67,7 +67,9 @@ async def test_connection_without_a_request_times_out() -> None:
             await asyncio.wait_for(reader.read(), 20)
         return time.monotonic() - began
 
-    async with await asyncio.get_running_loop().create_server(limiter.opened(make_protocol), "127.0.0.1", 0) as server:
+    async with await asyncio.get_running_loop().create_server(
+        limiter.protocol_factory(make_protocol), "127.0.0.1", 0
+    ) as server:
         host_port = server.sockets[0].getsockname()
         reader, writer = await asyncio.open_connection(*host_port)
         with contextlib.closing(writer):

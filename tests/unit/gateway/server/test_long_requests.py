@@ -18,7 +18,7 @@ from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.delivery.respond import ResumeOptions
 from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, idempotency_key
 from infctl_daemon.gateway.resume import peers
-from infctl_daemon.gateway.resume.stored_request import read_stored, wanted
+from infctl_daemon.gateway.resume.stored_request import make_reads, read_stored
 from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import in_process, with_engine
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
@@ -84,7 +84,9 @@ async def test_long_request_is_renewed_and_restored():
         running, ended = gateway.registry.streams.values()
 
         async def stored():
-            return read_stored(keys, (await store.txn([], wanted(keys, response.headers["x-infctl-request-id"]))).gets)
+            return read_stored(
+                keys, (await store.txn([], make_reads(keys, response.headers["x-infctl-request-id"]))).gets
+            )
 
         async def is_journalled(count):
             stored_request = await stored()

@@ -15,7 +15,7 @@ from infctl_daemon.gateway.upstream import connection as upstream
 from infctl_daemon.gateway.upstream.connection import EngineConnection
 from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.request import http_request
-from tests.unit.gateway.delivery.test_readers import say, stream_of
+from tests.unit.gateway.delivery.test_readers import feed_tokens, stream_of
 from tests.unit.gateway.upstream.test_connection import HEAD, Listener
 
 
@@ -29,7 +29,7 @@ def no_collection():
 
 async def test_ended_stream_is_freed():
     stream = stream_of()
-    say(stream, [65])
+    feed_tokens(stream, [65])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 1))
     assert stream.ended.is_set()
     reference = weakref.ref(stream)

@@ -11,13 +11,13 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import Phase
 from infctl_daemon.gateway.streams.stream import Stream
-from tests.unit.gateway.delivery.test_readers import Reader, observe, say, stream_of
+from tests.unit.gateway.delivery.test_readers import Reader, feed_tokens, observe, stream_of
 
 
 def make_stream_with_reader() -> tuple[Stream, Reader]:
     stream = stream_of()
     reader = Reader("completion")
-    stream.show(reader.part)
+    stream.subscribe(reader.part)
     return stream, reader
 
 
@@ -25,9 +25,9 @@ def test_detokenizer_error_fails_and_aborts_the_stream(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stream, reader = make_stream_with_reader()
-    say(stream, [65])
+    feed_tokens(stream, [65])
     monkeypatch.setattr(type(stream.detok), "feed", lambda *_: 1 // 0)
-    say(stream, [66])
+    feed_tokens(stream, [66])
     assert stream.state.phase is Phase.FAILED and stream.ended.is_set()
     assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.INTERNAL
     assert stream._dispatcher.aborted == ["a-1"], "its engine does not go on for nobody"
@@ -39,7 +39,7 @@ def test_error_at_finish_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> N
     recorded: list[str] = []
     observer = Mock(state_changed=lambda changed: recorded.append(changed.why_failed))
     observe(stream, observer)
-    say(stream, [65])
+    feed_tokens(stream, [65])
     monkeypatch.setattr(type(stream.detok), "finish", lambda *_: 1 // 0)
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "stop", 1))
     assert stream.ended.is_set() and observer.closed.call_count == 1

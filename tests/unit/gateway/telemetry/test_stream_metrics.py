@@ -14,12 +14,12 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.fault_cause import cause_of
 from infctl.domain.request.replay import FinishHere
-from infctl.store.fault_impact import damage_of
+from infctl.store.fault_impact import impact_of
 from infctl.store.records import EventRecord
 from infctl_daemon.gateway.metrics import ENDED, MIGRATIONS
 from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
-from tests.unit.gateway.delivery.test_readers import context, observe, say, stream_of
+from tests.unit.gateway.delivery.test_readers import context, feed_tokens, observe, stream_of
 
 
 @pytest.mark.parametrize(
@@ -51,13 +51,13 @@ async def test_migration_outcome_follows_the_streams_end(
 ) -> None:
     """`cost`: of one fault, how many went on and how many did not, with how many tokens, and who could not have."""
     stream = stream_of()
-    table = SimpleNamespace(faulted=lambda launch: None, record=lambda launch: None, dispatched={})
+    table = SimpleNamespace(fault_of=lambda launch: None, record=lambda launch: None, dispatched={})
     stream._dispatcher.dispatch = lambda stream, order: (
         FinishHere("stop") if then is ev.NothingLeft else ev.NoWorker(order.epoch, ErrorType.UNAVAILABLE, "none")
     )
     metrics = StreamMetrics(stream.context, table)
     observe(stream, metrics)
-    say(stream, [5])
+    feed_tokens(stream, [5])
     with capture_logs() as lines:
         stream.feed(ev.LaunchLost("a-1", Break.ENGINE_FAILED, "the engine quotes: open sesame"))
         if then is not ev.NothingLeft:
@@ -71,8 +71,8 @@ async def test_migration_outcome_follows_the_streams_end(
     }
     assert lines[0]["event"] == "stream.migrating" and lines[0]["failure_reason"] == "abort-500"
     assert "sesame" not in str(lines)
-    costs = [damage_of(event) for _, event in metrics.impacts.events()]
-    assert [(impact.went_on, impact.ended, impact.lost, impact.bound) for impact in costs if impact] == cost
+    costs = [impact_of(event) for _, event in metrics.impacts.events()]
+    assert [(impact.resumed, impact.ended, impact.lost, impact.bound) for impact in costs if impact] == cost
 
 
 async def test_fault_impact_is_rewritten_on_change(monkeypatch) -> None:
@@ -91,6 +91,6 @@ async def test_fault_impact_is_rewritten_on_change(monkeypatch) -> None:
     events.append(await asyncio.wait_for(writes.get(), 60))
     writer.cancel()
     assert len({event for event, _ in events}) == 1, "one event for a fault"
-    costs = [damage for _, event in events if (damage := damage_of(event))]
-    assert [impact.went_on for impact in costs] == [1, 2, 2, 2]
+    costs = [damage for _, event in events if (damage := impact_of(event))]
+    assert [impact.resumed for impact in costs] == [1, 2, 2, 2]
     assert [impact.late for impact in costs] == [None, None, 0.0, 3.0]

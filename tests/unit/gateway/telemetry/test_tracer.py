@@ -35,7 +35,7 @@ from tests.support.clients.stream_client import until
 from tests.support.clusters.in_process import with_engine
 from tests.support.monitoring.collector import Collector
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
-from tests.unit.gateway.delivery.test_readers import ASKED, PROMPT
+from tests.unit.gateway.delivery.test_readers import PROMPT, REQUEST
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 
 PARENT = TraceParent("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331", True)
@@ -81,7 +81,7 @@ async def test_trace_context_reaches_the_engine(on: bool, monkeypatch: pytest.Mo
         monkeypatch.setattr(Gateway, "_make_tracer", lambda gateway: Tracer(exporter, 0.0, gateway.table))
     async with with_engine(app, endpoint("a"), TOKENIZER) as gateway:
         caller = RequestContext(trace=TraceParent(PARENT.trace, PARENT.span, True, "congo=t61"))
-        job = GenerationJob(ASKED, PROMPT, Sampling(99), ())
+        job = GenerationJob(REQUEST, PROMPT, Sampling(99), ())
         prepared = SimpleNamespace(
             journal="off",
             blocker="off",
@@ -105,7 +105,7 @@ def span(number: int) -> Span:
 
 
 async def test_collector_outage_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(otlp, "EVERY", 10.0)
+    monkeypatch.setattr(otlp, "EXPORT_INTERVAL_MS", 10.0)
     async with Collector() as collector:
         collector.refusing = True
         exporter = OtlpExporter(f"{collector.url}/v1/traces", "gateway", "gw1")
@@ -123,8 +123,8 @@ async def test_collector_outage_is_logged_once(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_hung_collector_drops_spans_without_blocking(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(otlp, "LAST_WORDS", 0.1)
-    monkeypatch.setattr(otlp, "MOST_WAITING", 3 * otlp.BATCH)
+    monkeypatch.setattr(otlp, "FLUSH_SECONDS", 0.1)
+    monkeypatch.setattr(otlp, "MAX_QUEUED_SPANS", 3 * otlp.BATCH)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "1")
 
     async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -135,7 +135,7 @@ async def test_hung_collector_drops_spans_without_blocking(monkeypatch: pytest.M
     async with await asyncio.start_server(hang, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         exporter = OtlpExporter(f"http://127.0.0.1:{port}/v1/traces", "gateway", "gw1")
-        for number in range(otlp.MOST_WAITING + 500):
+        for number in range(otlp.MAX_QUEUED_SPANS + 500):
             exporter.take(PARENT.trace, [span(number)])
         assert exporter.lost >= 500, "what had no room"
         with capture_logs() as lines:

@@ -157,8 +157,8 @@ def test_a_run_of_tokens_without_text_is_not_quadratic():
     ("output", "stop"), [("a STOP", "STOP"), ("a STO", ""), ("STOP and on", ""), ("a😀", "😀"), ("", "")]
 )
 def test_stopped_finds_the_stop_string(output, stop):
-    assert Detokenizer(TOKENIZER, [], stops=["STOP", "😀"]).stopped(ids_of(output)) == stop
-    assert Detokenizer(TOKENIZER, []).stopped(ids_of(output)) == ""
+    assert Detokenizer(TOKENIZER, [], stops=["STOP", "😀"]).find_stop_string(ids_of(output)) == stop
+    assert Detokenizer(TOKENIZER, []).find_stop_string(ids_of(output)) == ""
 
 
 def fallback_tokenizer() -> Tokenizer:
@@ -185,7 +185,7 @@ def test_byte_fallback_with_a_cut_prompt(prompt, answer, early, size):
     detok = Detokenizer(FALLBACK, before + ids[:early])
     ids = ids[early:]
     out = "".join(detok.feed(ids[i : i + size]) for i in range(0, len(ids), size))
-    assert out == answer.replace("▁", " ") == detok.again(ids) and not detok.finish(None)
+    assert out == answer.replace("▁", " ") == detok.decode_prefix(ids) and not detok.finish(None)
 
 
 def test_a_cut_character_spoils_no_other_byte_tokens():
@@ -194,4 +194,4 @@ def test_a_cut_character_spoils_no_other_byte_tokens():
 
 
 def test_a_stop_string_is_found_among_byte_tokens():
-    assert Detokenizer(FALLBACK, [256], stops=["。"]).stopped(FALLBACK.encode("漢字。").ids) == "。"
+    assert Detokenizer(FALLBACK, [256], stops=["。"]).find_stop_string(FALLBACK.encode("漢字。").ids) == "。"

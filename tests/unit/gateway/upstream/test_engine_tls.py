@@ -143,11 +143,11 @@ async def test_engine_certificate_is_verified(
                 engine = EngineClient(http, pool, f"https://{HOST}:{port}", "key", tls.context)
                 if daemon:
                     with pytest.raises(NotReady) as caught:
-                        await engine.answers(20)
+                        await engine.ready_status(20)
                     assert caught.value.reason == daemon and caught.value.hint
                 else:
-                    assert await engine.answers(20) == 200
-                assert await EngineClient(http, pool, f"https://{HOST}:{port}", "").answers(20) == 200, (
+                    assert await engine.ready_status(20) == 200
+                assert await EngineClient(http, pool, f"https://{HOST}:{port}", "").ready_status(20) == 200, (
                     "who tells no secret"
                 )
         http_pool.close()

@@ -30,8 +30,8 @@ class Node:
         self.posted: list[Any] = []
         loop = SimpleNamespace(name="g", state=SimpleNamespace(launch="l1", gone=False), post=self.posted.append)
         self.uses: tuple[GpuAssignment, ...] = (GpuAssignment(A, "g", "l1", 0),)
-        self.world = ClusterSnapshot()
-        context: Any = SimpleNamespace(world=self.world, node="n1", gpu_doubts={}, log=None)
+        self.cluster = ClusterSnapshot()
+        context: Any = SimpleNamespace(cluster=self.cluster, node="n1", gpu_doubts={}, log=None)
         self.drained: list[str] = []
 
         async def finish(_context: Any, _loop: Any, _launch: str, _why: str, finding: str) -> None:
@@ -42,7 +42,7 @@ class Node:
         self.actions = GpuActions(context, {"g": loop}, {}, lambda: self.uses)  # type: ignore[dict-item]
 
     def report_remote(self, doubt: str, drain: bool = False) -> None:
-        self.world.set_part(
+        self.cluster.set_part(
             "l1",
             "n2",
             RankPart(launch="l1", group="g", node="n2", node_rank=1, state="loaded", doubt=doubt, drain=drain),

@@ -37,8 +37,8 @@ class Node:
         self.republished = 0
         self.drains: list[tuple[str, str, str]] = []
         self.ended: list[str] = []
-        self.world = ClusterSnapshot()
-        self.context: Any = SimpleNamespace(node="a", world=self.world, gpu_doubts={})
+        self.cluster = ClusterSnapshot()
+        self.context: Any = SimpleNamespace(node="a", cluster=self.cluster, gpu_doubts={})
         tree = SimpleNamespace(watched={1: SimpleNamespace(ident=SimpleNamespace(pid=71))})
         launch = SimpleNamespace(name="g-1", tree=tree)
         self.loop: Any = SimpleNamespace(
@@ -75,11 +75,11 @@ class Node:
         part = RankPart(
             launch="g-1", group="g", node="b", node_rank=1, state="loaded", doubt=doubt, drain=drain, finding=finding
         )
-        self.world.set_part("g-1", "b", part)
+        self.cluster.set_part("g-1", "b", part)
         self.actions.hosts_changed("g", "g-1")
 
     def delete_remote_key(self) -> None:
-        self.world.set_part("g-1", "b", None)
+        self.cluster.set_part("g-1", "b", None)
         self.actions.hosts_changed("g", "g-1")
 
 

@@ -49,10 +49,10 @@ class Host:
         self.loops: dict[str, Any] = {}
         self.posted: list[Any] = []
         self.checks: list[tuple[str, dict[str, str], int]] = []
-        self.world = ClusterSnapshot()
+        self.cluster = ClusterSnapshot()
         events = SimpleNamespace(emit=lambda kind, *args, **fields: self.event_kinds.append(kind))
         self.context: Any = SimpleNamespace(
-            node="n1", state_dir=folder, log=Log(), world=self.world, events=events, gpu_doubts={}
+            node="n1", state_dir=folder, log=Log(), cluster=self.cluster, events=events, gpu_doubts={}
         )
         self.sample_requests: list[tuple[str, ...]] = []
         self.resumed: list[tuple[str, ...]] = []  # GPUs that were left alone, and are to be looked at
@@ -179,8 +179,8 @@ async def test_incident_error_does_not_prevent_kill(tmp_path: Path) -> None:
 async def test_a_drained_replica_frees_its_gpus_once_it_has_stopped(tmp_path: Path) -> None:
     host = Host(tmp_path)
     (spec := host.spec("0")).template_hash = "t"
-    host.world.specs["g"] = (spec, 1)
-    host.world.holds["g"] = Hold(group="g", intent="i", by="group/g", state="draining")
+    host.cluster.specs["g"] = (spec, 1)
+    host.cluster.holds["g"] = Hold(group="g", intent="i", by="group/g", state="draining")
     host.group("0")
     host.feed_sample(gpu(0), gpu(1))
     assert [record.groups for record in host.watch.records()[0]] == [["g"], []]
@@ -196,7 +196,7 @@ async def test_suspect_gpu_is_checked_when_idle(tmp_path: Path) -> None:
         "gpu-2", A, "suspect", FaultClass.DRAIN_RESET, Source.KERNEL_LOG, "twice", now, now, procfs.boot_id()
     )
     host = Host(tmp_path, suspect)
-    host.world.specs["g"] = (host.spec("0", "1"), 1)
+    host.cluster.specs["g"] = (host.spec("0", "1"), 1)
     host.group("0")
     require_check(host, A, 2)
     host.feed_sample(gpu(0), gpu(1))

@@ -62,10 +62,10 @@ class Node:
     """Node `b`, whose loop of group `g` is this list of events."""
 
     def __init__(self, recorded: str = "") -> None:
-        self.world = ClusterSnapshot()
+        self.cluster = ClusterSnapshot()
         self.events: list[ev.MemberEvent] = []
         state = SimpleNamespace(read=lambda _: SimpleNamespace(launch=recorded, unfinished=bool(recorded)))
-        context: Any = SimpleNamespace(node="b", world=self.world, state=state)
+        context: Any = SimpleNamespace(node="b", cluster=self.cluster, state=state)
         self.members = MemberRegistry(context)
         loop: Any = SimpleNamespace(post=self.post, stop=lambda: None, wait_gone=self.gone)
         self.members.loops["g"] = loop
@@ -89,7 +89,7 @@ class Node:
     def owner(self, has_key: bool, launch: str = FIRST) -> None:
         part = RankPart(launch=launch, group="g", node="a", node_rank=0, state="loading") if has_key else None
         self.members.changed(("groups", "g", "ranks", launch, "a"), encode(part) if part else None)
-        self.world.set_part(launch, "a", part)
+        self.cluster.set_part(launch, "a", part)
 
     @property
     def planned(self) -> list[str]:
@@ -238,7 +238,7 @@ async def test_stopping_daemon_starts_no_member(listed_node: Node) -> None:
 
 def test_no_host_is_lost_before_listing() -> None:
     cluster = ClusterSnapshot()
-    context: Any = SimpleNamespace(world=cluster)
+    context: Any = SimpleNamespace(cluster=cluster)
     launch: Any = SimpleNamespace(name=FIRST, spec=SPEC)
     assert hosts.find_lost(context, launch) == ()
     cluster.listed = True

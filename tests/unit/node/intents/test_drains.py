@@ -55,7 +55,7 @@ async def test_drain_waits_for_last_host() -> None:
         part = RankPart(launch=LAUNCH, group="g", node=node, node_rank=0, state="loaded")
         cluster.set_part(LAUNCH, node, part)
     context: Any = SimpleNamespace(
-        node="n1", store=store, keys=K, log=log, world=cluster, recorder=Recorder("drain"), counters=NodeCounters()
+        node="n1", store=store, keys=K, log=log, cluster=cluster, recorder=Recorder("drain"), counters=NodeCounters()
     )
     request = DrainRequest("i1", began=asyncio.get_running_loop().time(), schedule=DrainSchedule.of(900.0))
     group_loop: Any = loop

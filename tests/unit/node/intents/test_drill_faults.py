@@ -67,7 +67,7 @@ class Daemon:
         specs = dict[str, Any]({"a": (SimpleNamespace(placement=[]), 1)})
         context: Any = SimpleNamespace(
             node="n1", store=self.store, keys=K, log=log, gpus=gpus, log_of=lambda *args: log,
-            world=ClusterSnapshot(policy=Policy(drills=DrillPolicy(enabled=allowed)), specs=specs),
+            cluster=ClusterSnapshot(policy=Policy(drills=DrillPolicy(enabled=allowed)), specs=specs),
             events=SimpleNamespace(emit=lambda *args, **fields: None), counters=NodeCounters(), state=self.state,
         )  # fmt: skip
         self.intents = IntentRunner(context, self.loops.get, lambda group: None)
@@ -150,7 +150,7 @@ def watch(tmp_path: Path) -> GpuWatch:
     """Of two simulated GPUs."""
     events = SimpleNamespace(emit=lambda *args, **fields: None)
     context: Any = SimpleNamespace(
-        node="n1", state_dir=tmp_path, log=get("test"), world=ClusterSnapshot(), gpu_doubts={}, events=events
+        node="n1", state_dir=tmp_path, log=get("test"), cluster=ClusterSnapshot(), gpu_doubts={}, events=events
     )
     sources = GpuSources(tmp_path, context.log, kernel_log="/nonexistent", library="", period=0.5, simulated=2)
     return GpuWatch(context, sources, {}, {}, lambda: None, lambda finding: None, canaries=False)

@@ -93,11 +93,11 @@ class Daemon:
     """The intents of one node, told of everything that is in the store, with no group that runs."""
 
     def __init__(self, store: MemoryStore, node: str, groups: dict[str, GroupSpec] | None = None) -> None:
-        self.world = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
-        self.world.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
+        self.cluster = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
+        self.cluster.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
         events = SimpleNamespace(emit=lambda *args, **fields: None)
         log = structlog.get_logger()
-        context: Any = SimpleNamespace(node=node, store=store, keys=K, world=self.world, log=log, events=events)
+        context: Any = SimpleNamespace(node=node, store=store, keys=K, cluster=self.cluster, log=log, events=events)
         self.intents = IntentRunner(context, lambda group: None, lambda group: None)
         self._store = store
 
@@ -105,7 +105,7 @@ class Daemon:
         for kv in (await self._store.range(K.groups)).kvs:
             if kv.key.endswith("/hold"):
                 hold = decode(Hold, kv.value)
-                self.world.holds[hold.group] = hold
+                self.cluster.holds[hold.group] = hold
         for kv in (await self._store.range(K.intents)).kvs:
             self.intents.changed(K.parts(kv.key)[1:], kv.value)
         self.intents.begin()

@@ -20,12 +20,12 @@ POOL = PoolSpec(name="p", model="m", roles={"unified": RoleSpec(replicas=2, temp
 @pytest.fixture
 def node(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(4, 12)))
-    return SimpleNamespace(world=ClusterSnapshot(), cores={})
+    return SimpleNamespace(cluster=ClusterSnapshot(), cores={})
 
 
 def start(node, name, template_hash="old", **fields):
     spec = replace(TEMPLATE, name=name, template_hash=template_hash, **fields)
-    node.world.specs[name] = (spec, 1)
+    node.cluster.specs[name] = (spec, 1)
     return core_binding(node, spec, POOL)
 
 
@@ -39,7 +39,7 @@ def test_the_first_replica_leaves_cores_for_the_second(node):
 def test_replicas_do_not_share_cores_after_a_rollout(node, first_to_go):
     before = {start(node, name)[BIND] for name in ("p-0", "p-1")}
     surge = start(node, "p-2", "new")[BIND]
-    del node.world.specs[first_to_go]
+    del node.cluster.specs[first_to_go]
     assert {surge, start(node, first_to_go, "new")[BIND]} == before == {"4,5,6,7", "8,9,10,11"}
 
 

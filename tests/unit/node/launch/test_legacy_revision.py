@@ -25,7 +25,7 @@ async def test_an_older_daemon_on_an_unrelated_node(tmp_path, monkeypatch, older
     lease = NodeLease(node="n2", boot_id="", incarnation="", content_revisions=not older)
     await store.put(keys.node_lease("n2"), encode(lease))
     context = SimpleNamespace(
-        store=store, keys=keys, world=ClusterSnapshot(), state_dir=tmp_path, containers=SimpleNamespace(user=None)
+        store=store, keys=keys, cluster=ClusterSnapshot(), state_dir=tmp_path, containers=SimpleNamespace(user=None)
     )
     spec = GroupSpec(name="a", pool="p", node="n1", model_path=str(tmp_path), max_running=1, max_queued=1)
     model = await prepare._identify(context, SimpleNamespace(plan=None, pool=PoolSpec(name="p", model="m")), spec)

@@ -44,7 +44,7 @@ async def test_publish_reads_hold_before_listing(held: str, listed: bool, state:
         await store.put(KEYS.group_hold("a"), encode(Hold(group="a", intent="i", by="group/a", state=held)))
     context: Any = SimpleNamespace(
         node="n1", store=store, keys=KEYS, transactions=transactions, read_api="", advertise="h", lease=lambda: lease,
-        world=ClusterSnapshot(listed=listed),
+        cluster=ClusterSnapshot(listed=listed),
     )  # fmt: skip
     launch: Any = SimpleNamespace(
         name=claim.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",

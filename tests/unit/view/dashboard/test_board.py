@@ -56,7 +56,7 @@ def stream(name: str, committed: int = 0, group: str = "a", **more: Any) -> Stre
     )  # fmt: skip
 
 
-def world() -> Snapshot:
+def serving_snapshot() -> Snapshot:
     """Two groups that serve on one node."""
     snapshot = Snapshot()
     put(snapshot, K.node_lease("n"), NodeLease(node="n", boot_id="b", incarnation="i"))
@@ -118,7 +118,7 @@ def test_filter_selects_rows(text: str, expected: list[str]) -> None:
 
 
 def test_a_healthy_cluster_has_no_alerts_and_each_fault_has_one() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     assert alerts(snapshot) == []
     put(snapshot, K.group_status("a"), GroupStatus(group="a", node="n", phase="failed", reason="TooManyEnds"))
     put(snapshot, K.endpoint("a"), None)
@@ -140,13 +140,13 @@ def test_a_healthy_cluster_has_no_alerts_and_each_fault_has_one() -> None:
 
 
 def test_lost_node_raises_one_alert() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     put(snapshot, K.node_lease("n"), None)
     assert [(alert.subject, alert.text) for alert in alerts(snapshot)] == [("node/n", "node daemon is not responding")]
 
 
 def test_recovery_is_counted_from_events() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     for n, frozen in enumerate((10.0, 40.0, 200.0)):
         event = EventRecord(at="", kind="stream.resumed", subject=f"stream/r{n}", actor="gw",
                             fields={"frozen_ms": frozen, "replayed_tokens": 100})  # fmt: skip
@@ -161,7 +161,7 @@ def test_recovery_is_counted_from_events() -> None:
 
 @pytest.mark.parametrize("max_lines", [4, 6, 14])
 def test_summary_is_truncated_with_count(max_lines: int) -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     for n in range(30):
         put(snapshot, K.node_spec(f"gone-{n}"), None)
         put(snapshot, K.node_status(f"gone-{n}"), NodeStatus(node=f"gone-{n}"))
@@ -175,7 +175,7 @@ def test_summary_is_truncated_with_count(max_lines: int) -> None:
 
 def test_board_reports_changed_kinds() -> None:
     board = Board()
-    snapshot = world()
+    snapshot = serving_snapshot()
     everything = [(name,) for name in ("nodes", "pools", "groups", "endpoints", "gateways", "streams", "events")]
     assert {Kind.NODE, Kind.GROUP, Kind.GATEWAY} <= set(board.take(snapshot, everything))
     assert set(board.take(snapshot, [put(snapshot, K.stream("r1"), stream("r1"))])) == {Kind.STREAM}
@@ -187,7 +187,7 @@ def test_board_reports_changed_kinds() -> None:
 
 def test_rows_match_listing_and_are_reused() -> None:
     board = Board()
-    snapshot = world()
+    snapshot = serving_snapshot()
     changed = [put(snapshot, K.stream(f"r{n}"), stream(f"r{n}", committed=n, principal="team-a")) for n in range(3)]
     cards = [GpuRecord(name=f"gpu-{n}", pci=str(n), index=n, groups=["a"]) for n in range(2)]
     changed.append(put(snapshot, K.node_status("n"), NodeStatus(node="n", gpus=cards)))
@@ -211,7 +211,7 @@ def test_rows_match_listing_and_are_reused() -> None:
 @pytest.mark.parametrize(("kind", "columns"), [(Kind.STREAM, STREAMS), (Kind.GPU, GPUS)])
 def test_every_column_sorts_by_record_field(kind: Kind, columns: tuple[Column, ...]) -> None:
     board = Board()
-    snapshot = world()
+    snapshot = serving_snapshot()
     changed = [put(snapshot, K.stream(f"r{n}"), stream(f"r{n}")) for n in range(2)]
     changed.append(
         put(
@@ -226,7 +226,7 @@ def test_every_column_sorts_by_record_field(kind: Kind, columns: tuple[Column, .
 
 def test_moved_gpu_is_found_on_live_node() -> None:
     board = Board()
-    snapshot = world()
+    snapshot = serving_snapshot()
     card = GpuRecord(name="gpu-1", pci="0", index=0)
     changed = [put(snapshot, K.node_status(node), NodeStatus(node=node, gpus=[card])) for node in ("gone", "n")]
     list(board.take(snapshot, changed))
@@ -252,7 +252,7 @@ def test_large_change_is_applied_in_batches() -> None:
 
 
 def test_history_is_bounded_and_forgets_a_group_with_it() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     history = History()
     load = LaunchLoad(streams=1, ttft_ms=80.0, itl_ms=20.0, tokens_per_s=50.0)
     put(snapshot, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", launches={"a-1": load}))
@@ -267,7 +267,7 @@ def test_history_is_bounded_and_forgets_a_group_with_it() -> None:
 
 
 def test_live_stream_rate_expires() -> None:
-    snapshot = world()
+    snapshot = serving_snapshot()
     live_values = LiveValues()
     put(snapshot, K.stream("r1"), stream("r1", 1))
     (row,) = documents(snapshot, Kind.STREAM)

@@ -99,7 +99,7 @@ def test_the_changes_lead_from_one_listing_to_the_next(
                 if update.type is not ChangeType.DELETED:
                     mirror.append(update.document)
             changed.clear()
-            assert sorted(mirror, key=str) == list_documents(snapshot, kind) == sorted(tracker.told, key=str)
+            assert sorted(mirror, key=str) == list_documents(snapshot, kind) == sorted(tracker.reported, key=str)
 
 
 @pytest.mark.parametrize("kind", [Kind.GROUP, Kind.POOL])

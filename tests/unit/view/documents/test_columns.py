@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from infctl.cli import io
 from infctl.cli.output.table import print_table
-from infctl.client.state.read import first_of, pick
+from infctl.client.state.read import combine_not_found, pick
 from infctl.domain.errors import NotFound
 from infctl.store.records import GroupSpec, GroupStatus
 from infctl.view.documents.build import Doc, as_list, documents
@@ -142,6 +142,6 @@ def test_picking_by_name_keeps_the_order_asked_for() -> None:
     assert [d["metadata"]["name"] for d in picked] == ["a"]
     assert error is not None and error.message == "group/x not found\ngroup/y not found"
     assert error.hint == "infctl get groups"
-    both = first_of([None, error, NotFound("node/n not found")])
+    both = combine_not_found([None, error, NotFound("node/n not found")])
     assert both is not None and both.message == "group/x not found\ngroup/y not found\nnode/n not found"
-    assert first_of([None]) is None
+    assert combine_not_found([None]) is None

@@ -12,7 +12,7 @@ from infctl.store.records import EventRecord, FaultNotice
 from infctl.view.describe.context import PageContext
 from infctl.view.explain.fault import fault, is_known, related
 from infctl.view.state.snapshot import Snapshot
-from tests.unit.view.dashboard.test_board import NOW, put, stream, world
+from tests.unit.view.dashboard.test_board import NOW, put, serving_snapshot, stream
 
 K = Keys()
 
@@ -25,7 +25,7 @@ def add_event(snapshot: Snapshot, ms: int, kind: str, subject: str, fault_id: st
 
 def faulty_snapshot() -> Snapshot:
     """A GPU's finding ended a launch that had been given up under an id of its own; two streams moved, one did not."""
-    snapshot = world()
+    snapshot = serving_snapshot()
     notice = FaultNotice(fault_id="f1", group="a", launch="a-1", generation=3, reason="process-exited",
                          evidence="rank 1: signal 9", by="node/n", at=NOW.isoformat(), at_ms=1.0,
                          caused_by="gpu-7")  # fmt: skip

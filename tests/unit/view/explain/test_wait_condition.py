@@ -9,7 +9,7 @@ from infctl.domain.errors import UsageError
 from infctl.store.intent_records import Hold
 from infctl.store.records import Condition, FaultNotice, Generation, GroupStatus, NodeSpec, Suspicion
 from infctl.view.explain.endpoint import signals
-from infctl.view.explain.wait_condition import WaitCondition, exists, parse, standing
+from infctl.view.explain.wait_condition import WaitCondition, evaluate, exists, parse
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
 from tests.unit.view.describe.test_pages import AT, LAUNCH, healthy_snapshot
@@ -33,8 +33,8 @@ def test_healthy_group_has_no_signals() -> None:
     snapshot = healthy_snapshot()
     assert signals(snapshot, "a") == []
     for kind, name in ((Kind.GROUP, "a"), (Kind.ENDPOINT, "a"), (Kind.POOL, "p"), (Kind.NODE, "n")):
-        assert exists(snapshot, kind, name) and standing(snapshot, kind, name, READY).met, kind
-        assert not standing(snapshot, kind, name, WaitCondition("Ready", False)).met
+        assert exists(snapshot, kind, name) and evaluate(snapshot, kind, name, READY).met, kind
+        assert not evaluate(snapshot, kind, name, WaitCondition("Ready", False)).met
 
 
 def test_a_launch_that_is_over_or_replaced_serves_nobody() -> None:
@@ -61,20 +61,20 @@ def test_halves_of_a_pair_serve_only_together() -> None:
     snapshot = healthy_snapshot()
     with_endpoint(snapshot, role="decode")
     assert names(snapshot) == ["HalfMissing"]
-    assert not standing(snapshot, Kind.GROUP, "a", READY).met
-    assert standing(snapshot, Kind.POOL, "p", READY).why == "0 ready, 1 needed"
+    assert not evaluate(snapshot, Kind.GROUP, "a", READY).met
+    assert evaluate(snapshot, Kind.POOL, "p", READY).why == "0 ready, 1 needed"
     snapshot.endpoints["b"] = msgspec.structs.replace(snapshot.endpoints["a"], group="b", launch="b-1", role="prefill")
     assert names(snapshot) == []
-    assert standing(snapshot, Kind.POOL, "p", READY).met
+    assert evaluate(snapshot, Kind.POOL, "p", READY).met
     snapshot.pools["p"] = msgspec.structs.replace(snapshot.pools["p"], min_ready=2)
-    assert not standing(snapshot, Kind.POOL, "p", READY).met, "a pair is one worker"
+    assert not evaluate(snapshot, Kind.POOL, "p", READY).met, "a pair is one worker"
 
 
 def test_suspicion_does_not_block_ready() -> None:
     snapshot = healthy_snapshot()
     snapshot.suspicions[("a", LAUNCH, "gw")] = Suspicion(group="a", launch=LAUNCH, gateway="gw", kind="reset", at=AT)
     assert names(snapshot) == ["Suspected"]
-    assert standing(snapshot, Kind.GROUP, "a", READY).met
+    assert evaluate(snapshot, Kind.GROUP, "a", READY).met
 
 
 @pytest.mark.parametrize("state", ["unfit", "suspect"])
@@ -85,7 +85,7 @@ def test_unhealthy_signal_has_reason_and_time(state: str) -> None:
     with_status(snapshot, reason="CanarySilent", message="no answer for 4 s", conditions=[condition])
     (signal,) = signals(snapshot, "a")
     assert (signal.name, signal.since, signal.clears) == ("CanarySilent", AT, "the engine responds to a canary")
-    assert not standing(snapshot, Kind.GROUP, "a", READY).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", READY).met
 
 
 def test_without_an_endpoint_its_phase_says_why() -> None:
@@ -93,13 +93,13 @@ def test_without_an_endpoint_its_phase_says_why() -> None:
     del snapshot.endpoints["a"]
     with_status(snapshot, phase="loading")
     assert names(snapshot) == ["PhaseLoading"]
-    assert not standing(snapshot, Kind.GROUP, "a", READY).never
+    assert not evaluate(snapshot, Kind.GROUP, "a", READY).never
     with_status(snapshot, phase="failed", reason="spawn-failed", message="no such file")
-    result = standing(snapshot, Kind.GROUP, "a", READY)
+    result = evaluate(snapshot, Kind.GROUP, "a", READY)
     assert result.never and "no such file" in result.why
     del snapshot.node_leases["n"]
     assert names(snapshot)[0] == "OwnerNotHeard"
-    assert standing(snapshot, Kind.GROUP, "a", WaitCondition("Live")).why == "its daemon is not responding"
+    assert evaluate(snapshot, Kind.GROUP, "a", WaitCondition("Live")).why == "its daemon is not responding"
 
 
 def test_unknown_condition_is_never_met() -> None:
@@ -108,45 +108,45 @@ def test_unknown_condition_is_never_met() -> None:
     dead = WaitCondition("Live", False)
     for status, met in (("True", (True, False)), ("False", (False, True)), ("Unknown", (False, False))):
         with_status(snapshot, conditions=[Condition(type="Live", status=status, reason="Asked", since=AT)])
-        assert (standing(snapshot, Kind.GROUP, "a", live).met, standing(snapshot, Kind.GROUP, "a", dead).met) == met
+        assert (evaluate(snapshot, Kind.GROUP, "a", live).met, evaluate(snapshot, Kind.GROUP, "a", dead).met) == met
     with_status(snapshot, conditions=[])
-    assert not standing(snapshot, Kind.GROUP, "a", dead).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", dead).met
     del snapshot.node_leases["n"]
-    assert not standing(snapshot, Kind.GROUP, "a", dead).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", dead).met
 
 
 def test_drained_is_when_nothing_of_it_runs() -> None:
     snapshot = healthy_snapshot()
     snapshot.holds["a"] = Hold(group="a", intent="i1", by="group/a", state="draining", actor="amy", at=AT)
     with_endpoint(snapshot, state="draining")
-    assert not standing(snapshot, Kind.GROUP, "a", WaitCondition("drained")).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", WaitCondition("drained")).met
     assert names(snapshot) == ["Draining"]
     del snapshot.endpoints["a"]
     snapshot.holds["a"] = msgspec.structs.replace(snapshot.holds["a"], state="drained")
     with_status(snapshot, phase="idle")
-    assert standing(snapshot, Kind.GROUP, "a", WaitCondition("drained")).met
+    assert evaluate(snapshot, Kind.GROUP, "a", WaitCondition("drained")).met
     assert names(snapshot) == ["Drained"]
     snapshot.node_specs["n"] = NodeSpec(cordoned=True, drain="i1")
-    assert standing(snapshot, Kind.NODE, "n", WaitCondition("drained")).met
-    assert not standing(snapshot, Kind.NODE, "n", READY).met
+    assert evaluate(snapshot, Kind.NODE, "n", WaitCondition("drained")).met
+    assert not evaluate(snapshot, Kind.NODE, "n", READY).met
 
 
 def test_deleted_waits_until_group_stops() -> None:
     snapshot = healthy_snapshot()
     deleted = WaitCondition("deleted")
-    assert not standing(snapshot, Kind.GROUP, "a", deleted).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", deleted).met
     del snapshot.groups["a"]
-    assert standing(snapshot, Kind.GROUP, "a", deleted).why == "its spec is deleted, but it is still ready"
+    assert evaluate(snapshot, Kind.GROUP, "a", deleted).why == "its spec is deleted, but it is still ready"
     snapshot.group_status["a"] = GroupStatus(group="a", node="n", phase="idle")
-    assert standing(snapshot, Kind.GROUP, "a", deleted).met
-    assert standing(snapshot, Kind.NODE, "nobody", deleted).met
+    assert evaluate(snapshot, Kind.GROUP, "a", deleted).met
+    assert evaluate(snapshot, Kind.NODE, "nobody", deleted).met
 
 
 def test_a_later_generation_can_be_asked_for() -> None:
     snapshot = healthy_snapshot()
     generation = snapshot.endpoints["a"].generation
-    assert standing(snapshot, Kind.GROUP, "a", WaitCondition("Ready", generation=generation)).met
-    assert not standing(snapshot, Kind.GROUP, "a", WaitCondition("Ready", generation=generation + 1)).met
+    assert evaluate(snapshot, Kind.GROUP, "a", WaitCondition("Ready", generation=generation)).met
+    assert not evaluate(snapshot, Kind.GROUP, "a", WaitCondition("Ready", generation=generation + 1)).met
 
 
 def test_conditions_depend_on_kind() -> None:

@@ -19,7 +19,7 @@ from infctl.view.documents.build import documents
 from infctl.view.documents.columns import rows
 from infctl.view.explain.endpoint import signals
 from infctl.view.kinds import Kind
-from infctl.view.redact import GONE
+from infctl.view.redact import REDACTED
 from infctl.view.state.replicas import is_outdated
 from infctl.view.state.snapshot import Snapshot
 from tests.unit.view.describe.test_pages import NOW, healthy_snapshot, page, page_text
@@ -86,7 +86,7 @@ def test_settings_of_the_pool_that_need_a_restart(changed: dict[str, Any]) -> No
 
 
 @pytest.mark.parametrize(
-    "changed", [{}, {"restart": Restart(attempts=9)}, {"drain": Drain(deadline=300.0)}, {"env": {"REDACTED": GONE}}]
+    "changed", [{}, {"restart": Restart(attempts=9)}, {"drain": Drain(deadline=300.0)}, {"env": {"REDACTED": REDACTED}}]
 )
 def test_immediate_and_unknown_changes_are_not_outdated(changed: dict[str, Any]) -> None:
     snapshot = by_hand(**changed)

@@ -16,7 +16,7 @@ from infctl.view.documents.build import documents
 from infctl.view.kinds import Kind
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
-from infctl.view.streams.migration import places, seats
+from infctl.view.streams.migration import free_slots, migration_options
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
@@ -54,7 +54,7 @@ def test_filter_criteria(chosen: StreamFilter, names: str) -> None:
         stream("b", group="b", contract="none", parent="p"), stream("old", 9), stream("young", principal="amy"),
         stream("over", state="COMPLETED"),
     )  # fmt: skip
-    assert sorted(r.stream for r in chosen.chosen(snapshot, NOW)) == sorted(names.split())
+    assert sorted(r.stream for r in chosen.select(snapshot, NOW)) == sorted(names.split())
     matching = [
         d["metadata"]["name"] for d in documents(snapshot, Kind.STREAM) if chosen.keeps(d, chosen.places(snapshot), NOW)
     ]
@@ -91,18 +91,18 @@ def test_a_stream_can_go_where_the_same_model_is_ready() -> None:
         "gw": GatewayRecord(gateway="gw", incarnation="", url="", launches={"b-1": LaunchLoad(streams=3)})
     }
     free, exact, bound = (stream(name, contract=name, **same) for name in ("continuable", "exact", "none"))
-    assert [seat.groups for seat in seats(snapshot, [free, exact, bound])] == [("b", "e"), ("e",), ()]
-    assert [seat.groups for seat in seats(snapshot, [free], to="c")] == [()]
+    assert [seat.groups for seat in migration_options(snapshot, [free, exact, bound])] == [("b", "e"), ("e",), ()]
+    assert [seat.groups for seat in migration_options(snapshot, [free], to="c")] == [()]
     newer = stream("exact", contract="exact", engine_version="2", **same)
-    assert [seat.groups for seat in seats(snapshot, [newer])] == [()]
-    assert places(snapshot, "b") == 1
+    assert [seat.groups for seat in migration_options(snapshot, [newer])] == [()]
+    assert free_slots(snapshot, "b") == 1
 
 
 def test_text_cursor_skips_repeated_text() -> None:
     text = TextCursor()
-    output = text.fresh("one ") + text.fresh("two ")
-    text.another()
-    output += text.fresh("one t") + text.fresh("wo three")
+    output = text.take_new("one ") + text.take_new("two ")
+    text.restart()
+    output += text.take_new("one t") + text.take_new("wo three")
     assert output == "one two three"
 
 

@@ -8,7 +8,7 @@ from functools import partial
 
 from tokenizers import Tokenizer
 
-from infctl.domain.parsing.deltas import Delta, merged
+from infctl.domain.parsing.deltas import Delta, merge_deltas
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS
 from infctl.domain.parsing.tool_formats import call_id
@@ -107,7 +107,7 @@ class ChoiceParser:
             self._counter.count = len((await asyncio.to_thread(encode, [reasoning]))[0])
 
     def _finish(self, *, is_cut: bool) -> None:
-        self.last = merged(self.last + self._output.finish(is_cut=is_cut))
+        self.last = merge_deltas(self.last + self._output.finish(is_cut=is_cut))
         self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in self.last)
 
     def call_ids(self, number: int, name: str) -> tuple[str, dict[str, str]]:
