@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.cli.output.page import print_page
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.describe import describe
@@ -18,6 +17,7 @@ from infctl.store.codec import encode
 from infctl.view.kinds import Kind
 from tests.cli.conftest import K, cluster
 from tests.support.processes.command import Run
+from tests.support.store.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 # one minute and a bit after everything in the golden cluster, seen from two hours east

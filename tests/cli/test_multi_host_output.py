@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.cli.output.page import print_page
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.describe import describe
@@ -33,6 +32,7 @@ from infctl.store.records import (
 from infctl.view.documents.build import Doc, documents
 from infctl.view.documents.columns import rows
 from infctl.view.kinds import Kind
+from tests.support.store.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 NOW = datetime(2026, 1, 2, 3, 5, 30, tzinfo=UTC)

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Lease
 from tests.support.store.etcd import BINARIES, LiveEtcd
+from tests.support.store.memory_store import MemoryStore
 
 _BACKENDS = ["memory", *(f"etcd-{binary.version_text}" for binary in BINARIES)]
 _names = itertools.count()

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreError
 from infctl.ports.store import (
     Compare,
@@ -21,6 +20,7 @@ from infctl.ports.store import (
     TxnResult,
 )
 from tests.contract.conftest import Backend
+from tests.support.store.memory_store import MemoryStore
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.records import Secret
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import find_settings, read_arguments
+from tests.support.store.memory_store import MemoryStore
 
 FLAGS = ["--name=gw1", "--endpoints=127.0.0.1:1", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
 

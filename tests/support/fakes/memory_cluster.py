@@ -16,7 +16,6 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.domain.operations.planner.spec import RolloutPolicy
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
@@ -41,6 +40,7 @@ from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller import driver, election, service
 from infctl_daemon.controller.service import Controller
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 R = TypeVar("R", bound=Record)

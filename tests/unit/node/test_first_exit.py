@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.causes import precedence
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
@@ -19,6 +18,7 @@ from infctl_daemon.node.launch.exits import exit_of
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import exit_records, procfs
 from infctl_daemon.proc.tree import ProcessTree
+from tests.support.store.memory_store import MemoryStore
 
 TITLES = ("python -m sglang.launch_server", "sglang::scheduler_TP0", "sglang::scheduler_TP1")
 PEER_LOST = "RuntimeError: Connection closed by peer"

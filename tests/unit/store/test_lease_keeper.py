@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import InvariantBroken, LeaseLost, StoreError, StoreUnavailable
 from infctl.domain.lease import LeaseState
 from infctl.ports.store import Lease
 from infctl.store.lease_keeper import RENEWAL_TIMEOUT_S, RETRY_S, LeaseKeeper
+from tests.support.store.memory_store import MemoryStore
 
 UNAVAILABLE = StoreUnavailable("no answer")
 GONE = LeaseLost("gone")

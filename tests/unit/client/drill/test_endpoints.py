@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.drill import injector
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from tests.cli.conftest import K, cluster
+from tests.support.store.memory_store import MemoryStore
 
 
 async def test_cancel_wins_over_a_simultaneous_change() -> None:

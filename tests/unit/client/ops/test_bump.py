@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.bump import FenceTarget, bump, read_launch
 from infctl.domain.errors import Conflict, NotFound
 from infctl.store.codec import Record, decode, encode
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import FaultNotice, Generation, GroupSpec, LaunchRecord
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("c")
 LAUNCH = "a-abcdefgh"

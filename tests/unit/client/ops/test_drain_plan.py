@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.cli.progress import show_plan, watch_intent
 from infctl.client.ops.drain_plan import make_plan
 from infctl.client.ops.intent_result import combine_statuses
@@ -21,6 +20,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, GroupStatus, Host, NodeLease, NodeSpec, NodeStatus, RankPart
 from infctl.view.state.drains import executors, groups_on, intent_rows, node_phase, open_intents
 from infctl.view.state.snapshot import Snapshot
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.gpus import write_clear
 from infctl.domain.errors import NotFound
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
 from infctl.view.state.gpus import Gpu
+from tests.support.store.memory_store import MemoryStore
 
 PCI = "00000000:18:00"
 

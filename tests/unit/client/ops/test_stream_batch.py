@@ -7,7 +7,6 @@ from contextlib import aclosing
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.cli.stream_batch import add_addresses, confirmation_word
 from infctl.client.ops import stream_batch
 from infctl.client.ops.stream_batch import BatchRequest, carry_out
@@ -21,6 +20,7 @@ from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.view.streams.filter import StreamFilter
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 

@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.delete import DeleteTarget, delete, read_object
 from infctl.client.ops.intents import set_cordon, write_intent
@@ -17,6 +16,7 @@ from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import NodeSpec, PoolSpec
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.state.read import EVERYTHING, read_prefixes, read_snapshot
 from infctl.domain.errors import Compacted
 from infctl.ports.store import RangeResult
@@ -14,6 +13,7 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, PoolSpec
 from infctl.view.kinds import Kind
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("c")
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.state.read import EVERYTHING, read_prefixes
 from infctl.client.state.watch import LiveSnapshot, following, load_and_watch
 from infctl.ports.store import Delete, Interrupted, Relist
@@ -17,6 +16,7 @@ from infctl.store.keys import Keys
 from infctl.view.state.reducer import change
 from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import K, cluster
+from tests.support.store.memory_store import MemoryStore
 
 
 async def wait_for_revision(live: LiveSnapshot, revision: int) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.apply import ApplyOutcome, apply_specs
 from infctl.client.ops.diff import canonical, changes, unified
 from infctl.client.ops.specs import Spec, to_specs
@@ -15,6 +14,7 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.store.codec import decode
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
+from tests.support.store.memory_store import MemoryStore
 
 HEAD = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\n"
 FULL = (

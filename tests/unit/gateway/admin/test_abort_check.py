@@ -7,12 +7,12 @@ import itertools
 from types import SimpleNamespace
 from typing import Any
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.request.abort_check import ALARM_AFTER, AbortLatency, Excess, have_all_advanced
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.metrics import CANCEL_TO_IDLE, WASTED
 from infctl_daemon.gateway.telemetry.latency import LatencyTracker
 from infctl_daemon.runtime.metrics import Histogram, MetricStore
+from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import context
 
 

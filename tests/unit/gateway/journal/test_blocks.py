@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.ports.store import Delete
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.journal.split_record import split
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_blocks
 
 KEYS = Keys()

@@ -4,11 +4,11 @@ import time
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreDenied
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.journal import compaction
 from infctl_daemon.gateway.journal.compaction import Compactor
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_budget
 
 KEYS = Keys()

@@ -3,9 +3,9 @@
 import asyncio
 from collections import Counter
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.writer import JournalWriter
+from tests.support.store.memory_store import MemoryStore
 
 
 async def test_a_rotating_lease_is_replaced_when_it_has_enough_keys():

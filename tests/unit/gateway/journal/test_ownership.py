@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
@@ -17,6 +16,7 @@ from infctl_daemon.gateway.journal import ownership as module
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
+from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import Reader, context, feed_tokens, stream_of
 
 KEY = Keys().stream("r1")

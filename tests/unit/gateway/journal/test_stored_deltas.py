@@ -1,6 +1,5 @@
 """A takeover finds the engine's deltas and its parser state in the journal."""
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import decode, encode
 from infctl.store.stream_records import DELTAS, PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import restore_jobs
@@ -8,6 +7,7 @@ from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.journal.test_writer import running

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
@@ -17,6 +16,7 @@ from infctl_daemon.gateway.journal import token_log as module
 from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, JournalSettings, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
 

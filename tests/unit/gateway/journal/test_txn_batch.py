@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Compare, Get, Put
 from infctl_daemon.gateway.journal.txn_batch import MAX_BYTES, MAX_OPS, TxnBatcher, batches
+from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.journal.test_writer import Counting
 
 

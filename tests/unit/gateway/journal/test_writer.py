@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.gateway.journal import writer as module
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 
 class Counting(MemoryStore):

@@ -5,7 +5,6 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.request.events import ErrorType
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.auth.principal import Principal
@@ -14,6 +13,7 @@ from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.request.options import RequestOptions
 from infctl_daemon.gateway.resume import idempotency
 from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, IdempotencyKeys
+from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import context
 
 

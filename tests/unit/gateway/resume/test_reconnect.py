@@ -11,7 +11,6 @@ import msgspec
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
@@ -34,6 +33,7 @@ from infctl_daemon.gateway.resume.stored_request import StoredChoice
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from tests.support.clusters.in_process import in_process
+from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import BATCH, Reader, context, feed_tokens, stream_of
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of

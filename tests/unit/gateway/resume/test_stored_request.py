@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
@@ -15,6 +14,7 @@ from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, make_reads, read_stored
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
 from tests.unit.gateway.request.test_logprobs import commit_frame, meta

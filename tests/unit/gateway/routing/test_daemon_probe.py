@@ -15,7 +15,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.ports.store import Delete
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
@@ -30,6 +29,7 @@ from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.readapi import serving
 from tests.support.clients.stream_client import until
 from tests.support.network.certs import HAVE_OPENSSL, Authority
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 LAUNCH = "a-abcdefgh"

@@ -9,7 +9,6 @@ import stat
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -23,6 +22,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 

@@ -9,7 +9,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.model import EndpointState
 from infctl.ports.store import Delete, Relist
 from infctl.store.codec import encode
@@ -21,6 +20,7 @@ from infctl_daemon.gateway.routing.lease_grace import LeaseGrace, Liveness, Unve
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 

@@ -3,9 +3,9 @@
 import pytest
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.model import Limits
 from infctl_daemon.node.cluster.gateways import GatewayPoller, poll_interval
+from tests.support.store.memory_store import MemoryStore
 
 PREFIX = "/gateways/"
 

@@ -8,7 +8,6 @@ import contextlib
 import pytest
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.intents import write_intent
 from infctl.domain.operations.intents import IntentKind
@@ -21,6 +20,7 @@ from infctl_daemon.node.cluster import node_watcher
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.relay import NotificationRelay
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys("t")
 LOG = structlog.get_logger()

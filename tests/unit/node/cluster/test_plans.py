@@ -8,7 +8,6 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
 from infctl.store.codec import decode, encode
@@ -25,6 +24,7 @@ from infctl.store.records import (
 )
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import ClaimRejected, GroupTransactions, Registration, write_plan
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("default")
 SPEC = GroupSpec(

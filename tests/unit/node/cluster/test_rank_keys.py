@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.ports.store import Compare, Op, Put, TxnResult
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
@@ -16,6 +15,7 @@ from infctl.store.records import FaultNotice, LaunchRecord, RankPart
 from infctl_daemon.node.cluster import rank_keys
 from infctl_daemon.node.cluster.rank_keys import RankKeys
 from tests.support.clusters.noded import until
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("default")
 LAUNCH = "g-aaaaaaaa"

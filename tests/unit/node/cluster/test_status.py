@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.node.cluster.status import StatusWriter
+from tests.support.store.memory_store import MemoryStore
 
 
 async def test_delete_replaces_write_unless_name_is_reused() -> None:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreFull, StoreUnavailable
 from infctl.ports.store import Compare, Delete, Get, Op, TxnResult
 from infctl.store.codec import decode, encode
@@ -17,6 +16,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, LaunchRecord, NodeLease, Secret
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import ClaimRejected, GroupTransactions, Registration
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("default")
 SPEC = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1, tp=2)

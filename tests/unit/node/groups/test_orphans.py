@@ -10,7 +10,6 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.ids import Epoch, engine_rid
 from infctl.domain.model import Limits
 from infctl.ports.store import Put
@@ -21,6 +20,7 @@ from infctl_daemon.node.groups import orphans as orphans_module
 from infctl_daemon.node.groups.orphans import OrphanReaper
 from infctl_daemon.proc.procfs import loopback_id
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 STREAM = "r" + "a" * 26
 LAUNCH = "a-22222222"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.operations.disruption import Rule
 from infctl.ports.store import Delete, TxnResult
 from infctl.store.codec import decode, encode
@@ -13,6 +12,7 @@ from infctl.store.intent_records import Disruption, Disruptions
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, NodeLease, PoolSpec
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 

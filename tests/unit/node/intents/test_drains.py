@@ -8,7 +8,6 @@ from typing import Any
 
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.group.machine import Group, Phase
 from infctl.domain.operations.drain import DrainSchedule, Result, Stage
 from infctl.store.keys import Keys
@@ -19,6 +18,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.runtime.recorder import Recorder
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 LAUNCH = "g-aaaaaaaa"

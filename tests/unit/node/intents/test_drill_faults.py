@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.adapters.pidfd import pidfd_open
 from infctl.domain.drill.daemon_fault import LONGEST_S, DaemonFault, DaemonFaultKind, read_order
 from infctl.domain.gpu.status import GpuView, views
@@ -35,6 +34,7 @@ from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime.log import get
 from tests.support.clusters.noded import until
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 PCI = sample_of(1, 0.0).gpus[0].pci

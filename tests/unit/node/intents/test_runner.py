@@ -8,7 +8,6 @@ from typing import Any
 
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.intents import WrittenIntent, follow
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Delete, TxnResult
@@ -21,6 +20,7 @@ from infctl_daemon.node.cluster.leases import RotatingLease
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.intents.runner import IntentRunner
 from infctl_daemon.node.intents.status import IntentEntry
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 

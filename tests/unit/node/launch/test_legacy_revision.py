@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, NodeLease, PoolSpec
@@ -12,6 +11,7 @@ from infctl_daemon.engine import identity
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.launch import prepare
+from tests.support.store.memory_store import MemoryStore
 
 
 @pytest.mark.parametrize("older", [False, True])

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.group import events as ev
 from infctl.store.codec import decode, encode
 from infctl.store.intent_records import Hold
@@ -18,6 +17,7 @@ from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.cluster.transactions import GroupTransactions, Registration
 from infctl_daemon.node.launch.registrar import Registrar
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys("default")
 SPEC = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)

@@ -1,4 +1,4 @@
-"""An in-memory `Store` for tests and for running without etcd; the store contract tests run against both.
+"""An in-memory `Store` for tests; the store contract tests run against it and against etcd.
 
 As in etcd, a transaction that changes anything is one revision, and a value comparison with an absent key is false.
 Leases use the loop's clock, pause while `unavailable`, and then get their full TTL again.
