@@ -15,6 +15,7 @@ from infctl.store.keys import Keys
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.metrics import MetricStore
 from infctl_daemon.runtime.recorder import Recorder
+from infctl_daemon.runtime.tasks import TaskSet
 
 CAP = "limits.requestDeadlineSeconds"
 NO_PROGRESS = "limits.noProgressSeconds"
@@ -56,7 +57,7 @@ class GatewayContext:
         self.stopping = False
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def set_limits(self, limits: Limits) -> None:
         """Use new timers from now on. Raises ConfigError."""
@@ -76,6 +77,4 @@ class GatewayContext:
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(work)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Get, Put, TxnResult
+from infctl_daemon.runtime.tasks import TaskSet
 
 MAX_OPS = 100  # etcd's limit is 128
 MAX_BYTES = 1_000_000  # of values; etcd's limit is 1.5 MiB including overhead
@@ -60,7 +61,7 @@ class TxnBatcher:
     def __init__(self, store: RequestStore) -> None:
         self._store = store
         self._waiting: deque[_Pending] = deque()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Get | Put]) -> TxnResult:
         """Run a transaction, like `Store.txn`. Raises StoreError."""
@@ -73,9 +74,7 @@ class TxnBatcher:
 
     def _send_all(self) -> None:
         while self._waiting:
-            task = asyncio.get_running_loop().create_task(self._send(self._take_batch()), name="txn batch")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._send(self._take_batch()), name="txn batch")
 
     def _take_batch(self) -> list[_Pending]:
         batch = [self._waiting.popleft()]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 import aiohttp
 import msgspec
@@ -12,6 +11,7 @@ import structlog
 
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.runtime.tasks import TaskSet
 
 log = structlog.get_logger()
 ABORT_TIMEOUT = 1.5
@@ -31,7 +31,7 @@ class EngineClient:
         self.on_abort: Callable[[str], None] = lambda launch: None
         self._table = table
         self._http = http
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     async def loads(self, launch: str, timeout: float) -> list[EngineLoad]:
         """Return the load of each of a launch's schedulers, or [] on an error or timeout."""
@@ -53,7 +53,7 @@ class EngineClient:
             asyncio.get_running_loop().call_soon(settled)
             return
         self.on_abort(launch)
-        self._spawn(self._abort(record.url, self._table.api_key(launch), rid, settled))
+        self._tasks.start(self._abort(record.url, self._table.api_key(launch), rid, settled))
 
     async def _abort(self, url: str, key: str, rid: str, settled: Callable[[], None]) -> None:
         limit = aiohttp.ClientTimeout(total=ABORT_TIMEOUT)
@@ -64,8 +64,3 @@ class EngineClient:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             log.debug("abort.failed", rid=rid, why=str(error))
         settled()
-
-    def _spawn(self, work: Any) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)

@@ -20,6 +20,7 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import error_body, json_response
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.server_tls import ServerTls
+from infctl_daemon.runtime.tasks import TaskSet
 
 BACKLOG = 1024
 ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
@@ -45,7 +46,7 @@ class Listener:
         self.descriptors: list[int] = []  # of the listening sockets
         self.keep_alive = True
         self.is_crowded = False  # suspends `keep_alive`
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes = TaskSet()
 
     async def _set_up(self) -> web.Server:
         await self._runner.setup()
@@ -117,9 +118,7 @@ class Listener:
                     if not data:
                         loop.remove_reader(channel.fileno())
                     for descriptor in descriptors:
-                        task = loop.create_task(connect(socket.socket(fileno=descriptor)))
-                        self._handshakes.add(task)
-                        task.add_done_callback(self._handshakes.discard)
+                        self._handshakes.start(connect(socket.socket(fileno=descriptor)))
 
         loop.add_reader(channel.fileno(), receive)
 
