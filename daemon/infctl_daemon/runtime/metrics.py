@@ -26,8 +26,8 @@ class MetricKind(StrEnum):
 class Metric:
     """A metric family. Counters are exported with `_total` appended; `bounds` are upper bucket bounds.
 
-    `label_values` lists each label's possible values, or none if they are unbounded. Known series are exported from the start,
-    because Prometheus misses the first increase of a series that appears late.
+    `label_values` lists each label's possible values, or none if they are unbounded. Known series are exported from
+    the start, because Prometheus misses the first increase of a series that appears late.
     """
 
     name: str

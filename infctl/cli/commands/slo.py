@@ -36,7 +36,7 @@ def slo(cluster_flags: ClusterFlags, output: Format = Output.TABLE, no_headers: 
     _show(measurement, output, headers=not no_headers)
     if measurement.since_ms is None:
         raise typer.Exit(4)
-    raise typer.Exit(0 if all(standing.kept for standing in measurement.standings) else 1)
+    raise typer.Exit(0 if all(standing.is_met for standing in measurement.standings) else 1)
 
 
 async def _read(cluster_flags: ClusterFlags) -> SloMeasurement:

@@ -14,7 +14,7 @@ from infctl.store.records import EndpointRecord
 
 
 class EndpointWatcher:
-    """By group: `launches` has the launch of its ready endpoint, and `revisions` the revision of its last publication."""
+    """By group: `launches` has the launch of its ready endpoint, `revisions` the revision of its last publication."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store

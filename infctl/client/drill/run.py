@@ -226,7 +226,7 @@ class DrillRun:
     async def _exhausted_budget(self) -> str:
         """Return an objective whose error budget is exhausted, for whatever reason, or ""."""
         standings = (await read_slo(self._target.store, self._target.keys)).standings
-        return next((str(standing.objective.aim) for standing in standings if not standing.kept), "")
+        return next((str(standing.objective.aim) for standing in standings if not standing.is_met), "")
 
     def _mark(self, text: str) -> None:
         self._on_progress(text)

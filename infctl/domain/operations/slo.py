@@ -59,8 +59,8 @@ class FaultImpact:
     """The impact of one fault on the streams of one gateway or, when merged, of all.
 
     `late`: seconds from the fault to the last new request sent to the launch; None if no launch ended. `gaps` counts
-    resumed streams by gap in milliseconds (see `gap_bucket_ms`); `ended` ones did not resume. `tokens` were delivered on all
-    of these, `lost` on the ended ones. `bound` streams were not recoverable.
+    resumed streams by gap in milliseconds (see `gap_bucket_ms`); `ended` ones did not resume. `tokens` were delivered
+    on all of these, `lost` on the ended ones. `bound` streams were not recoverable.
     """
 
     fault: str

@@ -1,6 +1,6 @@
 """Detects a gateway's own network failure: connections to many groups break at the same time (R6).
 
-The loss of a single host does not count. Workers get the benefit of the doubt for `HOLD_SECONDS` seconds and then not again for
+The loss of a single host does not count. Workers get the benefit of the doubt for `HOLD_SECONDS` and then not again for
 a while, or unreachable groups would get requests forever.
 """
 

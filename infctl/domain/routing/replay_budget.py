@@ -42,7 +42,7 @@ def can_start_soon(cost: int, in_flight: int, replays: int, max_replays: int) ->
 
 
 class Wave:
-    """Paces one model's replays: after `WAVE_SECONDS` seconds, those in flight must finish before more are sent.
+    """Paces one model's replays: after `WAVE_SECONDS`, those in flight must finish before more are sent.
 
     Engines prefill before they decode, so continuous replays would stall their other streams. A stuck replay delays the
     rest once, by `WAVE_TIMEOUT_SECONDS`. Times are monotonic seconds.

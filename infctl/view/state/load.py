@@ -79,7 +79,7 @@ def failing_groups(snapshot: Snapshot, pool: str) -> list[str]:
 
 
 def count_serving(snapshot: Snapshot, pool: str) -> int:
-    """Count the pool's workers that are ready and do not fail their requests, as `count_complete_workers` counts them."""
+    """Count the pool's workers that are ready and do not fail their requests, as `count_complete_workers` does."""
     failing = set(failing_groups(snapshot, pool))
     ready = (
         endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == pool and endpoint.state == "ready"

@@ -93,7 +93,7 @@ async def test_logprobs_survive_a_killed_rank(cluster: Cluster) -> None:
     await task
     assert choices.error is None and choices.broken == [] and choices.ids[0] == whole.ids[0]
     for name in ("tokens", "token_logprobs", "top_logprobs", "text_offset"):
-        assert choices.logprobs_of(0, name) == whole.told(0, name), name
+        assert choices.logprobs_of(0, name) == whole.logprobs_of(0, name), name
     offsets = choices.logprobs_of(0, "text_offset")
     assert offsets == sorted(offsets) and offsets[0] == 0
     assert all(max(top.values()) <= 0 for top in choices.logprobs_of(0, "top_logprobs"))

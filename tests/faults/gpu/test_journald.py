@@ -51,7 +51,7 @@ class Journald:
         program.chmod(0o755)
         monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
-    def log_kernel_lines(self, message: object, cursor: str, **more: Any) -> None:
+    def log_message(self, message: object, cursor: str, **more: Any) -> None:
         fields = {
             "__CURSOR": cursor,
             "__REALTIME_TIMESTAMP": str(int(time.time() * 1e6)),
@@ -68,7 +68,7 @@ class Journald:
             entries.write(line + b"\n")
 
     def xid(self, number: int, cursor: str, **more: Any) -> None:
-        self.log_kernel_lines(f"NVRM: Xid (00000000:05:00): {number}, pid=7, x", cursor, **more)
+        self.log_message(f"NVRM: Xid (00000000:05:00): {number}, pid=7, x", cursor, **more)
 
     @property
     def runs(self) -> list[tuple[str, int]]:
@@ -115,9 +115,9 @@ async def test_only_what_the_kernel_wrote_counts(journald: Journald, tmp_path: P
     journald.xid(3, "c", SYSLOG_FACILITY=["0", "1"])
     journald.write(b"\x00\xff junk {")
     journald.write(b"[]")
-    journald.log_kernel_lines(["one", "two"], "d")
-    journald.log_kernel_lines(list(b"NVRM: Xid (00000000:05:00): 48, pid=7, \xff"), "e")
-    journald.log_kernel_lines(None, "f")
+    journald.log_message(["one", "two"], "d")
+    journald.log_message(list(b"NVRM: Xid (00000000:05:00): 48, pid=7, \xff"), "e")
+    journald.log_message(None, "f")
     journald.xid(79, "g")
     log = reader(tmp_path, received)
     log.start()

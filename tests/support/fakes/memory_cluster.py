@@ -236,8 +236,11 @@ class MemoryCluster:
 async def memory_cluster(monkeypatch: pytest.MonkeyPatch, *gpus: int) -> AsyncIterator[MemoryCluster]:
     """Nodes n1, n2, ... have these numbers of GPUs; n1 runs the controller, which hardly waits between plans."""
     for module, name, value in (
-        (driver, "REST", (0.0, 0.0)), (driver, "TICK", 0.005), (election, "JITTER", 0.0), (service, "RETRY", 0.002),
-    ):  # fmt: skip
+        (driver, "REST_SECONDS", (0.0, 0.0)),
+        (driver, "IDLE_PLAN_SECONDS", 0.005),
+        (election, "JITTER", 0.0),
+        (service, "RETRY_SECONDS", 0.002),
+    ):
         monkeypatch.setattr(module, name, value)
     cluster = MemoryCluster()
     try:

@@ -40,7 +40,7 @@ async def more(seen: Seen, tokens: int, seconds: float = 20.0) -> None:
 
 
 async def routable(cluster: HostedCluster, *launches: str) -> None:
-    async def has_expected_groups() -> bool:
+    async def routes_to_launches() -> bool:
         return (await ask(f"{cluster.admin}/v1/status", TOKEN))[1]["routable"] == sorted(launches)
 
-    await until(has_expected_groups, 15.0, f"the gateway routes to {launches}")
+    await until(routes_to_launches, 15.0, f"the gateway routes to {launches}")

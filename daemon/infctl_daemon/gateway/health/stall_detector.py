@@ -17,9 +17,9 @@ TICK_SECONDS = 0.25
 
 
 class StallDetector:
-    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `frame_at` is when
-    each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after each
-    probe while a stall lasts, with its duration and the time since the last answer to a probe.
+    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `frame_at` is
+    when each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after
+    each probe while a stall lasts, with its duration and the time since the last answer to a probe.
     """
 
     def __init__(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 class LastSeen:
-    """`frame_at` is keyed by launch. A timer advances `awake_until`; a frame that arrives later calls `on_wake` first."""
+    """`frame_at` is keyed by launch. A timer advances `awake_until`; a later frame calls `on_wake` first."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.frame_at: dict[str, float] = {}

@@ -227,7 +227,7 @@ async def test_deferred_write_joins_the_next_batch(monkeypatch):
     lease = await store.grant(60)
     async with running(store) as journal:
         with monkeypatch.context() as patch:
-            patch.setattr(module, "LEISURE", 600.0)
+            patch.setattr(module, "BATCH_SECONDS", 600.0)
             for key in "abc":
                 journal.put(key, b"v", lambda: lease.id, soon=key == "c")
                 await asyncio.sleep(0.1)
