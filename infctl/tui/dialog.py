@@ -85,7 +85,7 @@ class Dialog(ModalScreen[None]):
         self.call_after_refresh(self._show_jobs, self._dry_runs.all)
         self.query_one("#cancel", Button).focus()
         for plan in self._plans:
-            self._dry_runs.start(plan.words)
+            self._dry_runs.start(plan.arguments)
 
     async def on_unmount(self) -> None:
         await self._dry_runs.close()

@@ -157,7 +157,7 @@ async def test_dialog_names_its_targets_and_needs_confirmation() -> None:
     [
         ({"protected": True}, "is protected"),
         ({"locked": True}, "ctrl+l unlocks"),
-        ({"place": None}, "is a recording"),
+        ({"target": None}, "is a recording"),
     ],
 )
 async def test_disabled_actions_are_not_offered(settings: dict[str, bool], why: str) -> None:

@@ -266,7 +266,7 @@ class DrillRun:
             late=self._summary.get("late", 0.0),
             ready_after=ready_after,
             replaced=replaced,
-            kept=frozenset(initial_launches.values()) & launches,
+            surviving_launches=frozenset(initial_launches.values()) & launches,
             left=await find_surviving_processes(ended),
             busy=await wait_until_idle(store, keys, IDLE_S) if local else None,
             kv_used=await wait_until_idle(store, keys, IDLE_S, KV_TOKENS)

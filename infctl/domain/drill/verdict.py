@@ -60,7 +60,7 @@ class Observations:
     """The input of a verdict. `late` is the recorder's worst scheduling lag in seconds.
 
     `ready_after`: seconds from the end of the last fault until all groups were ready (None: never). `replaced` and
-    `kept`: the launches from before the drill. `left`: leftovers of ended launches. `busy`: engine requests after the
+    `surviving_launches` predate the drill. `left`: leftovers of ended launches. `busy`: engine requests after the
     last client (None: unknown). `felt`: each fault's observed effect. `undone`: what could not be reverted.
     `kv_used`: tokens of KV that idle engines hold for requests. `kv_left`: unpublished or corrupt blocks.
     """
@@ -71,7 +71,7 @@ class Observations:
     late: float = 0.0
     ready_after: float | None = None
     replaced: frozenset[str] = frozenset()
-    kept: frozenset[str] = frozenset()
+    surviving_launches: frozenset[str] = frozenset()
     left: tuple[str, ...] = ()
     busy: int | None = None
     felt: tuple[str, ...] = ()
@@ -246,7 +246,7 @@ def _format_seconds(seconds: float | None) -> str:
 def _check_cleanup(expectations: Expectations, facts: Observations) -> Iterator[Check]:
     expected = {launch for hit in facts.hits for launch in hit.launches}
     others = sorted(facts.replaced - expected)
-    yield Check("nothing else was restarted", not others, f"{len(facts.kept)} kept", tuple(others))
+    yield Check("nothing else was restarted", not others, f"{len(facts.surviving_launches)} kept", tuple(others))
     if expectations.alone:
         busy = "not known" if facts.busy is None else f"{facts.busy} requests"
         yield Check("no orphaned request on an engine", facts.busy == 0, busy)

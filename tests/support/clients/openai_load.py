@@ -14,7 +14,10 @@ from infctl.adapters.free_port import free_ports
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, running
 
-SHORT, HELD_AT, LONG = 3, 20, 40  # tokens
+# in tokens
+SHORT = 3
+HELD_AT = 20
+LONG = 40
 LIMITS = "limits: {stallSeconds: 300, leaseTtlSeconds: 400}\n"  # or a gateway would take a held stream for a stall
 
 

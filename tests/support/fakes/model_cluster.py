@@ -82,7 +82,9 @@ class ModelCluster:
         spec = PoolSpec(name, roles=roles, rollout=RolloutPolicy(**settings), **own)
         before = self.pools.get(name, Pool(spec, template_hash, queued=0))
         self.pools[name] = replace(before, spec=spec, template_hash=template_hash)
-        self.log, self.fewest_ready, self.most_groups = [], len(self.ready()), len(self.groups)
+        self.log = []
+        self.fewest_ready = len(self.ready())
+        self.most_groups = len(self.groups)
 
     def control(self, name: str = "chat", **changes: Any) -> RolloutControl:
         self.pools[name] = replace(self.pools[name], control=replace(self.pools[name].control, **changes))

@@ -20,7 +20,7 @@ GOOD = Observations(
     felt=("1 process ended",),
     ready_after=4.0,
     replaced=frozenset({"a-1"}),
-    kept=frozenset({"b-1"}),
+    surviving_launches=frozenset({"b-1"}),
     busy=0,
 )
 EXPECTATIONS = Expectations(pause=2.0, first_token=2.0, ready=10.0)

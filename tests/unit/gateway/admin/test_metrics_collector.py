@@ -34,7 +34,7 @@ def families() -> list[Family]:
 
 
 def text_of(metric_families: Iterable[Family], *, openmetrics: bool, most: int = MAX_SERIES) -> str:
-    return "".join(encode_metrics(metric_families, openmetrics=openmetrics, most=most))
+    return "".join(encode_metrics(metric_families, openmetrics=openmetrics, max_series=most))
 
 
 def test_text_and_openmetrics_agree() -> None:
