@@ -37,9 +37,9 @@ async def metrics_response(request: web.Request, families: Iterable[Family]) -> 
     )
 
 
-def encode_metrics(families: Iterable[Family], *, openmetrics: bool, most: int = MAX_SERIES) -> Iterator[str]:
-    """Yield the text in slices. `families` is read lazily; series beyond `most` are dropped from the end."""
-    room = most - 1
+def encode_metrics(families: Iterable[Family], *, openmetrics: bool, max_series: int = MAX_SERIES) -> Iterator[str]:
+    """Yield the text in slices. `families` is read lazily; series beyond `max_series` are dropped from the end."""
+    room = max_series - 1
     left_out = 0
     buffered = 0
     lines: list[str] = []

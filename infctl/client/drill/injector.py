@@ -31,7 +31,7 @@ UNDO_S = 40.0
 
 
 class FaultInjector:
-    """`hits` are the injected faults, `evidence` the evidence for each, and `expected` the launches they should end.
+    """`hits` are the injected faults, `evidence` their effects, and `expected` the launches they should end.
 
     Simultaneous faults all select their targets before the first is injected.
     """
