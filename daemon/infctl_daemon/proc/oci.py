@@ -180,16 +180,23 @@ class OciRuntime:
             if is_late:
                 break
             await asyncio.sleep(POLL_SECONDS)
-        try:
-            await self.call([folder.parent.name, "rm", "--force", "--volumes", folder.name])
-        except StartFailed as error:
-            if "no such container" not in error.message.lower():
-                return False
+        if not await self._remove_record(folder):
+            return False
         if not await self._remove_unit(folder.stem.removeprefix("infctl-")):
             return False
         shutil.rmtree(folder, ignore_errors=True)
         self._abandoned.discard(folder)
         return True
+
+    async def _remove_record(self, folder: Path) -> bool:
+        for _ in range(2):
+            try:
+                await self.call([folder.parent.name, "rm", "--force", "--volumes", folder.name])
+                return True
+            except StartFailed as error:
+                if "could not be stopped" not in error.message:  # podman says that once if its conmon was killed
+                    return "no such container" in error.message.lower()
+        return False
 
     async def _remove_unit(self, launch: str) -> bool:
         """Remove the systemd unit of a `run` command, if it has one. podman's helpers outlive the command a little."""
