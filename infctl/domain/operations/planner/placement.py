@@ -91,10 +91,12 @@ class Placer:
         if self.hosts > 1 and self.gpus_per_host and len(inventory.models) > 1:
             self._models = inventory.models
 
-    def place(self, count: int, peers: Iterable[Group]) -> Iterator[Group]:
-        """Add up to `count` groups to the inventory, away from `peers`."""
+    def place(self, count: int, peers: Iterable[Group], preferred: Set[str] = _NOBODY) -> Iterator[Group]:
+        """Add up to `count` groups to the inventory, away from `peers`, and on `preferred` nodes first."""
         peers = list(peers)
-        passes = (self._suspects, _NOBODY) if self._suspects else (_NOBODY,)
+        passes: list[Set[str]] = [self._suspects, _NOBODY] if self._suspects else [_NOBODY]
+        if preferred:
+            passes.insert(0, self._suspects | (self._inventory.nodes.keys() - preferred))
         for avoided in passes:
             for model in self._models:
                 for group in self._place(count, peers, model, avoided):

@@ -73,6 +73,7 @@ class Steps:
         self._retired: set[str] = set()
         outgoing = (group for replicas in roles.values() for group in replicas.old + replicas.evicted)
         self._down = {group.name for group in outgoing if self._is_down(group)}
+        self._vacated = {role: self._find_vacated_hosts(replicas) for role, replicas in roles.items()}
         self.actions: list[Action] = []
         self.lacks_budget = False  # a drain waits for the disruption budget
         self.outcomes = {role: Outcome() for role in roles}
@@ -216,7 +217,7 @@ class Steps:
             reason = f"replaces group/{name}: {replicas.trouble[name]}"
         elif replicas.old:
             reason = "rollout"
-        for group in placer.place(count, peers):
+        for group in placer.place(count, peers, self._vacated[replicas.role]):
             hosts = tuple(group.hosts)
             self.actions.append(Create(group.name, group.pool, group.role, template_hash, spec.template, hosts, reason))
             outcome.created += 1
@@ -393,6 +394,16 @@ class Steps:
             if any(group.name not in self._retired for group in groups):
                 break
         return places
+
+    def _find_vacated_hosts(self, replicas: Replicas) -> set[str]:
+        """Return the hosts that lost a group in this rollout without surge. Others may not have pulled its image."""
+        status = self._status
+        has_image = replicas.spec and replicas.spec.template.image
+        if not has_image or self._spec.rollout.max_surge or status.stable == status.target:
+            return set()
+        groups_by_host = Counter(node for group in replicas.new + replicas.old for node in group.nodes)
+        at_start = self._context.timers.first(("hosts", status.pool, replicas.role, status.target), groups_by_host)
+        return set(at_start - groups_by_host)
 
     def _find_missing_image(self, groups: Sequence[Group]) -> str:
         """Return why a host of these groups could not start their successor yet, or "". Only serving groups wait."""

@@ -25,3 +25,15 @@ def test_old_daemon_gets_no_image_group():
     cluster.apply("v1", replace(role(1), template=Template(image="engine")))
     assert not cluster.run(20).groups
     assert "too old for images" in cluster.status.message
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_no_surge_stays_on_hosts_with_the_image(replicas):
+    cluster = ModelCluster(node("b", 2))
+    cluster.apply("v1", role(replicas), min_ready=0)
+    cluster.run(20)
+    cluster.nodes["a"] = node("a", 2)
+    cluster.apply("v2", replace(role(replicas), template=Template(image="engine")), min_ready=0, max_surge=0)
+    cluster.run()
+    assert cluster.versions() == {"v2": replicas}
+    assert not cluster.on("a")
