@@ -31,6 +31,10 @@ _LOG = {"podman": "--log-driver=passthrough", "docker": "--log-driver=none"}
 # All of them, so that CUDA_VISIBLE_DEVICES means what it does on the host.
 _NVIDIA_GPUS = {"podman": "--device=nvidia.com/gpu=all", "docker": "--gpus=all"}
 _OTHER_GPU_DEVICES = ("nvidia-caps-imex-channels", "gdrdrv")
+# With --gpus alone, a container loses its GPUs at the next `systemctl daemon-reload`.
+_DOCKER_GPU_DEVICES = ("nvidiactl", "nvidia-uvm*", "nvidia[0-9]*")
+# Both runtimes pass on the proxy that they pull with, and SGLang would send its requests to itself there.
+_PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,16 +59,28 @@ def build_arguments(runtime: str, request: ContainerRequest, devices: Path = Pat
     arguments.append(f"--shm-size={psutil.virtual_memory().total // 2}")  # a host's default
     if request.uses_gpus and (devices / "nvidiactl").exists():
         arguments.append(_NVIDIA_GPUS[runtime])
-        arguments += [f"--device={devices / name}" for name in _OTHER_GPU_DEVICES if (devices / name).exists()]
+        patterns = _OTHER_GPU_DEVICES + (_DOCKER_GPU_DEVICES if runtime == "docker" else ())
+        arguments += [f"--device={path}" for pattern in patterns for path in sorted(devices.glob(pattern))]
     if request.uses_gpus and (devices / "kfd").exists():
         arguments += [f"--device={devices / name}" for name in ("kfd", "dri")]
     if any(devices.glob("infiniband/*")):
         # podman may be unable to raise the limit above our own
         limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1] if runtime == "podman" else -1
         arguments += [f"--device={devices / 'infiniband'}", "--cap-add=IPC_LOCK", f"--ulimit=memlock={limit}:{limit}"]
+    for name in _PROXY_VARIABLES:
+        if name not in request.env and name.upper() not in request.env:
+            arguments += [f"--env={name}=", f"--env={name.upper()}="]  # Docker's proxy would override an --env-file
     by_target = {mount.target: mount for mount in request.mounts}
-    arguments += [f"--volume={mount}" for mount in by_target.values()]
+    arguments += [f"--mount={_encode_mount(mount)}" for mount in by_target.values()]
     return [*arguments, f"--entrypoint={request.argv[0]}", request.image, *request.argv[1:]]
+
+
+def _encode_mount(mount: Mount) -> str:
+    """Return the value of `--mount`, a line of CSV. Unlike `--volume`, it allows a colon in a path."""
+    fields = ["type=bind", f"source={mount.source}", f"target={mount.target}"]
+    if not mount.writable:
+        fields.append("readonly")
+    return ",".join('"' + field.replace('"', '""') + '"' for field in fields)
 
 
 def choose_ids(runtime: str, user: EngineUser | None) -> tuple[int, int]:

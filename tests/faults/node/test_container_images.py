@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 import sys
 from pathlib import Path
 
@@ -255,3 +256,13 @@ def test_serve_image(tmp_path, podman):
         "serve", "--engine", "sim", "--image", IMAGE, "--port", "0", PATH=str(Path(sys.executable).parent)
     )
     assert result.returncode and "needs podman or docker" in result.stderr
+
+
+def test_image_with_proxy_and_unusual_paths(tmp_path, podman):
+    folder = tmp_path / 'lr=0.1,"06:10"' / ("long" * 20)
+    folder.mkdir(parents=True)
+    home = Home(folder, TMPDIR=str(folder), http_proxy="http://127.0.0.1:9")
+    with serving(home, "--engine=sim", "--image", IMAGE), socket.socket(socket.AF_UNIX) as listener:
+        env = read_env(home.groups()["demo-0"]["pid"])
+        assert not env["http_proxy"]
+        listener.bind(f"{env['TMPDIR']}/tmp12345678")  # as SGLang does

@@ -12,10 +12,18 @@ from infctl_daemon.proc.oci_arguments import ContainerRequest, build_arguments, 
 @pytest.mark.parametrize("uses_gpus", [True, False])
 def test_gpus_and_rdma_are_passed(tmp_path, runtime, flag, uses_gpus):
     (tmp_path / "nvidiactl").touch()
+    (tmp_path / "nvidia0").touch()
     (tmp_path / "infiniband/uverbs0").mkdir(parents=True)
     arguments = build_arguments(runtime, ContainerRequest("id", ["python3"], {}, uses_gpus=uses_gpus), tmp_path)
     assert (flag in arguments) == uses_gpus
+    assert (f"--device={tmp_path}/nvidia0" in arguments) == (uses_gpus and runtime == "docker")
     assert {f"--device={tmp_path}/infiniband", "--cap-add=IPC_LOCK"} <= set(arguments)
+
+
+def test_proxy_of_the_spec_is_not_cleared():
+    arguments = build_arguments("docker", ContainerRequest("id", ["python3"], {"HTTPS_PROXY": "http://proxy"}))
+    assert "--env=http_proxy=" in arguments
+    assert "--env=https_proxy=" not in map(str.lower, arguments)
 
 
 def test_hub_snapshot_mounts_its_blobs(tmp_path):

@@ -22,11 +22,14 @@ from infctl_daemon.proc.container import SpawnRequest
 from infctl_daemon.proc.exit_records import log_path
 from infctl_daemon.proc.oci_arguments import ContainerRequest
 
+_MAX_TEMPORARY_BYTES = 107 - len("/tmp12345678")  # a socket's path, less the name that SGLang gives it
+
 
 def temporary_of(context: NodeContext, launch: str) -> Path:
     """SGLang leaves sockets in its temporary directory. The name is short, because a socket's path is limited."""
     identity = os.fsencode(context.state_dir / launch)  # several daemons on one machine may share a launch
-    return Path(tempfile.gettempdir(), f"infctl-{hashlib.sha256(identity).hexdigest()[:10]}")
+    path = Path(tempfile.gettempdir(), f"infctl-{hashlib.sha256(identity).hexdigest()[:10]}")
+    return path if len(bytes(path)) <= _MAX_TEMPORARY_BYTES else Path("/tmp", path.name)
 
 
 def remove_temporary(context: NodeContext, launch: str) -> None:
