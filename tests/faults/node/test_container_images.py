@@ -15,7 +15,7 @@ from tests.support.clients.steady_load import POOL, Operator
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import lenient_timers
-from tests.support.clusters.noded import CALM, node_cluster
+from tests.support.clusters.noded import CALM, model, node_cluster
 from tests.support.clusters.serve import Home, serving
 from tests.support.clusters.standby import wait_standby
 from tests.support.clusters.templated import templated
@@ -259,10 +259,13 @@ def test_serve_image(tmp_path, podman):
 
 
 def test_image_with_proxy_and_unusual_paths(tmp_path, podman):
-    folder = tmp_path / 'lr=0.1,"06:10"' / ("long" * 20)
-    folder.mkdir(parents=True)
+    folder = tmp_path / ("long" * 25)
+    folder.mkdir()
+    checkpoint = tmp_path / 'lr=0.1,"06:10"'
+    model(checkpoint)
+    arguments = (str(checkpoint), "--served-model-name=demo", "--engine=sim", "--image", IMAGE)
     home = Home(folder, TMPDIR=str(folder), http_proxy="http://127.0.0.1:9")
-    with serving(home, "--engine=sim", "--image", IMAGE), socket.socket(socket.AF_UNIX) as listener:
+    with serving(home, *arguments), socket.socket(socket.AF_UNIX) as listener:
         env = read_env(home.groups()["demo-0"]["pid"])
         assert not env["http_proxy"]
         listener.bind(f"{env['TMPDIR']}/tmp12345678")  # as SGLang does
