@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.client.serve.arguments import _ALIASES, _SWITCHES
+from infctl.client.serve.arguments import _ALIASES, _NEGATABLE, _SWITCHES
 from infctl.domain.engine.flags import BREAKS, OURS, meanings, spells
 from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
 
@@ -35,6 +35,7 @@ def test_each_accepted_spelling_means_what_it_means_to_sglang():
     all_flags = [name for names, _ in options for name in names]
     allowed = [name for name in all_flags if not meanings(name)]
     assert not [(name, flag) for flag in flags_in_daemon() for name in allowed if name != flag and spells(name, flag)]
+    assert {name for name in all_flags if f"--no-{name[2:]}" in all_flags} <= set(_NEGATABLE)
     for names, nargs in options:
         reserved = bool({*OURS, *BREAKS} & set(names))
         prefixes = {name[:end] for name in names for end in range(3, len(name))}

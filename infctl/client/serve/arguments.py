@@ -25,6 +25,14 @@ _ALIASES = {
     "--nccl-init-addr": "--dist-init-addr",
 }
 _SWITCHES = ("--enable-deterministic-inference", "--enable-dp-attention", "--enable-ssl-refresh")
+# switches that may be on by default, and that `--no-…` turns off
+_NEGATABLE = (
+    "--allow-local-media-files", "--allow-private-media-hosts", "--dcp-replicate-q-proj", "--dllm-fdfo",
+    "--enable-decoder-swa-bounded-replay", "--enable-dsa-fused-indexer", "--enable-flashmla-prefill-token-packing",
+    "--enable-fused-qk-norm-rope", "--enable-megamoe-for-layernorm-sp", "--enable-tf32-matmul",
+    "--enable-tp-lm-head-all-to-all", "--experts-shared-outer-loras", "--lora-strict-loading", "--mm-enable-dp-encoder",
+    "--ple-offload-embedding", "--speculative-enable-w4a4-mxfp4-megamoe",
+)  # fmt: skip
 # flags that are dropped, and why nothing is lost
 _NEEDLESS = {
     "--dist-init-addr": "each launch picks a free rendezvous port",
@@ -160,6 +168,8 @@ def _from_file(path: Path) -> Iterator[str]:
                 yield f"{flag}={spelling}"
             elif value is True:
                 yield flag
+            elif value is False and flag in _NEGATABLE:
+                yield f"--no-{flag.removeprefix('--')}"
             elif isinstance(value, list):
                 yield from (flag, *map(_argument_text, value)) if value else ()
             elif value is not False and value is not None:

@@ -202,6 +202,12 @@ def test_config_text_stays_as_typed(plan, tmp_path, name):
     assert (pool["model"], group["engineArgs"]) == (name, ["--random-seed=1000"])
 
 
+def test_config_false_turns_a_default_off(plan, tmp_path):
+    (tmp_path / "c.yaml").write_text("enable_tf32_matmul: false\ntrust-remote-code: false\n")
+    _, group, _ = plan(f"{SIM} --config c.yaml")
+    assert group["engineArgs"] == ["--no-enable-tf32-matmul"]
+
+
 @pytest.mark.parametrize("line", ["api-key:", "admin_api_key: ''", "api-key: []"])
 def test_config_refuses_an_empty_key(serve, tmp_path, line):
     (tmp_path / "c.yaml").write_text(line)
