@@ -7,9 +7,11 @@ import json
 import httpx
 import pytest
 
+from infctl.domain.request.abort_check import ALARM_AFTER
 from infctl_daemon.engine.sim.model import write_model
+from tests.faults.gateway.test_access import keys
 from tests.support.clients.stream_client import until
-from tests.support.clusters.cluster import running
+from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.templated import templated
 
 TEXTS = {"model": "tiny", "input": ["the first text", "another"]}
@@ -25,6 +27,12 @@ GENERATIONS = {
     "/v1/responses": {"model": "tiny", "input": "Hello"},
 }
 BAD_INPUTS = [None, "", [], [[]], [1, "a"], [10**9], [[1], [-1]], [{"image": "file:///missing.png"}], "word " * 100_000]
+
+
+def write_encoder(folder, architecture):
+    write_model(folder / "model")
+    config = folder / "model" / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": [architecture]}))
 
 
 def connect(cluster):
@@ -92,10 +100,8 @@ async def test_embedding_pool(tmp_path, subtests):
             assert await cluster.endpoint("c") is None
 
 
-async def test_reranker_without_the_flag_is_adopted(tmp_path):
-    write_model(tmp_path / "model")
-    config = tmp_path / "model" / "config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": ["BertForSequenceClassification"]}))
+async def test_cross_encoder_without_the_flag_is_adopted(tmp_path):
+    write_encoder(tmp_path, "BertForSequenceClassification")
     async with running(tmp_path, ["a"], tp=1, maxRunning=4, maxQueued=1) as cluster, connect(cluster) as http:
         before = await cluster.endpoint("a")
         cluster.processes["noded"].kill()
@@ -112,6 +118,61 @@ async def test_reranker_without_the_flag_is_adopted(tmp_path):
         await assert_wrong_route(http, "/generate", {"text": "Hello"})
         response = await http.post("/v1/rerank", json=QUERY | {"documents": ["text"] * 100})
         assert sorted(score["index"] for score in response.json()) == list(range(100))
+
+
+@pytest.mark.parametrize(
+    ("architecture", "path", "body", "field"),
+    [
+        ("BertModel", "/v1/embeddings", TEXTS, "input"),
+        pytest.param("BertForSequenceClassification", "/v1/rerank", QUERY, "documents", marks=pytest.mark.long),
+    ],
+)
+async def test_keys_limits_and_queue(tmp_path, architecture, path, body, field):
+    write_encoder(tmp_path, architecture)
+    limits = {"free": {}, "single": {"concurrent": 1}, "tokens": {"tokensPerMinute": 60}}
+    keys_file = keys(tmp_path, *({"name": name, "key": name, **limit} for name, limit in limits.items()))
+    config = tmp_path / "gateway.yaml"
+    config.write_text("{apiVersion: infctl/v1, kind: GatewayConfig, admission: {maxQueued: 1, queueSeconds: 600}}")
+    gateway = [str(BIN / "infctl-gateway"), "--keys-file", str(keys_file), "--config", str(config)]
+    async with (
+        running(tmp_path, ["a"], tp=1, gateway=gateway, maxRunning=1, maxQueued=1) as cluster,
+        connect(cluster) as http,
+    ):
+        engine = (await cluster.tree("a"))[0]
+
+        async def send(key, text="short"):
+            return (await http.post(path, json=body | {field: [text]}, headers={"x-api-key": key})).status_code
+
+        async def send_together(key, count):
+            engine.suspend()
+            requests = [asyncio.create_task(send(key)) for _ in range(count)]
+            await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
+            engine.resume()
+            return sorted(await asyncio.gather(*requests))
+
+        assert await send("unknown") == 401
+        assert [await send("tokens", "word " * 45) for _ in range(2)] == [200, 429]
+        assert await send_together("single", 2) == [200, 429]
+        assert await send_together("free", 4) == [200, 200, 200, 503]
+
+
+@pytest.mark.long
+async def test_batch_is_not_reported_as_orphans(tmp_path):
+    flags = ["--is-embedding", "--sim-first-token-seconds=0.2"]
+    async with running(tmp_path, ["a"], tp=1, sim=flags, maxRunning=2) as cluster, connect(cluster) as http:
+        batch = asyncio.create_task(http.post("/v1/embeddings", json={"input": ["text"] * int(20 * ALARM_AFTER)}))
+        assert (await http.post("/v1/embeddings", json={"input": "word " * 100_000})).status_code == 400
+        assert (await batch).is_success
+        assert not await cluster.events("worker.orphans")
+
+
+@pytest.mark.long
+async def test_batch_leaves_a_frozen_engine(tmp_path):
+    async with running(tmp_path, tp=1, sim=["--is-embedding"]) as cluster, connect(cluster) as http:
+        (await cluster.rank("a", 0)).suspend()
+        requests = [http.post("/v1/embeddings", json={"input": ["a few words"] * 500}) for _ in range(6)]
+        assert [response.status_code for response in await asyncio.gather(*requests)] == [200] * 6
+        await until(lambda: cluster.events("stream.migrating"), 60, "a request was sent again")
 
 
 async def test_rollout_fails_no_embedding_request(tmp_path):

@@ -525,6 +525,10 @@ class Stream:
         if self.attempt is not None and self.attempt.epoch == epoch:
             self.pause()
         current_epoch = self.state.epoch
+        if self.job.sampling.task:
+            # Closing the connection has aborted it. The engine lacks our id for it, and counts each input as a request.
+            asyncio.get_running_loop().call_soon(self.feed, ev.AbortSettled(current_epoch))
+            return
         rid = engine_rid(self.id, epoch, self.context.incarnation)
         unsettled = set(launches)
 
