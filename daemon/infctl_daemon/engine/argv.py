@@ -19,6 +19,7 @@ from pathlib import Path
 import yaml
 
 from infctl.config.host_address import LOOPBACK, in_url
+from infctl.domain.engine.embedding import will_embed_or_rerank
 from infctl.domain.engine.flags import AUTO_TRUNCATE, INCREMENTAL_OUTPUT, count_of, refused, rewritten, spells, value_of
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
@@ -218,7 +219,7 @@ def build(
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
     argv += _parallel_flags(spec, rendezvous, host, leader)
-    is_embedding = is_embedding or value_of(spec.engine_args, "--is-embedding") is not None
+    is_embedding = is_embedding or will_embed_or_rerank(spec.model_path, spec.engine_args)
     argv += _limit_flags(spec, rendezvous, is_embedding=is_embedding)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")

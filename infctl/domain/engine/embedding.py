@@ -7,8 +7,10 @@ its role, because older gateways send nothing to a role that they do not know.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
+
+from infctl.domain.engine.flags import value_of
 
 EMBEDDINGS = "embeddings"
 RERANK = "rerank"
@@ -21,6 +23,14 @@ _ARCHITECTURES = re.compile(
 def has_embedding_architecture(config: Mapping[str, Any]) -> bool:
     """Predict from config.json whether SGLang will serve an embedding model even without `--is-embedding`."""
     return bool(_ARCHITECTURES.search(str(config.get("architectures"))))
+
+
+def will_embed_or_rerank(model_path: str, engine_args: Sequence[str]) -> bool:
+    """Predict from the command line. A reranker is known by its name, as its template may exist only in an image."""
+    if value_of(engine_args, "--is-embedding") is not None:
+        return True
+    template = value_of(engine_args, "--chat-template") or ""
+    return "rerank" in model_path.lower() or "rerank" in template.lower()
 
 
 def read_task(model_info: Mapping[str, Any]) -> str:

@@ -97,7 +97,7 @@ BREAKS = {
 }
 
 INCREMENTAL_OUTPUT = "--incremental-streaming-output"  # gateways apply it, and the engine never gets it
-AUTO_TRUNCATE = "--allow-auto-truncate"  # likewise, except that an embedding engine applies it itself
+AUTO_TRUNCATE = "--allow-auto-truncate"  # likewise, except that an embedding or rerank engine applies it itself
 
 _SHORT = {"-h": "--help"}
 # The engine's flags that begin another flag that infctl reads. An exact match is never an abbreviation.

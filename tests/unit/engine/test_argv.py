@@ -72,6 +72,13 @@ def test_what_the_specification_says_is_passed_once() -> None:
     assert "--nccl-port" not in build(spec()).argv
 
 
+@pytest.mark.parametrize(("model", "template"), [("Qwen/Qwen3-Reranker-4B", "a.jinja"), ("/m", "qwen3_reranker.jinja")])
+def test_generative_reranker_truncates_and_has_no_queue_limit(model: str, template: str) -> None:
+    command = build(spec(model_path=model, engine_args=["--chat-template", template, "--allow-auto-truncate"]))
+    assert "--allow-auto-truncate" in command.argv
+    assert "--max-queued-requests" not in command.argv
+
+
 def test_parallel_sizes_become_flags_and_ones_do_not() -> None:
     command = build(spec(tp=4, pp=2, ep=2))
     assert [value(command, f"--{size}-size") for size in ("tp", "pp", "ep")] == ["4", "2", "2"]
