@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +33,7 @@ from infctl_daemon.proc.session import SessionDriver
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
+from infctl_daemon.runtime.tasks import TaskSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class NodeContext:
     valkey: RequestStoreFinder
     keys: Keys
     limits: Limits
-    claims: GroupTransactions
+    transactions: GroupTransactions
     events: EventWriter
     status: StatusWriter
     rank_keys: RankKeys
@@ -71,19 +71,19 @@ class NodeContext:
     state_dir: Path
     run_dir: Path
     http: aiohttp.ClientSession  # opens a new connection for each request
-    kept: HttpPool
+    http_pool: HttpPool
     engine_tls: EngineTls | None  # for new launches
     images: Images
     recorder: Recorder
     log: Logger
     lease: Callable[[], int]
-    world: ClusterSnapshot = field(default_factory=ClusterSnapshot)
+    cluster: ClusterSnapshot = field(default_factory=ClusterSnapshot)
     containers: DriverChoice = field(default_factory=lambda: DriverChoice(SessionDriver(), {}))
     ports: dict[str, int] = field(default_factory=dict)
     cores: dict[str, Share] = field(default_factory=dict)  # of the groups whose cores the daemon has chosen
-    reserved: PortReservations = field(default_factory=PortReservations)
-    turns: LaunchLock = field(default_factory=LaunchLock)
-    tally: NodeCounters = field(default_factory=NodeCounters)
+    port_reservations: PortReservations = field(default_factory=PortReservations)
+    launch_lock: LaunchLock = field(default_factory=LaunchLock)
+    counters: NodeCounters = field(default_factory=NodeCounters)
     stalled: dict[str, bool] = field(default_factory=dict)
     gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
@@ -92,14 +92,12 @@ class NodeContext:
     hub: HubSettings = HubSettings()
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
-    is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `turns`
-    _writes: set[asyncio.Task[None]] = field(default_factory=set)
+    is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `launch_lock`
+    _writes: TaskSet = field(default_factory=TaskSet)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a write in the background."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._writes.add(task)
-        task.add_done_callback(self._writes.discard)
+        self._writes.start(work)
 
     def port_owner(self, group: str) -> str:
         """Return the group's key in `ports`."""
@@ -107,11 +105,11 @@ class NodeContext:
 
     def log_of(self, group: str, launch: str = "", generation: int = 0) -> Logger:
         """Return a logger bound to the group and, where known, its pool, launch and generation."""
-        spec = self.world.specs.get(group)
-        words = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
-        return self.log.bind(**{word: value for word, value in words.items() if value})
+        spec = self.cluster.specs.get(group)
+        fields = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
+        return self.log.bind(**{name: value for name, value in fields.items() if value})
 
-    def hold(self) -> bool:
+    def should_suspend_kills(self) -> bool:
         """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)
 

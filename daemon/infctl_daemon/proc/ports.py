@@ -32,7 +32,7 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
     return True
 
 
-def is_ours(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Check that the address currently belongs to this host."""
     return is_free(0, host)
 
@@ -40,9 +40,9 @@ def is_ours(host: str) -> bool:
 async def wait_free(port: int, timeout: float, host: str = LOOPBACK) -> bool:
     """Wait up to `timeout` seconds for the port; the kernel may hold it briefly after SIGKILL."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + timeout
+    deadline = loop.time() + timeout
     while not is_free(port, host):
-        if loop.time() >= until:
+        if loop.time() >= deadline:
             return False
         await asyncio.sleep(0.1)
     return True

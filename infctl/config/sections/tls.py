@@ -6,7 +6,7 @@ from typing import Self
 
 from pydantic import model_validator
 
-from infctl.config.security.tls_files import from_words, missing_half
+from infctl.config.security.tls_files import from_settings, missing_half
 from infctl.config.validation.check import Name, Part
 from infctl.ports.tls import TlsFiles
 
@@ -21,7 +21,7 @@ class ServerTlsPart(Part):
     client_ca: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _check_complete(self) -> Self:
         if problem := missing_half(self.cert, self.key):
             raise ValueError(problem)
         if self.client_ca and not self.cert:
@@ -29,7 +29,7 @@ class ServerTlsPart(Part):
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.client_ca, self.cert, self.key, ""))
+        return from_settings((self.client_ca, self.cert, self.key, ""))
 
 
 class EtcdTlsPart(Part):
@@ -41,13 +41,13 @@ class EtcdTlsPart(Part):
     server_name: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _check_complete(self) -> Self:
         if problem := missing_half(self.cert, self.key):
             raise ValueError(problem)
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, self.server_name))
+        return from_settings((self.ca, self.cert, self.key, self.server_name))
 
 
 class EngineTlsPart(Part):
@@ -58,13 +58,13 @@ class EngineTlsPart(Part):
     ca: str = ""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
-        if any(given := (self.cert, self.key, self.ca)) and not all(given):
+    def _check_complete(self) -> Self:
+        if any(paths := (self.cert, self.key, self.ca)) and not all(paths):
             raise ValueError("cert, key and ca are all needed")
         return self
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, "")) if self.cert else None
+        return from_settings((self.ca, self.cert, self.key, "")) if self.cert else None
 
 
 class PeerTlsPart(EngineTlsPart):
@@ -74,4 +74,4 @@ class PeerTlsPart(EngineTlsPart):
     name: Name = GATEWAY
 
     def files(self) -> TlsFiles | None:
-        return from_words((self.ca, self.cert, self.key, self.name)) if self.cert else None
+        return from_settings((self.ca, self.cert, self.key, self.name)) if self.cert else None

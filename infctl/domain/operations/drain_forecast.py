@@ -13,10 +13,10 @@ from infctl.domain.operations.drain import DrainSchedule
 
 @dataclass(frozen=True, slots=True)
 class RunningStream:
-    """Age in seconds, token limit (`asked`; 0: unknown), prompt tokens, and seconds `left` until its deadline."""
+    """Age in seconds, token limit (`max_tokens`; 0: unknown), prompt tokens, and seconds `left` until its deadline."""
 
     age: float
-    asked: int
+    max_tokens: int
     prompt: int
     left: float
     movable: bool
@@ -35,21 +35,23 @@ class Forecast:
 
 def forecast(streams: Sequence[RunningStream], instants: DrainSchedule, tokens: int, room: int) -> Forecast:
     """Forecast a drain. `tokens` is the streams' total output so far, which gives their speed."""
-    ages = sum(stream.age for stream in streams)
-    speed = tokens / ages if ages > 0 else 0.0
+    total_age = sum(stream.age for stream in streams)
+    speed = tokens / total_age if total_age > 0 else 0.0
     finish = move = cut = replayed = 0
 
-    def ends(stream: RunningStream) -> float:
-        rest = (stream.asked - speed * stream.age) / speed if speed and stream.asked else stream.left
-        return max(0.0, min(rest, stream.left))
+    def seconds_to_end(stream: RunningStream) -> float:
+        seconds_to_limit = (
+            (stream.max_tokens - speed * stream.age) / speed if speed and stream.max_tokens else stream.left
+        )
+        return max(0.0, min(seconds_to_limit, stream.left))
 
-    for stream in sorted(streams, key=ends):
-        if ends(stream) <= instants.hand_over:
+    for stream in sorted(streams, key=seconds_to_end):
+        if seconds_to_end(stream) <= instants.hand_over:
             finish += 1
         elif stream.movable and move < room:
             move += 1
             replayed += stream.prompt + round(speed * stream.age)
-        elif ends(stream) <= instants.stop:
+        elif seconds_to_end(stream) <= instants.stop:
             finish += 1
         else:
             cut += 1

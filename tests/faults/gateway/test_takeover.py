@@ -218,7 +218,7 @@ async def are_running(cluster: Cluster, count: int) -> bool:
     async with aiohttp.ClientSession() as http:
         for group in ("a", "b"):
             endpoint = await cluster.endpoint(group)
-            secret = await cluster.one(cluster.keys.secret(group), Secret)
+            secret = await cluster.read_record(cluster.keys.secret(group), Secret)
             assert endpoint and isinstance(secret, Secret)
             headers = {"authorization": f"Bearer {secret.api_key}"}
             async with http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
@@ -391,7 +391,7 @@ async def test_takeover_race_and_second_takeover(cluster: Cluster, expected: See
     await wait_until_journalled(cluster, "gw3", streams=2)
     kill(cluster, "gw3")
     await asyncio.gather(task, whole, return_exceptions=True)
-    listing = await cluster.store.range(cluster.keys.stream_tokens(synced.stream))
+    listing = await cluster.store.range(f"{cluster.keys.tokens}{synced.stream}/")
     segments = [(1, segment.start, segment.ids) for segment in (decode(SegmentRecord, kv.value) for kv in listing.kvs)]
     assert join_segments(segments, 1)[: len(synced.ids)] == synced.ids, (
         "a client of `sync` has nothing that etcd has not"

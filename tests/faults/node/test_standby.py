@@ -23,8 +23,8 @@ SPEC = {"tp": 1, "standby": True, "restart": {"attempts": 50, "firstDelaySeconds
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with running(tmp_path_factory.mktemp("standby"), ["a"], **SPEC) as made:
-        yield made
+    async with running(tmp_path_factory.mktemp("standby"), ["a"], **SPEC) as cluster:
+        yield cluster
 
 
 async def crash(cluster: Cluster) -> str:
@@ -40,7 +40,7 @@ async def test_standby_continues_streams_without_backoff(cluster: Cluster) -> No
     expected = await LongStream(cluster.url, 40).task
     for _ in range(2):
         standby = await wait_standby(cluster, "a")
-        assert (await cluster.one(cluster.keys.group_generation("a"), Generation)).launch != standby.launch
+        assert (await cluster.read_record(cluster.keys.group_generation("a"), Generation)).launch != standby.launch
         stream = await LongStream(cluster.url, 40).started()
         assert await crash(cluster) == standby.launch
         assert (await cluster.tree("a"))[0].pid == standby.pid

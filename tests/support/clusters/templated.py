@@ -11,10 +11,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from infctl.domain.operations.planner.spec import Placement, RolloutPolicy
 from infctl.store.codec import decode, encode
 from infctl.store.controller_records import Leader, PoolStatus
 from infctl.store.records import Drain, EndpointRecord, GroupSpec, Health, PoolSpec, Restart, RoleSpec
-from infctl.store.replica_records import Placement, RolloutPolicy
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, Cluster
@@ -81,8 +81,8 @@ class TemplatedCluster(Cluster):
         """Wait for a node to run the controller."""
 
         async def elected() -> str:
-            found = await self.one(self.keys.controller_leader, Leader)
-            return found.node if isinstance(found, Leader) and found.node != other_than else ""
+            leader = await self.read_record(self.keys.controller_leader, Leader)
+            return leader.node if isinstance(leader, Leader) and leader.node != other_than else ""
 
         return await until(elected, SETTLE_S, "a leader", every=0.1)
 

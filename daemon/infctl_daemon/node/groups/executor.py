@@ -1,8 +1,4 @@
-"""Executes one group's effects, each as a task with a deadline, and posts the results as events.
-
-Invariants: only effects from the group's `step` are executed; a kill and a fault notice from one step run concurrently;
-every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
-"""
+"""Executes one group's effects, each as a task with a deadline, and posts the results as events."""
 
 from __future__ import annotations
 
@@ -10,16 +6,16 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from infctl.domain.causes import Cause, Evidence, classify
-from infctl.domain.errors import InfctlError, NotReady, Rejected, StartFailed, StoreError
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
-from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classify_start_failure
 from infctl_daemon.node.launch import download, exit_record, features, gate, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
@@ -33,50 +29,36 @@ from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
-from infctl_daemon.runtime.log import Logger
 
-STUCK = "stuck"
 READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
 SPECIAL_TOKENS_WAIT = 30.0  # seconds after the engine has loaded, which includes the same tokenizer
 WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the load deadline would end the launch
+# Each posts its result as its last step, so that a retry is not dropped as a duplicate.
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
 
-class GroupExecutor:
-    """`post` puts an event into the group's queue."""
-
+class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     def __init__(self, context: NodeContext, group: str, post: Callable[[GroupEvent], None]) -> None:
-        self._context = context
-        self._group = group
-        self._post = post
-        self._tasks: dict[asyncio.Task[None], tuple[str, str, int]] = {}
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        super().__init__(context, group, post)
         self._registrar = Registrar(context, group)
-        self._side: set[asyncio.Task[None]] = set()
         self._health: HealthWatch | None = None
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
-        self.launch: Launch | None = None
-        self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_health())
-        self.on_health: Callable[[], None] = lambda: None
-        self.stuck = ""  # evidence about processes that survived SIGKILL
-        self.waits = ""  # what a launch that is not ready yet is doing or waiting for
-        self.on_stuck: Callable[[], None] = lambda: None
+        self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
+        self.on_status_change: Callable[[], None] = lambda: None
+        self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
         self.draining = False  # overrides the endpoint's health state
-        self.fit = "ready"  # the endpoint's health state
+        self.health_state = "ready"  # the endpoint's health state
 
     def start(self, effect: GroupEffect) -> None:
         """Start one effect. Never waits or raises."""
         context = self._context
         match effect:
             case ev.SetTimer(name, launch, delay):
-                if name in self._timers:
-                    self._timers[name].cancel()
                 if name == "relaunch" and self.standby.is_waiting:
                     delay = 0.0  # the standby's own start has kept the launches apart
-                loop = asyncio.get_running_loop()
-                self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
+                self._set_timer(name, delay, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message, fault):
                 notice = self._registrar.notices.of(launch)
                 context.events.emit(
@@ -86,7 +68,7 @@ class GroupExecutor:
                     fault_id=fault or (notice.fault_id if notice else ""),
                     message=message,
                     launch=launch,
-                    generation=self.launch.generation if self.launch and self.launch.name == launch else 0,
+                    generation=self._generation_of(launch),
                 )
                 self._log(launch).info(kind, message=message, **(fault_fields(notice) if notice else {}))
             case ev.ClaimLaunch(above):
@@ -106,165 +88,138 @@ class GroupExecutor:
                 self._spawn(effect, self._write_fault(notice))
             case ev.KillLaunch(launch, why):
                 self._end_watches()
-                if self.launch and self.launch.name == launch and self.launch.tree:
-                    self.launch.tree.kill()  # now, without waiting for the task to be scheduled
+                self._kill_now(launch)
                 self._spawn(effect, self._end(launch, 0.0, why))
             case ev.StopLaunch(launch, deadline):
                 self._mark_safe()
                 self._end_watches()
                 self._spawn(effect, self._end(launch, deadline))
 
-    def _log(self, launch: str) -> Logger:
-        current = self.launch if self.launch and self.launch.name == launch else None
-        return self._context.log_of(self._group, launch, current.generation if current else 0)
-
     def _spawn(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
-        name = type(effect).__name__
-        key = (name, getattr(effect, "launch", ""), getattr(effect, "generation", 0))
-        if isinstance(effect, _STORE_EFFECTS) and key in self._tasks.values():
-            work.close()  # already running; its result triggers the next attempt
+        launch = getattr(effect, "launch", "")
+        name = f"{self._group}:{type(effect).__name__} {launch} {getattr(effect, 'generation', 0)}"
+        if isinstance(effect, _STORE_EFFECTS) and self._tasks.is_running(name):
+            work.close()  # the running one's result triggers the next attempt
             return
-        task = asyncio.get_running_loop().create_task(self._guard(effect, work), name=f"{self._group}:{name}")
-        self._tasks[task] = key
-        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+        self._tasks.start(self._guard(effect, work), name)
 
-    async def _guard(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
-        """Turn any exception from an effect into an event."""
+    def _on_failure(self, effect: GroupEffect, failure: Exception) -> None:
         name = type(effect).__name__
         launch = getattr(effect, "launch", "")
-        failure: InfctlError | Exception
-        try:
-            await work
-            return
-        except (StoreError, BadRecord, TimeoutError, StartFailed) as error:
-            failure = error
-        except Exception as error:
-            self._log(launch).exception("an effect failed", effect=name)
-            failure = error
-        # release the effect's key first, so that the retry is not dropped as a duplicate
-        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
         if isinstance(effect, (*_STORE_EFFECTS, ev.RunCanary)):
             self._log(launch).debug("no response from etcd", effect=name, why=str(failure))
             self._post(ev.StoreFailed(name, launch))
         elif isinstance(effect, (ev.SpawnLaunch, ev.AwaitLoad)):
-            self._post(ev.SpawnFailed(launch, str(failure), _start_cause(failure)))
+            self._post(ev.SpawnFailed(launch, str(failure), classify_start_failure(failure)))
         elif isinstance(effect, (ev.KillLaunch, ev.StopLaunch)):
             asyncio.get_running_loop().call_later(1.0, self.start, ev.KillLaunch(launch, "retried"))
 
     async def _claim_launch(self, above: int) -> None:
         event, launch = await self._registrar.claim_launch(above, self.standby)
-        self._wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
+        self._show_wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
         if launch is not None:
             self.launch = launch
-        self._free(event)
-
-    def _free(self, event: GroupEvent) -> None:
-        """Release the running effect's key, then post its result."""
-        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
         self._post(event)
 
     async def _claim_generation(self, name: str, above: int) -> None:
-        current = self.launch if self.launch and self.launch.name == name else None
-        self._free(await self._registrar.claim_generation(name, current, above))
+        self._post(await self._registrar.claim_generation(name, self._find_launch(name), above))
 
-    def _current(self, name: str) -> Launch:
+    def _require_launch(self, name: str) -> Launch:
         if self.launch is None or self.launch.name != name:
             raise StartFailed(f"launch {name} not found on this node")
         return self.launch
 
     async def _spawn_launch(self, name: str) -> None:
-        launch = self._current(name)
-        self._wait(hosts.lock_wait_message(self._context, launch))
+        launch = self._require_launch(name)
+        self._show_wait(hosts.lock_wait_message(self._context, launch))
         timer = ev.SetTimer("load", name, launch.spec.restart.load_deadline)
         try:
             if await self.standby.promote(launch, self._take_over):
-                launch = self._current(name)
+                launch = self._require_launch(name)
             else:
                 await download.start(
-                    self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
+                    self._context,
+                    launch,
+                    lambda process: self._on_exit(launch, process),
+                    lambda: self.start(timer),
+                    self._show_wait,
                 )
         except StartFailed as error:
-            self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
+            self._post(ev.SpawnFailed(name, error.message, classify_start_failure(error)))
             return
         assert launch.tree is not None
         launch.finish_stage("prepare")
-        self._wait("")
-        self._follow(launch)
-        self._gather(launch, "loading")
+        self._show_wait("")
+        self._start_watches(launch)
+        self._announce_to_hosts(launch, "loading")
         self._post(ev.Spawned(name, launch.tree.main.pid))
 
     def _take_over(self, standby: Launch) -> None:
         assert standby.tree is not None
         self.launch = standby
-        standby.tree.on_exit = lambda process: self._exited(standby, process)
+        standby.tree.on_exit = lambda process: self._on_exit(standby, process)
 
-    def _gather(self, launch: Launch, state: str) -> None:
+    def _announce_to_hosts(self, launch: Launch, state: str) -> None:
         """Report this host's state, and write the plan that the other hosts start from."""
         hosts.publish_state(self._context, launch, state)
         if launch.plan is not None and state != hosts.LOADED:
-            self._background(self._plan(launch))
+            self._watches.start(self._publish_plan(launch))
 
-    async def _plan(self, launch: Launch) -> None:
-        if why := await hosts.publish_plan(self._context, launch):
-            self._post(ev.ClaimRefused(launch.name, why))
+    async def _publish_plan(self, launch: Launch) -> None:
+        if rejection := await hosts.publish_plan(self._context, launch):
+            self._post(ev.ClaimRefused(launch.name, rejection))
 
-    def _wait(self, why: str) -> None:
-        if self.waits != why:
-            self.waits = why
-            self.on_health()
+    def _show_wait(self, why: str) -> None:
+        if self.waiting_for != why:
+            self.waiting_for = why
+            self.on_status_change()
 
-    def _follow(self, launch: Launch) -> None:
-        for work in lifecycle.watches(self._context, launch, self.on_health):
-            self._background(work)
-        self._background(extend_on_progress(self._context, launch, lambda left: self._set_load_deadline(launch, left)))
+    def _start_watches(self, launch: Launch) -> None:
+        for work in lifecycle.watches(self._context, launch, self.on_status_change):
+            self._watches.start(work)
+        self._watches.start(
+            extend_on_progress(self._context, launch, lambda seconds: self._set_load_deadline(launch, seconds))
+        )
 
     def _set_load_deadline(self, launch: Launch, seconds: float) -> None:
         self.start(ev.SetTimer("load", launch.name, seconds))
         self._warmup.set_time_left(self._time_left())
 
-    async def remember(self) -> GroupEvent | None:
+    async def adopt_previous(self) -> GroupEvent | None:
         """Adopt the previous run's launch, if any, and return the group's first event."""
         state = self._context.state.read(self._group)
         await self.standby.adopt()
         try:
-            launch = await adopt(self._context, self._group, self._exited)
-        except AdoptionFailed as lost:
-            return ev.LaunchFound(state.launch, state.generation, lost.reason, lost.evidence)
+            launch = await adopt(self._context, self._group, self._on_exit)
+        except AdoptionFailed as failure:
+            return ev.LaunchFound(state.launch, state.generation, failure.reason, failure.evidence)
         if launch is None:
             return None
         self.launch = launch
-        self._follow(launch)
-        self._gather(launch, hosts.LOADED if launch.checked else "loading")
+        self._start_watches(launch)
+        self._announce_to_hosts(launch, hosts.LOADED if launch.checked else "loading")
         if launch.checked:
             self._watch_health(launch)
         return ev.LaunchAdopted(launch.name, launch.generation, launch.checked, launch.lease, digest(launch.spec))
 
-    def _exited(self, launch: Launch, one: WatchedProcess) -> None:
+    def _on_exit(self, launch: Launch, process: WatchedProcess) -> None:
         """Handle the exit of one process."""
-        if (seen := exit_of(self._context, launch, one)) is not None:
-            self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
-
-    def _background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run a background task until the launch ends."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._side.add(task)
-        task.add_done_callback(self._side.discard)
-        return task
+        if (exited := exit_of(self._context, launch, process)) is not None:
+            self._post(ev.ProcessExited(launch.name, exited.pid, exited.title, exited.status, exited.cause))
 
     def _end_watches(self) -> None:
         self._health = None
-        for task in self._side:
-            task.cancel()
+        self._watches.cancel()
 
     async def _await_load(self, name: str) -> None:
         """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
-        launch = self._current(name)
+        launch = self._require_launch(name)
         assert launch.engine is not None and launch.tree is not None and launch.model is not None
-        special_tokens = self._background(learn_special_tokens(self._context, launch))
+        special_tokens = self._watches.start(learn_special_tokens(self._context, launch))
         while not launch.ending:
-            others = hosts.waiting(self._context, launch)
-            self._wait(f"waiting for other hosts: {others}" if others else "")
-            await self._release(launch)
+            others = hosts.describe_pending(self._context, launch)
+            self._show_wait(f"waiting for other hosts: {others}" if others else "")
+            await self._open_gate(launch)
             if await launch.engine.ready():
                 try:
                     await launch.engine.learn_task()
@@ -278,22 +233,27 @@ class GroupExecutor:
                 await launch.tree.scan(deep=True)
                 if version and has_all_ranks(launch):
                     hosts.publish_state(self._context, launch, hosts.LOADED)
-                    if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
-                        if not launch.token_limit:
-                            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
-                        launch.tree.loading = False
-                        await self._await_special_tokens(launch, special_tokens)
-                        await lifecycle.record(self._context, launch)
-                        launch.finish_stage("engine", launch.engine_stages)
-                        skipped = await self._warm_up(launch)
-                        launch.finish_stage("warmup")
-                        await self._prove_capabilities(launch, skipped)
-                        self._wait("")
-                        self._post(ev.EngineLoaded(name, launch.spec.ranks))
+                    all_hosts_loaded = not hosts.describe_pending(self._context, launch)
+                    if all_hosts_loaded and await learn_settings(launch, SETTINGS_TIMEOUT):
+                        await self._finish_load(launch, special_tokens)
                         return
             await asyncio.sleep(READY_POLL)
 
-    async def _release(self, launch: Launch) -> None:
+    async def _finish_load(self, launch: Launch, special_tokens: asyncio.Task[str]) -> None:
+        assert launch.tree is not None
+        if not launch.token_limit:
+            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
+        launch.tree.loading = False
+        await self._await_special_tokens(launch, special_tokens)
+        await lifecycle.record(self._context, launch)
+        launch.finish_stage("engine", launch.engine_stages)
+        skipped = await self._warm_up(launch)
+        launch.finish_stage("warmup")
+        await self._prove_capabilities(launch, skipped)
+        self._show_wait("")
+        self._post(ev.EngineLoaded(launch.name, launch.spec.ranks))
+
+    async def _open_gate(self, launch: Launch) -> None:
         """Open the gate of a launch that was a standby, once it has reached it."""
         if launch.gate_port and await gate.release(self._context, launch):
             launch.gate_port = 0
@@ -312,26 +272,29 @@ class GroupExecutor:
 
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
-        wanted = FEATURES if launch.spec.health.warmup else frozenset()
-        if not wanted and launch.spec.warmup_served:
-            wanted = await features.read_recent(self._context, launch.spec.pool)
-        if not wanted or launch.ending or launch.task:
+        wanted_features = FEATURES if launch.spec.health.warmup else frozenset()
+        if not wanted_features and launch.spec.warmup_served:
+            wanted_features = await features.read_recent(self._context, launch.spec.pool)
+        if not wanted_features or launch.ending or launch.task:
             return []
         assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
             launch.canary.use_logprobs = "logprobs" not in skipped
             names = ", ".join(skipped)
             self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
-        if why := await self._warmup.run(launch.engine, launch.spec, wanted, self._time_left(), self._wait):
-            self._warn(launch, "warmup.incomplete", f"{self.waits or 'warm-up'} did not finish: {why}")
+        problem = await self._warmup.run(
+            launch.engine, launch.spec, wanted_features, self._time_left(), self._show_wait
+        )
+        if problem:
+            self._warn(launch, "warmup.incomplete", f"{self.waiting_for or 'warm-up'} did not finish: {problem}")
         return skipped
 
     async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
         if launch.plugin_problem or launch.ending or launch.task:
             return
         assert launch.engine is not None
-        found = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
-        launch.capabilities, launch.plugin_problem = found
+        outcome = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
+        launch.capabilities, launch.plugin_problem = outcome
         if launch.plugin_problem and not launch.ending:
             self._log(launch.name).warning("some requests cannot be continued here", why=launch.plugin_problem)
 
@@ -347,21 +310,23 @@ class GroupExecutor:
         self._context.events.emit(kind, f"group/{self._group}", message=message, launch=launch.name)
 
     async def _run_canary(self, name: str) -> None:
-        launch = self._current(name)
+        launch = self._require_launch(name)
         assert launch.canary is not None
         context = self._context
-        wrong = None
+        wrong_answer = None
         while not launch.ending:
             try:
-                wrong = await launch.canary.check(context.store, context.keys, launch.spec.restart.canary_deadline)
+                wrong_answer = await launch.canary.check(
+                    context.store, context.keys, launch.spec.restart.canary_deadline
+                )
                 break
             except NotReady:
                 await asyncio.sleep(0.5)  # the canary timer ends this
         if launch.ending:
             return
         self._mark_safe()
-        if wrong is not None:
-            self._post(ev.CanaryFailed(name, wrong.why))
+        if wrong_answer is not None:
+            self._post(ev.CanaryFailed(name, wrong_answer.why))
             return
         launch.checked = True
         launch.finish_stage("checks")
@@ -373,65 +338,56 @@ class GroupExecutor:
     def _watch_health(self, launch: Launch) -> None:
         """Start health checks for a launch that is now serving."""
         hosts.publish_state(self._context, launch, hosts.LOADED)
-        self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_health())
-        self._background(self._health.run())
+        self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_status_change())
+        self._watches.start(self._health.run())
 
-    def suspected(self, name: str) -> None:
+    def on_suspicions_changed(self, name: str) -> None:
         """Handle a gateway adding or withdrawing a suspicion about this launch."""
-        if self._health is not None and self.launch is not None and self.launch.name == name:
-            self._health.suspected()
+        if self._health and self._find_launch(name):
+            self._health.on_suspicions_changed()
 
     def hosts_changed(self, name: str) -> None:
         """Handle a change in this launch's rank keys."""
-        if self._health is not None and self.launch is not None and self.launch.name == name:
-            self._health.hosts_seen()
+        if self._health and self._find_launch(name):
+            self._health.on_hosts_changed()
 
     def findings(self, name: str) -> tuple[HealthCondition, ...] | None:
         """Return the health findings of a serving launch."""
-        serving = self._health is not None and self.launch is not None and self.launch.name == name
-        return self._health.findings if serving and self._health is not None else None
+        return self._health.findings if self._health and self._find_launch(name) else None
 
     def kill_at(self, name: str) -> str:
         """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
-        serving = self.launch is not None and self.launch.name == name
-        return self._health.kill_at if serving and self._health is not None else ""
+        return self._health.kill_at if self._health and self._find_launch(name) else ""
 
     @property
-    def _withdrawn(self) -> bool:
+    def _is_draining(self) -> bool:
         """Whether the group is draining, including a drain from a previous run that has not resumed yet."""
-        hold = self._context.world.holds.get(self._group)
+        hold = self._context.cluster.holds.get(self._group)
         return self.draining or (hold is not None and hold.state == "draining")
 
     async def _publish(self, name: str, generation: int, state: str) -> None:
-        launch = self._current(name)
-        self.fit = state
-        self._free(await self._registrar.publish(launch, generation, state, lambda: self._withdrawn))
+        launch = self._require_launch(name)
+        self.health_state = state
+        self._post(await self._registrar.publish(launch, generation, state, lambda: self._is_draining))
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         await self._registrar.write_fault(notice)
-        self._free(ev.FaultWritten(notice.launch))
+        self._post(ev.FaultWritten(notice.launch))
 
-    async def _end(self, name: str, graceful: float, why: str = "") -> None:
-        remains = None
-        if self.launch is not None and self.launch.name == name:
-            await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text), graceful)
-            if why == Cause.CANARY_FAILED and self.launch.kv_identity:
-                self._context.record_soon(kv_store.drop_blocks(self._context, self.launch))
-        else:
-            remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
-        await exit_record.save(
-            self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, remains
-        )
-        self.stuck = self.waits = ""
+    async def _end(self, name: str, grace_seconds: float, why: str = "") -> None:
+        exit_info = await self._end_processes(name, grace_seconds)
+        launch = self._find_launch(name)
+        if why == Cause.CANARY_FAILED and launch and launch.kv_identity:
+            self._context.record_soon(kv_store.drop_blocks(self._context, launch))
+        notice = self._registrar.notices.of(name)
+        await exit_record.save(self._context, self._group, name, launch, notice, why, exit_info)
+        self.stuck = self.waiting_for = ""
         hosts.withdraw(self._context, self._group, name)
         self._post(ev.LaunchGone(name))
 
-    def _stuck(self, launch: str, evidence: str) -> None:
-        """Report processes that survived SIGKILL. The launch is not gone until they exit."""
-        self.stuck = evidence
-        self._log(launch).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
-        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=launch)
-        self.on_stuck()
+    def _report_stuck(self, name: str, evidence: str) -> None:
+        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=name)
+        self.on_status_change()
 
     def hurry(self) -> None:
         """Turn a graceful stop into an immediate one."""
@@ -439,16 +395,5 @@ class GroupExecutor:
             self.launch.hurry.set()
 
     async def close(self) -> None:
-        """Cancel all tasks and timers. Engine processes keep running."""
-        for timer in self._timers.values():
-            timer.cancel()
-        tasks = [*self._tasks, *self._side]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await super().close()
         await self.standby.close()
-
-
-def _start_cause(failure: Exception) -> Cause:
-    reason = failure.reason if isinstance(failure, InfctlError) else ""
-    return classify(Evidence(start_failed=True, start_reason=reason))

@@ -4,11 +4,11 @@ import time
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreDenied
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.journal import compaction
 from infctl_daemon.gateway.journal.compaction import Compactor
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_budget
 
 KEYS = Keys()
@@ -32,7 +32,7 @@ class WithRoles(MemoryStore):
     ],
 )
 async def test_only_a_dedicated_etcd_is_compacted(monkeypatch, kind, other_key, setting, size, compacted):
-    monkeypatch.setattr(compaction, "HISTORY", 0.0)
+    monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0.0)
     store = kind()
     await store.put(other_key, b"{}")
     await store.put(KEYS.prompt("r1"), b"x" * size)

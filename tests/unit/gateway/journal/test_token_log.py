@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
@@ -17,6 +16,7 @@ from infctl_daemon.gateway.journal import token_log as module
 from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, JournalSettings, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
 
@@ -103,7 +103,7 @@ async def test_tokens_are_journalled_then_erased() -> None:
             if n % 30 == 0:
                 await asyncio.sleep(0.02)
         await until(lambda: journal.lag == 0 and not is_behind(token_log), 20, "written")
-        segments = (await store.range(KEYS.stream_tokens("r1"))).kvs
+        segments = (await store.range(f"{KEYS.tokens}r1/")).kvs
         assert 1 < len(segments) <= 3 and await store.get(KEYS.prompt("r1"))
         token_log.ended(stream, 0.05)
         await until(lambda: is_erased(store), 20, "nothing is left of it")
@@ -122,7 +122,7 @@ async def test_tokens_before_open_are_journalled() -> None:
         stream.tokens.append(9)
         token_log.flush()
         await until(lambda: journal.lag == 0, 20, "written")
-    (segment,) = (await store.range(KEYS.stream_tokens("r1"))).kvs
+    (segment,) = (await store.range(f"{KEYS.tokens}r1/")).kvs
     assert decode(SegmentRecord, segment.value).ids == [7, 8, 9]
 
 
@@ -131,7 +131,7 @@ def is_behind(token_log: TokenLog) -> bool:
 
 
 async def is_erased(store: MemoryStore) -> bool:
-    return not (await store.range(KEYS.stream_tokens("r1"))).kvs and await store.get(KEYS.prompt("r1")) is None
+    return not (await store.range(f"{KEYS.tokens}r1/")).kvs and await store.get(KEYS.prompt("r1")) is None
 
 
 async def test_write_rate_is_shared_by_streams(monkeypatch: pytest.MonkeyPatch) -> None:

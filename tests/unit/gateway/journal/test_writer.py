@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.gateway.journal import writer as module
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 
 class Counting(MemoryStore):
@@ -162,8 +162,8 @@ async def test_settled_waits_for_the_write():
     lease = 0
     async with running(store) as journal:
         journal.put("/streams/r1", b"v", lambda: lease)
-        await asyncio.wait_for(journal.settled("r2", 60), 20)
-        settling = asyncio.create_task(journal.settled("r1", 60))
+        await asyncio.wait_for(journal.wait_until_written("r2", 60), 20)
+        settling = asyncio.create_task(journal.wait_until_written("r1", 60))
         await asyncio.sleep(0.1)
         assert not settling.done()
         lease = (await store.grant(60)).id
@@ -227,13 +227,13 @@ async def test_deferred_write_joins_the_next_batch(monkeypatch):
     lease = await store.grant(60)
     async with running(store) as journal:
         with monkeypatch.context() as patch:
-            patch.setattr(module, "LEISURE", 600.0)
+            patch.setattr(module, "BATCH_SECONDS", 600.0)
             for key in "abc":
                 journal.put(key, b"v", lambda: lease.id, soon=key == "c")
                 await asyncio.sleep(0.1)
             await until(lambda: journal.lag == 0, 20, "everything written")
             journal.put("asked", b"v", lambda: lease.id, soon=False)
-            await journal.settled("asked", 20)
+            await journal.wait_until_written("asked", 20)
             assert store.sizes == [3, 1]
         journal.put("alone", b"v", lambda: lease.id, soon=False)
         await until(lambda: journal.lag == 0, 20, "that one, too")
