@@ -9,7 +9,7 @@ import pytest
 
 from infctl.domain.request.abort_check import ALARM_AFTER
 from infctl_daemon.engine.sim.model import write_model
-from tests.faults.gateway.test_access import keys
+from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.templated import templated
@@ -130,7 +130,7 @@ async def test_cross_encoder_without_the_flag_is_adopted(tmp_path):
 async def test_keys_limits_and_queue(tmp_path, architecture, path, body, field):
     write_encoder(tmp_path, architecture)
     limits = {"free": {}, "single": {"concurrent": 1}, "tokens": {"tokensPerMinute": 60}}
-    keys_file = keys(tmp_path, *({"name": name, "key": name, **limit} for name, limit in limits.items()))
+    keys_file = write_keys_file(tmp_path, *({"name": name, "key": name, **limit} for name, limit in limits.items()))
     config = tmp_path / "gateway.yaml"
     config.write_text("{apiVersion: infctl/v1, kind: GatewayConfig, admission: {maxQueued: 1, queueSeconds: 600}}")
     gateway = [str(BIN / "infctl-gateway"), "--keys-file", str(keys_file), "--config", str(config)]

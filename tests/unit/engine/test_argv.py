@@ -201,7 +201,7 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
     ("argument", "why"),
     [
         ("--skip_tokenizer_init", "breaks recovery"),
-        ("--allow-auto", "breaks recovery"),
+        ("--skip-tokenizer", "breaks recovery"),
         ("--enable-custom-logit-processor", "client sends"),
         ("--skip-tokenizer-init", "stop strings"),
         ("--api-key=abc", "each launch"),

@@ -116,7 +116,7 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
     [
         (f"{SIM} --nnodes 2", "run infctl apply"),
         (f"{SIM} --disaggregation-mod=prefill", "a group of each role"),
-        (f"{SIM} --allow-auto", "shortens a replayed prompt"),
+        (f"{SIM} --skip-tokenizer", "would carry no text"),
         (f"{SIM} --config bad.yaml", "--skip-tokenizer-init breaks recovery"),
         (f"{SIM} --config missing.yaml", "no such file"),
         (f"{SIM} --tokenizer-path other/model", "copy its files"),
