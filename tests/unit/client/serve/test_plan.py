@@ -116,7 +116,7 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
     [
         (f"{SIM} --nnodes 2", "run infctl apply"),
         (f"{SIM} --disaggregation-mod=prefill", "a group of each role"),
-        (f"{SIM} --allow-auto", "shortens a replayed prompt"),
+        (f"{SIM} --skip-tokenizer", "would carry no text"),
         (f"{SIM} --config bad.yaml", "--skip-tokenizer-init breaks recovery"),
         (f"{SIM} --config missing.yaml", "no such file"),
         (f"{SIM} --tokenizer-path other/model", "copy its files"),
@@ -200,6 +200,12 @@ def test_config_text_stays_as_typed(plan, tmp_path, name):
     (tmp_path / "c.yaml").write_text(f"served-model-name: {name}\nrandom-seed: 1e3\n", encoding="utf-16")
     pool, group, _ = plan(f"{SIM} --config c.yaml")
     assert (pool["model"], group["engineArgs"]) == (name, ["--random-seed=1000"])
+
+
+def test_config_false_turns_a_default_off(plan, tmp_path):
+    (tmp_path / "c.yaml").write_text("enable_tf32_matmul: false\ntrust-remote-code: false\n")
+    _, group, _ = plan(f"{SIM} --config c.yaml")
+    assert group["engineArgs"] == ["--no-enable-tf32-matmul"]
 
 
 @pytest.mark.parametrize("line", ["api-key:", "admin_api_key: ''", "api-key: []"])
