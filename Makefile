@@ -14,7 +14,7 @@ ALL ?=
 
 QUICK_TESTS := tests/test_smoke.py tests/unit tests/hygiene
 # The slowest folders come first, so that all workers finish at about the same time.
-SLOW_TESTS := tests/drills tests/matrix tests/faults
+SLOW_TESTS := tests/soak tests/drills tests/matrix tests/faults
 OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS),$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
 BY_FILE = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 
@@ -82,6 +82,10 @@ faults: $(STAMP) ## Run the fault matrix only: each fault at each stage of a req
 drills: JOBS ?= 2
 drills: $(STAMP) ## Run the drills only, including those of sabotaged builds (ARGS='kill-rank --fresh': one drill)
 	@$(if $(ARGS),$(BIN)/infctl drill run $(ARGS),$(BIN)/pytest tests/drills -n $(JOBS) --dist worksteal)
+
+.PHONY: soak
+soak: $(STAMP) $(if $(findstring sglang,$(ARGS)),sglang) ## Run all APIs through overlapping random faults (ARGS='--duration 3600 --seed 7 --engine sglang')
+	@$(BIN)/python -m tests.soak.run $(ARGS)
 
 .PHONY: sglang
 sglang: ## Install SGLang 1.0.1 and a tiny model into the cache (about 7 GB; SGLANG=0.5.23: that version)

@@ -1,0 +1,154 @@
+"""Watches the services for crashes and growing memory, and finds what is left over at the end of a soak."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import statistics
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+
+import psutil
+
+from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, busy
+from infctl.store.codec import decode
+from infctl.store.records import StreamRecord
+from infctl.view.describe.context import TERMINAL
+from tests.soak.cluster import GATEWAYS, NODES, POOLS, RESUME_SECONDS, SoakCluster
+from tests.soak.report import Report
+from tests.soak.schedule import Kind
+from tests.support.processes.leftovers import Footprint, footprint, left_of
+
+SAMPLE_SECONDS = 2.0
+CLEANUP_SECONDS = RESUME_SECONDS + 60
+MAX_GROWTH_MIB = 16.0
+MAX_GROWTH_FILES = 32
+
+# See docs/reference/etcd-keys.md.
+_DURABLE_KEYS = re.compile(r"nodes/[^/]+/(spec|status|notification)|groups/[^/]+/generation|peer-key|format.*")
+_EXPIRING_KEYS = re.compile(r"(nodes|gateways|events|faults|suspicions|intents|streams|responses|tools|tool-data)/.*")
+_JOURNAL_KEYS = re.compile(r"(prompts|tokens|idem)/.*")
+_KILLS = (Kind.KILL_DAEMON, Kind.KILL_NODE, Kind.KILL_GATEWAY)
+
+
+def measure_growth(samples: Sequence[float]) -> float:
+    """Compare the last fifth of a run with its third fifth. Before that, caches are still filling."""
+    fifth = max(1, len(samples) // 5)
+    return statistics.median(samples[-fifth:]) - statistics.median(samples[-3 * fifth :][:fifth])
+
+
+class LeakCheck:
+    def __init__(self, cluster: SoakCluster, report: Report) -> None:
+        self._cluster = cluster
+        self._report = report
+        self._footprints: dict[str, Footprint] = {}
+        self._pids: dict[str, set[int]] = {name: set() for name in (*NODES, *GATEWAYS)}
+        self._log_lines: Counter[str] = Counter()
+        self._memory: dict[str, list[float]] = {NODES[0]: [], GATEWAYS[0]: []}
+        self._open_files: dict[str, list[float]] = {name: [] for name in self._memory}
+
+    def sample(self) -> None:
+        cluster = self._cluster
+        for name, record in cluster.processes.read().items():
+            self._pids[name].add(record.pid)
+            if name in self._memory and record.alive:
+                process = psutil.Process(record.pid)
+                self._memory[name].append(process.memory_info().rss / 2**20)
+                self._open_files[name].append(process.num_fds())
+        for node in NODES:
+            for launch in cluster.read_launches(node):
+                known = self._footprints.get(launch.launch)
+                if known is None or not {process.ident for process in launch.processes} <= known.idents:
+                    with contextlib.suppress(AssertionError):  # it has just ended
+                        self._footprints[launch.launch] = footprint(
+                            cluster.state_dir(node), cluster.run_dir(node), launch.group
+                        )
+
+    def describe_memory(self) -> str:
+        return ", ".join(f"{name} {samples[-1]:.1f} MiB" for name, samples in self._memory.items())
+
+    def check_logs(self) -> None:
+        for name in self._pids:
+            lines = self._cluster.read_log(name)
+            for number in range(self._log_lines[name], len(lines)):
+                if "Traceback" in lines[number]:
+                    self._report.add_problem(f"logs/{name}.log:{number + 1} has a traceback: {lines[number][-300:]}")
+            self._log_lines[name] = len(lines)
+
+    async def check_end(self) -> None:
+        """With all clients gone, check the idle cluster. Then delete its pools, and check what remains."""
+        self._check_services()
+        await self._expect_none(self._find_work)
+        for pool in POOLS:
+            code, output = await self._cluster.run_cli("delete", f"pool/{pool}", "--confirm", pool, "--force")
+            if code:
+                self._report.add_problem(f"pool/{pool} was not deleted: {output}")
+        await asyncio.gather(self._expect_none(self._find_keys), self._expect_none(self._find_files))
+        await self._expect_none(self._find_launches)
+        self.check_logs()
+
+    def _check_services(self) -> None:
+        kills = Counter(injection.target for injection in self._report.injections if injection.kind in _KILLS)
+        for name, pids in self._pids.items():
+            if len(pids) > kills[name] + 1 or not self._cluster.processes.alive(name):
+                self._report.add_problem(f"{name} exited by itself")
+        for name in self._memory:
+            memory = measure_growth(self._memory[name])
+            files = measure_growth(self._open_files[name])
+            message = f"{name} grew by {memory:.1f} MiB and {files:.0f} open files"
+            if memory > MAX_GROWTH_MIB or files > MAX_GROWTH_FILES:
+                self._report.add_problem(message)
+            else:
+                self._report.log(message)
+
+    async def _expect_none(self, find: Callable[[], Awaitable[list[str]]]) -> None:
+        deadline = self._report.now() + CLEANUP_SECONDS
+        while leftovers := await find():
+            if self._report.now() > deadline:
+                self._report.add_problem(f"{len(leftovers)} left over: {'; '.join(leftovers[:30])}")
+                return
+            await asyncio.sleep(SAMPLE_SECONDS)
+
+    async def _find_work(self) -> list[str]:
+        cluster = self._cluster
+        leftovers = []
+        for fields in (REQUESTS, KV_TOKENS):
+            if (count := await busy(cluster.store, cluster.keys, SAMPLE_SECONDS, fields)) != 0:
+                leftovers.append(f"the engines' {' + '.join(fields)} is {count}")
+        for gateway in GATEWAYS:
+            async with cluster.http.get(f"{cluster.read_listeners(gateway)[-1]['admin']}/v1/streams") as response:
+                streams = (await response.json())["streams"]
+            leftovers += [f"{gateway} runs {stream}" for stream in streams if stream["state"] not in TERMINAL]
+        return leftovers
+
+    async def _find_keys(self) -> list[str]:
+        root = self._cluster.keys.nodes.removesuffix("nodes/")
+        entries = {kv.key.removeprefix(root): kv for kv in (await self._cluster.store.range(root)).kvs}
+        streams = [decode(StreamRecord, kv.value) for key, kv in entries.items() if key.startswith("streams/")]
+        leftovers = [
+            f"stream {record.stream} of {record.owner} is {record.state}"
+            for record in streams
+            if record.state not in TERMINAL
+        ]
+        # Only the journals of a killed gateway wait for their lease.
+        survivor_streams = {record.stream for record in streams if record.owner == GATEWAYS[0]}
+        for key, kv in entries.items():
+            is_orphan = _JOURNAL_KEYS.fullmatch(key) and key.split("/")[1] not in survivor_streams
+            will_expire = kv.lease and (_EXPIRING_KEYS.fullmatch(key) or is_orphan)
+            if not will_expire and not _DURABLE_KEYS.fullmatch(key):
+                leftovers.append(f"key {key}{' (leased)' if kv.lease else ''}")
+        return leftovers
+
+    async def _find_files(self) -> list[str]:
+        """Find whatever is named after a group or a launch, except the logs."""
+        cluster = self._cluster
+        folders = [folder for node in NODES for folder in (cluster.state_dir(node), cluster.run_dir(node))]
+        paths = [path for folder in folders for path in folder.rglob("*")]
+        return [f"file {path}" for path in paths if path.name.lstrip(".").startswith(POOLS) and path.suffix != ".log"]
+
+    async def _find_launches(self) -> list[str]:
+        leftovers = []
+        for launch in self._footprints.values():
+            leftovers += await left_of(self._cluster.store, self._cluster.keys, launch)
+        return leftovers
