@@ -75,6 +75,8 @@ class Assignments:
         if (intent := self.intents.get(name)) is None:
             return set()
         kind, _, target = intent.target.partition("/")
+        if kind == "gateway":  # its executors are gateway processes
+            return set()
         owner = spec.node if kind == "group" and (spec := self._spec(target)) else ""
         nodes = {*intent.executors, target if kind == "node" else owner} - {""}
         return {node for node in nodes if self.is_open(name, node)}

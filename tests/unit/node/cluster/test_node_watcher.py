@@ -144,6 +144,14 @@ async def test_the_relay_covers_older_writers_even_if_it_starts_later(store):
             assert len((await store.range(K.nodes)).kvs) == 302
 
 
+async def test_a_gateway_drain_notifies_no_node(store):
+    await store.put(K.intent("i1"), encode(Intent(intent="i1", kind="drain", target="gateway/gw", executors=["gw"])))
+    await store.put(K.intent("i2"), encode(Intent(intent="i2", kind="drain", target="node/n1")))
+    async with daemon(store) as n1, beside(NotificationRelay(store, K, LOG).run()):
+        await n1.has(K.node_notification("n1"))
+        assert await store.get(K.node_notification("gw")) is None
+
+
 async def test_a_gap_is_followed_by_a_full_list(store):
     async with daemon(store) as n1:
         # nothing here yields to the daemon, so it finds the history compacted
