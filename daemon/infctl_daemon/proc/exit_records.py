@@ -76,9 +76,9 @@ def prune_logs(folder: Path, group: str, current_launch: str) -> None:
     _drop_logs(folder, group, {current_launch, *(record.launch for record in read(folder, group))})
 
 
-def groups(folder: Path) -> set[str]:
-    """List the groups that have records or logs."""
-    logs = (_LOG.fullmatch(path.name) for path in (folder / "logs").glob("*.log"))
+def groups(folder: Path, *, with_logs: bool) -> set[str]:
+    """List the groups that have records, and `with_logs` also those that have only logs."""
+    logs = (_LOG.fullmatch(path.name) for path in (folder / "logs").glob("*.log")) if with_logs else ()
     return {path.name for path in (folder / "ended").glob("*")} | {log[1] for log in logs if log}
 
 

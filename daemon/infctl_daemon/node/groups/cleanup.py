@@ -33,14 +33,15 @@ class Cleanup:
         await listed.wait()
         while True:
             with contextlib.suppress(StoreError):
-                gone = {group for group in _groups(folder) if await store.get(keys.group_spec(group)) is None}
+                groups = _groups(folder, with_logs=self.logs)
+                gone = {group for group in groups if await store.get(keys.group_spec(group)) is None}
                 self.sweep(folder, gone, time.time())  # in the event loop, so that no launch starts meanwhile
             await asyncio.sleep(min(INTERVAL, self.after))
 
     def sweep(self, folder: Path, gone: Container[str], now: float) -> None:
         states = _states(folder)
         marks = folder / "deleted"
-        for group in _groups(folder):
+        for group in _groups(folder, with_logs=self.logs):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
                 mark = marks / group
                 if group not in gone:
@@ -59,5 +60,5 @@ def _states(folder: Path) -> tuple[StateFile, ...]:
     return StateFile(folder), StateFile(folder / "parts"), StateFile(folder / "standby")
 
 
-def _groups(folder: Path) -> set[str]:
-    return exit_records.groups(folder).union(*(state.groups() for state in _states(folder)))
+def _groups(folder: Path, *, with_logs: bool) -> set[str]:
+    return exit_records.groups(folder, with_logs=with_logs).union(*(state.groups() for state in _states(folder)))
