@@ -23,12 +23,14 @@ from tests.support.processes.leftovers import Footprint, footprint, left_of
 SAMPLE_SECONDS = 2.0
 CLEANUP_SECONDS = RESUME_SECONDS + 60
 MAX_GROWTH_MIB = 16.0
-MAX_GROWTH_FILES = 32
+MAX_GROWTH_FILES = 8
 
 # See docs/reference/etcd-keys.md.
-_DURABLE_KEYS = re.compile(r"nodes/[^/]+/(spec|status|notification)|groups/[^/]+/generation|peer-key|format.*")
-_EXPIRING_KEYS = re.compile(r"(nodes|gateways|events|faults|suspicions|intents|streams|responses|tools|tool-data)/.*")
-_JOURNAL_KEYS = re.compile(r"(prompts|tokens|idem)/.*")
+_DURABLE_KEYS = re.compile(r"nodes/noded[^/]*/(spec|status|notification)|groups/[^/]+/generation|peer-key|format.*")
+_EXPIRING_KEYS = re.compile(
+    r"(nodes|gateways|events|faults|suspicions|intents|streams|idem|responses|tools|tool-data)/.*"
+)
+_JOURNAL_KEYS = re.compile(r"(prompts|tokens)/.*")
 _KILLS = (Kind.KILL_DAEMON, Kind.KILL_NODE, Kind.KILL_GATEWAY)
 
 
@@ -46,7 +48,7 @@ class LeakCheck:
         self._pids: dict[str, set[int]] = {name: set() for name in (*NODES, *GATEWAYS)}
         self._log_lines: Counter[str] = Counter()
         self._memory: dict[str, list[float]] = {NODES[0]: [], GATEWAYS[0]: []}
-        self._open_files: dict[str, list[float]] = {name: [] for name in self._memory}
+        self._open_files: dict[str, int] = {name: self._count_open_files(name) for name in self._memory}
 
     def sample(self) -> None:
         cluster = self._cluster
@@ -55,7 +57,6 @@ class LeakCheck:
             if name in self._memory and record.alive:
                 process = psutil.Process(record.pid)
                 self._memory[name].append(process.memory_info().rss / 2**20)
-                self._open_files[name].append(process.num_fds())
         for node in NODES:
             for launch in cluster.read_launches(node):
                 known = self._footprints.get(launch.launch)
@@ -86,6 +87,7 @@ class LeakCheck:
                 self._report.add_problem(f"pool/{pool} was not deleted: {output}")
         await asyncio.gather(self._expect_none(self._find_keys), self._expect_none(self._find_files))
         await self._expect_none(self._find_launches)
+        await self._expect_none(self._find_open_files)
         self.check_logs()
 
     def _check_services(self) -> None:
@@ -95,9 +97,8 @@ class LeakCheck:
                 self._report.add_problem(f"{name} exited by itself")
         for name in self._memory:
             memory = measure_growth(self._memory[name])
-            files = measure_growth(self._open_files[name])
-            message = f"{name} grew by {memory:.1f} MiB and {files:.0f} open files"
-            if memory > MAX_GROWTH_MIB or files > MAX_GROWTH_FILES:
+            message = f"{name} grew by {memory:.1f} MiB"
+            if memory > MAX_GROWTH_MIB:
                 self._report.add_problem(message)
             else:
                 self._report.log(message)
@@ -117,9 +118,9 @@ class LeakCheck:
             if (count := await busy(cluster.store, cluster.keys, SAMPLE_SECONDS, fields)) != 0:
                 leftovers.append(f"the engines' {' + '.join(fields)} is {count}")
         for gateway in GATEWAYS:
-            async with cluster.http.get(f"{cluster.read_listeners(gateway)[-1]['admin']}/v1/streams") as response:
-                streams = (await response.json())["streams"]
-            leftovers += [f"{gateway} runs {stream}" for stream in streams if stream["state"] not in TERMINAL]
+            async with cluster.http.get(f"{cluster.read_listeners(gateway)[-1]['admin']}/v1/status") as response:
+                if count := (await response.json())["streams"]:
+                    leftovers.append(f"{gateway} has {count} streams")
         return leftovers
 
     async def _find_keys(self) -> list[str]:
@@ -146,6 +147,13 @@ class LeakCheck:
         folders = [folder for node in NODES for folder in (cluster.state_dir(node), cluster.run_dir(node))]
         paths = [path for folder in folders for path in folder.rglob("*")]
         return [f"file {path}" for path in paths if path.name.lstrip(".").startswith(POOLS) and path.suffix != ".log"]
+
+    def _count_open_files(self, name: str) -> int:
+        return psutil.Process(self._cluster.processes.read()[name].pid).num_fds()
+
+    async def _find_open_files(self) -> list[str]:
+        growth = {name: self._count_open_files(name) - before for name, before in self._open_files.items()}
+        return [f"{count} open files of {name}" for name, count in growth.items() if count > MAX_GROWTH_FILES]
 
     async def _find_launches(self) -> list[str]:
         leftovers = []

@@ -40,7 +40,7 @@ class Pace:
 
 
 PACES = {
-    Engine.SIM: Pace(clients=16, pause_seconds=0.3, round_seconds=ROUND_SECONDS, drain_seconds=90),
+    Engine.SIM: Pace(clients=14, pause_seconds=0.3, round_seconds=ROUND_SECONDS, drain_seconds=90),
     Engine.SGLANG: Pace(clients=6, pause_seconds=1.0, round_seconds=400, drain_seconds=240),
 }
 
