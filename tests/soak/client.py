@@ -52,6 +52,8 @@ class Client:
         body = self._make_body(case, mode, earlier)
         headers = {"x-infctl-priority": self._rng.choice(("interactive", "standard", "batch"))}
         exchange = Exchange(self._report.now(), earlier=earlier)
+        if not case.can_continue and mode.is_streamed:
+            exchange.contract = "none"  # a stream that waits for a launch gets no header
         if mode is Mode.RESUME:
             journal = "sync" if case.path == RESPONSES else self._rng.choice(("interval", "interval", "sync"))
             headers |= {"x-infctl-resume": "on", "x-infctl-journal": journal}
@@ -212,9 +214,20 @@ class Client:
             difference = "its id changes"
         if case.can_continue and exchange.contract.startswith("none"):
             difference = "its contract is too weak"
+        if mode is Mode.IDEMPOTENT and self._has_run_twice(exchange):
+            difference = "it ran again despite its idempotency key"
         is_success = self._judge(exchange, case.name, difference)
-        self._report.successes[mode.value] += is_success
+        is_cancel_too_late = mode is Mode.CANCEL and exchange.is_complete
+        if is_success and not is_cancel_too_late:
+            self._report.successes[mode.value] += 1
         return is_success
+
+    def _has_run_twice(self, repeat: Exchange) -> bool:
+        first = repeat.earlier
+        if first is None or not repeat.is_complete or repeat.request_id == first.request_id:
+            return False
+        # The first response may have been lost with its gateway.
+        return all(injection.target not in first.gateways for injection in self._report.find_injections(first.start))
 
     def _judge(self, exchange: Exchange, name: str, difference: str = "") -> bool:
         """Count the outcome, and return whether it is a success."""

@@ -48,15 +48,15 @@ LIMITS = {
 _PARSERS = ("--tool-call-parser", "qwen", "--reasoning-parser", "qwen3")
 
 
-async def wait_for(condition: Callable[[], Awaitable[Any]], description: str) -> Any:
+async def wait_for(condition: Callable[[], Awaitable[Any]], description: str, seconds: float = WAIT_SECONDS) -> Any:
     """Return the first true result, through outages of etcd and gateways. Raises TimeoutError."""
-    deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
+    deadline = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < deadline:
         with contextlib.suppress(StoreError, aiohttp.ClientError, TimeoutError):
             if result := await condition():
                 return result
         await asyncio.sleep(0.5)
-    raise TimeoutError(f"not within {WAIT_SECONDS:g} s: {description}")
+    raise TimeoutError(f"not within {seconds:g} s: {description}")
 
 
 class SoakCluster:

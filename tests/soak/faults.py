@@ -24,6 +24,7 @@ from tests.soak.verdict import AFTERMATH_SECONDS, STORE_OUTAGES
 T = TypeVar("T")
 
 ETCD = "etcd"
+ROLLOUT_SECONDS = 1800.0  # it may wait ten minutes for evidence, besides its launches
 EXIT_STORE = 3
 EXIT_DEADLINE = 4
 EXIT_NOT_FOUND = 5
@@ -184,7 +185,9 @@ class Injector:
                 break
             await asyncio.sleep(1)
         message = f"infctl {' '.join(arguments)} exited with {code}: {output[-400:]!r}"
-        if code in allowed:
+        drains = sum(injection.kind in (Kind.DRAIN_GROUP, Kind.DRAIN_NODE) for injection in injections)
+        is_cancelled_by_other_drain = drains > 1 and "reason: Undrained" in output
+        if code in allowed or is_cancelled_by_other_drain:
             self._report.log(message)
         elif code:
             self._report.add_problem(message)
@@ -196,7 +199,9 @@ class Injector:
             allowed = (EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STREAMS_CUT)
             is_drained = await self._run_command("drain", target, *self._drain_flags, allowed=allowed)
             await asyncio.sleep(fault.seconds)
-            await self._run_command("undrain", target, allowed=(EXIT_NOT_FOUND,))
+            # An intent expires if the group is relaunched or removed at that moment.
+            if not await self._run_command("undrain", target, allowed=(EXIT_NOT_FOUND, EXIT_REFUSED)):
+                await self._run_command("undrain", target, allowed=(EXIT_NOT_FOUND,))
             return is_drained
 
     async def _drain_gateway(self, fault: Fault, gateway: str) -> bool:
@@ -218,7 +223,7 @@ class Injector:
             return False
         async with self._record(fault, f"pool/{POOL}"):
             await self._run_command("rollout", "restart", f"pool/{POOL}", "--yes", "--detach")
-            progress = await wait_for(read_result, "the rollout is over")
+            progress = await wait_for(read_result, "the rollout is over", ROLLOUT_SECONDS)
             if progress.failed:
                 self._report.add_problem(f"the rollout of a good template is {progress.text}")
                 await self._run_command("rollout", "resume", f"pool/{POOL}")
@@ -231,6 +236,6 @@ class Injector:
         command = ("scale", f"pool/{POOL}", "--yes", "--detach", "--replicas")
         async with self._record(fault, "replicas"):
             await self._run_command(*command, str(REPLICAS + _choose(fault, (-1, 1))))
-            await wait_for(has_its_size, "the pool is scaled")
+            await wait_for(has_its_size, "the pool is scaled", ROLLOUT_SECONDS)
             await asyncio.sleep(fault.seconds)
             return await self._run_command(*command, str(REPLICAS))
