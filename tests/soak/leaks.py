@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import re
 import statistics
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
 
 import psutil
 
@@ -17,7 +19,8 @@ from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL
 from tests.soak.cluster import GATEWAYS, NODES, POOLS, RESUME_SECONDS, SoakCluster
 from tests.soak.report import Report
-from tests.soak.schedule import Kind
+from tests.soak.schedule import LONGEST_SECONDS, Kind
+from tests.soak.verdict import AFTERMATH_SECONDS, STORE_OUTAGES
 from tests.support.processes.leftovers import Footprint, footprint, left_of
 
 SAMPLE_SECONDS = 2.0
@@ -132,14 +135,22 @@ class LeakCheck:
             for record in streams
             if record.state not in TERMINAL
         ]
-        # Only the journals of a killed gateway wait for their lease.
-        survivor_streams = {record.stream for record in streams if record.owner == GATEWAYS[0]}
+        deletable = {record.stream for record in streams if self._can_delete_journal(record)}
         for key, kv in entries.items():
-            is_orphan = _JOURNAL_KEYS.fullmatch(key) and key.split("/")[1] not in survivor_streams
+            is_orphan = _JOURNAL_KEYS.fullmatch(key) and key.split("/")[1] not in deletable
             will_expire = kv.lease and (_EXPIRING_KEYS.fullmatch(key) or is_orphan)
             if not will_expire and not _DURABLE_KEYS.fullmatch(key):
                 leftovers.append(f"key {key}{' (leased)' if kv.lease else ''}")
         return leftovers
+
+    def _can_delete_journal(self, record: StreamRecord) -> bool:
+        """A gateway tries once, after the resume window. If it or etcd is gone then, the journal's lease ends it."""
+        age = time.time() - datetime.fromisoformat(record.updated_at).timestamp()
+        ended_at = self._report.now() - age
+        latest_try = ended_at + RESUME_SECONDS + LONGEST_SECONDS + AFTERMATH_SECONDS  # the gateway may be frozen
+        injections = self._report.find_injections(ended_at - AFTERMATH_SECONDS)
+        has_outage = any(injection.kind in STORE_OUTAGES and injection.start < latest_try for injection in injections)
+        return record.owner == GATEWAYS[0] and not has_outage
 
     async def _find_files(self) -> list[str]:
         """Find whatever is named after a group or a launch, except the logs."""
