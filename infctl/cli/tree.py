@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable
 from typing import Any
@@ -10,6 +11,7 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from infctl.cli import io
+from infctl.cli.options import ClusterFlags
 
 SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
@@ -44,8 +46,8 @@ class LazyGroup(TyperGroup):
 
         word = args[0]
         if word not in self._entries and not word.startswith("-"):
-            near = self._synonyms.get(word) or nearest(word, list(self._entries))
-            ctx.fail(f"No such command '{word}'." + (f" Did you mean '{near}'?" if near else ""))
+            suggestion = self._synonyms.get(word) or nearest(word, list(self._entries))
+            ctx.fail(f"No such command '{word}'." + (f" Did you mean '{suggestion}'?" if suggestion else ""))
         return super().resolve_command(ctx, args)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -67,19 +69,36 @@ def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
     app = typer.Typer(
         add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, context_settings=dict(SETTINGS)
     )
-    app.command(name, help=help)(callback)
+    app.command(name, help=help)(_expand_cluster_flags(callback))
     command: Any = typer.main.get_command(app)
-    for place, option in enumerate(command.params, 1):
+    for position, option in enumerate(command.params, 1):
         if "--yes" in option.opts:
-            command.params.insert(place, _no_input())
+            command.params.insert(position, _no_input_option())
             break
     return command
 
 
-def _no_input() -> TyperOption:
-    def note(_: Any, __: Any, given: bool) -> None:
-        if given:
+def _expand_cluster_flags(callback: Callable[..., None]) -> Callable[..., None]:
+    """Show Typer the options of `ClusterFlags`, after the command's own, in place of a parameter `cluster_flags`."""
+    parameters = dict(inspect.signature(callback, eval_str=True).parameters)
+    if parameters.pop("cluster_flags", None) is None:
+        return callback
+    flags = inspect.signature(ClusterFlags, eval_str=True).parameters
+
+    def run(**arguments: Any) -> None:
+        cluster_flags = ClusterFlags(**{name: arguments.pop(name) for name in flags})
+        callback(cluster_flags=cluster_flags, **arguments)
+
+    run.__signature__ = inspect.Signature([*parameters.values(), *flags.values()])  # type: ignore[attr-defined]
+    return run
+
+
+def _no_input_option() -> TyperOption:
+    def set_variable(_: Any, __: Any, is_set: bool) -> None:
+        if is_set:
             os.environ[io.NO_INPUT] = "1"
 
-    words = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
-    return TyperOption(param_decls=["--no-input"], is_flag=True, help=words, expose_value=False, callback=note)
+    help_text = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
+    return TyperOption(
+        param_decls=["--no-input"], is_flag=True, help=help_text, expose_value=False, callback=set_variable
+    )

@@ -13,6 +13,7 @@ from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import StoreFull
 from infctl.ports.store import Delete, Put
 from tests.support.store.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.maintenance import defragment, disarm
 
 every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)
 
@@ -27,7 +28,7 @@ async def test_the_member_is_listed_and_no_alarm_is_on(binary: EtcdBinary, tmp_p
 
 
 @every_etcd
-async def test_a_full_database_refuses_puts_but_not_deletes_and_is_repaired_in_three_steps(
+async def test_full_database_allows_deletes_and_repair(
     binary: EtcdBinary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("infctl.adapters.etcd_binary.QUOTA_BYTES", 4 << 20)
@@ -50,7 +51,7 @@ async def test_a_full_database_refuses_puts_but_not_deletes_and_is_repaired_in_t
         assert alarm.name == "NOSPACE"
 
         await store.compact(deleted.revision, physical=True, timeout=60)
-        await admin.defragment()
-        await admin.disarm(alarm)
+        await defragment(store)
+        await disarm(store, alarm)
         assert await admin.alarms() == ()
         await store.put("k", b"")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, DryRun, Endpoints, Reason, Yes
+from infctl.cli.options import ClusterFlags, DryRun, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ def command() -> Any:
 
 
 def apply(
+    cluster_flags: ClusterFlags,
     files: Annotated[
         list[str],
         typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
@@ -40,52 +41,47 @@ def apply(
     dry_run: DryRun = False,
     reason: Reason = "",
     yes: Yes = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.confirmation import ConfirmFlags
     from infctl.cli.runner import run_async
 
-    run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), endpoints, context, cluster))
+    run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), cluster_flags))
 
 
-async def _apply(
-    files: list[str], dry_run: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str
-) -> None:
+async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, cluster_flags: ClusterFlags) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.apply import apply_specs
 
     specs = read_specs(files)
-    place = find_cluster(endpoints, context, cluster)
+    cluster_target = cluster_flags.resolve()
     if not dry_run:
         question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
-        confirm_change(question, Risk.LOW, place.cluster, given, place, why=False)
-    async with open_cluster(place) as (store, keys):
-        async for applied in apply_specs(store, keys, specs, reason=given.reason, dry_run=dry_run):
-            what = io.printable(_what(applied))
-            io.out(f"{applied.address} {applied.outcome}{what}{' (dry run)' if dry_run else ''}")
+        confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)
+    async with open_cluster(cluster_target) as (store, keys):
+        async for applied in apply_specs(store, keys, specs, reason=confirm_flags.reason, dry_run=dry_run):
+            changes = io.printable(_format_changes(applied))
+            io.out(f"{applied.address} {applied.outcome}{changes}{' (dry run)' if dry_run else ''}")
             note_rollout(applied, done=not dry_run)
 
 
-def _what(applied: ApplyResult) -> str:
+def _format_changes(applied: ApplyResult) -> str:
     """List the changed fields, grouped by when they take effect."""
     from infctl.client.ops.diff import TakesEffect
 
     if applied.unreadable:
         return f" (replaces an unreadable record: {applied.unreadable})"
-    words = {
+    labels = {
         TakesEffect.NOW: "now",
         TakesEffect.MOVES: "the group moves",
         TakesEffect.ROLLOUT: "rolls out",
         TakesEffect.NEXT_LAUNCH: "at the next launch",
     }
     parts = []
-    for when, word in words.items():
-        fields = [change.field for change in applied.changes if change.takes_effect is when]
+    for takes_effect, label in labels.items():
+        fields = [change.field for change in applied.changes if change.takes_effect is takes_effect]
         if fields:
-            parts.append(f"{word}: {', '.join(fields)}")
+            parts.append(f"{label}: {', '.join(fields)}")
     return f" ({'; '.join(parts)})" if parts else ""

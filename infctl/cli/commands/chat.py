@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli import io
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import InfctlError
 
@@ -35,21 +35,18 @@ def command() -> Any:
 
 
 def chat(
+    cluster_flags: ClusterFlags,
     model: Annotated[str, typer.Argument(metavar="[MODEL]", show_default=False)] = "",
     system: Annotated[str, typer.Option("--system", metavar="TEXT", help="System message.")] = "",
     max_tokens: Annotated[
         int | None, typer.Option("--max-tokens", metavar="N", min=1, help="Longest answer, in tokens.")
     ] = None,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     from infctl.cli.runner import run_async
-    from infctl.client.connect import find_cluster
     from infctl.client.query.chat import find_model
     from infctl.sdk import Client, GatewayError, Unauthorized
 
-    model, urls = run_async(find_model(find_cluster(endpoints, context, cluster), model))
+    model, urls = run_async(find_model(cluster_flags.resolve(), model))
     messages = [{"role": "system", "content": system}] if system else []
     limit = {"max_tokens": max_tokens} if max_tokens else {}
     if interactive := io.is_tty(sys.stdin):
@@ -57,15 +54,13 @@ def chat(
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
     with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4) as client:
-        while (line := _read(interactive)) is not None:
+        while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue
-            asked = [*messages, {"role": "user", "content": line}]
+            conversation = [*messages, {"role": "user", "content": line}]
             try:
-                messages = [
-                    *asked,
-                    {"role": "assistant", "content": _answer(client, model=model, messages=asked, **limit)},
-                ]
+                answer = _print_answer(client, model=model, messages=conversation, **limit)
+                messages = [*conversation, {"role": "assistant", "content": answer}]
             except Unauthorized as error:
                 raise InfctlError(error.message, reason=error.reason, hint="set INFCTL_API_KEY") from None
             except (GatewayError, KeyboardInterrupt) as error:
@@ -74,7 +69,7 @@ def chat(
                 io.err(f"error: {io.printable(str(error))}" if isinstance(error, GatewayError) else "[interrupted]")
 
 
-def _read(interactive: bool) -> str | None:
+def _read_line(interactive: bool) -> str | None:
     try:
         return input("> " if interactive else "")
     except EOFError:
@@ -83,7 +78,7 @@ def _read(interactive: bool) -> str | None:
         raise InfctlError("the input is not valid text in this locale") from None
 
 
-def _answer(client: Client, **body: Any) -> str:
+def _print_answer(client: Client, **body: Any) -> str:
     """Print one answer as it arrives, and return its text. Raises GatewayError."""
     text = ""
     tokens = 0
@@ -101,7 +96,8 @@ def _answer(client: Client, **body: Any) -> str:
                     io.err(io.paint(io.printable(reasoning), "dim", io.stderr()), end="")
                 io.out(io.printable(chunk.text), end="")
                 io.flush()
-                text, tokens = text + chunk.text, tokens + len(chunk.token_ids)
+                text += chunk.text
+                tokens += len(chunk.token_ids)
         finally:
             if tokens:
                 io.out()

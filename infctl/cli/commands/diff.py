@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, check_output
+from infctl.cli.options import ClusterFlags, check_output
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
@@ -33,45 +33,46 @@ def command() -> Any:
 
 
 def diff(
+    cluster_flags: ClusterFlags,
     files: Annotated[
         list[str],
         typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
     ],
     output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="Output format.")] = "diff",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     check_output(output, "diff", "json", "yaml")
     from infctl.cli.runner import run_async
 
-    if run_async(_diff(files, output, endpoints, context, cluster)):
+    if run_async(_diff(files, output, cluster_flags)):
         raise typer.Exit(1)
 
 
-async def _diff(files: list[str], output: str, endpoints: str, context: str, cluster: str) -> bool:
+async def _diff(files: list[str], output: str, cluster_flags: ClusterFlags) -> bool:
     """Print the diff and return whether anything would change."""
     from infctl.cli.spec_files import note_rollout, read_specs
-    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.connect import open_cluster
     from infctl.client.ops.apply import ApplyOutcome, apply_specs
     from infctl.domain.errors import PartialFailure
     from infctl.store.codec import BadRecord
 
     specs = read_specs(files)
-    async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-        found = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
-    if unreadable := [f"the stored {one.address} is unreadable: {one.unreadable}" for one in found if one.unreadable]:
+    async with open_cluster(cluster_flags.resolve()) as (store, keys):
+        results = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
+    unreadable = [
+        f"the stored {applied.address} is unreadable: {applied.unreadable}" for applied in results if applied.unreadable
+    ]
+    if unreadable:
         # exit code 1 is reserved for "there are changes"
         raise PartialFailure("\n".join(unreadable), reason=BadRecord.reason, hint="infctl apply replaces it")
     if output == "diff":
-        print_diff(line for applied in found for line in applied.lines)
-        for applied in found:
+        print_diff(line for applied in results for line in applied.lines)
+        for applied in results:
             note_rollout(applied, done=False)
     else:
         from infctl.cli.output.data import print_json, print_yaml
 
-        (print_json if output == "json" else print_yaml)(document(found))
-    return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in found)
+        (print_json if output == "json" else print_yaml)(document(results))
+    return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in results)
 
 
 def print_diff(lines: Iterable[str]) -> None:
@@ -84,26 +85,28 @@ def print_diff(lines: Iterable[str]) -> None:
         io.out(io.paint(text, style) if style else text)
 
 
-def document(found: list[ApplyResult]) -> dict[str, Any]:
+def document(results: list[ApplyResult]) -> dict[str, Any]:
     import msgspec
 
-    from infctl.view.models import resources as m
+    from infctl.view.models import resources as resources
 
     items = [
-        m.DiffView(
-            api_version=m.API_VERSION,
+        resources.DiffView(
+            api_version=resources.API_VERSION,
             address=applied.address,
             outcome=str(applied.outcome),
             changes=[
-                m.ChangeView(field=c.field, before=c.before, after=c.after, takes_effect=str(c.takes_effect))
-                for c in applied.changes
+                resources.ChangeView(
+                    field=change.field, before=change.before, after=change.after, takes_effect=str(change.takes_effect)
+                )
+                for change in applied.changes
             ],
         )
-        for applied in found
+        for applied in results
     ]
     plain: list[dict[str, Any]] = msgspec.to_builtins(items)
     return {
-        "apiVersion": m.API_VERSION,
+        "apiVersion": resources.API_VERSION,
         "kind": "DiffList",
         "metadata": {"revision": None},
         "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in plain],

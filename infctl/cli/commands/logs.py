@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.arguments import wanted
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.arguments import parse_objects
+from infctl.cli.options import ClusterFlags
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
@@ -33,6 +33,7 @@ def command() -> Any:
 
 
 def logs(
+    cluster_flags: ClusterFlags,
     group: Annotated[str, typer.Argument(metavar="group/NAME", show_default=False)],
     previous: Annotated[bool, typer.Option("-p", "--previous", help="Use the last launch that ended.")] = False,
     launch: Annotated[str, typer.Option("--launch", metavar="LAUNCH", help="Use this launch.")] = "",
@@ -43,13 +44,10 @@ def logs(
         int, typer.Option("-n", "--lines", metavar="LINES", min=0, max=10000, help="Number of trailing lines.")
     ] = 200,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="Follow the log until the launch ends.")] = False,
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
     if "/" not in group:
         raise UsageError(f"{group!r} is not an address", hint=f"infctl logs group/{group}")
-    ((kind, names),) = wanted([group]).items()
+    ((kind, names),) = parse_objects([group]).items()
     if kind is not Kind.GROUP:
         raise UsageError(f"{group} has no engine log", hint="infctl logs group/NAME")
     if previous and launch:
@@ -58,35 +56,35 @@ def logs(
     from infctl.domain.ids import check_name
 
     node = check_name(host.removeprefix("node/"), "host") if host else ""
-    run_async(_logs(names[0], node, previous, launch, lines, follow, find_by=(endpoints, context, cluster)))
+    run_async(_logs(names[0], node, previous, launch, lines, follow, cluster_flags))
 
 
 async def _logs(
-    group: str, host: str, previous: bool, launch: str, lines: int, follow: bool, find_by: tuple[str, str, str]
+    group: str, host: str, previous: bool, launch: str, lines: int, follow: bool, cluster_flags: ClusterFlags
 ) -> None:
     from infctl.cli import io
     from infctl.client.api.daemon import open_daemon
-    from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.logs import choose, find_source, sentence
+    from infctl.client.connect import open_cluster
+    from infctl.client.query.logs import choose_launch, find_source, sentence
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
         source = await find_source(store, keys, group, host)
     if source.lease is None:
-        raise source.away()
-    async with open_daemon(source.lease, place) as api:
-        told = await choose(api, source, previous=previous, launch=launch)
-        lies = f"{told.log} on node/{source.node}" if told.log else "no output"
-        io.err(io.printable(f"{sentence(told)}; {lies}"))
-        said = False
-        async for text, cut in api.log(group, told.launch, lines, follow=follow):
-            if cut and not said:
-                said = True
+        raise source.unreachable_error()
+    async with open_daemon(source.lease, cluster_target) as api:
+        launch_info = await choose_launch(api, source, previous=previous, launch=launch)
+        location = f"{launch_info.log} on node/{source.node}" if launch_info.log else "no output"
+        io.err(io.printable(f"{sentence(launch_info)}; {location}"))
+        warned = False
+        async for text, cut in api.log(group, launch_info.launch, lines, follow=follow):
+            if cut and not warned:
+                warned = True
                 io.err("earlier lines omitted: a response is limited to 1 MiB")
             io.out(io.printable(text), end="")
             if follow:
                 io.flush()
         if follow:
-            again = await choose(api, source, launch=told.launch)
-            if again.state == "ended" and again != told:
-                io.err(io.printable(sentence(again)))
+            final_info = await choose_launch(api, source, launch=launch_info.launch)
+            if final_info.state == "ended" and final_info != launch_info:
+                io.err(io.printable(sentence(final_info)))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import ClusterFlags
 from infctl.domain.errors import InfctlError, UsageError
 
 EXPORT = """Save a stream's prompt, tokens and request parameters to a file for `infctl streams replay`.
@@ -31,82 +31,78 @@ Examples:
 
 
 def export(
+    cluster_flags: ClusterFlags,
     stream: Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)],
     file: Annotated[str, typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: ID.json.")] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.arguments import id_of
+    from infctl.cli.arguments import parse_stream_id
     from infctl.cli.runner import run_async
 
-    run_async(_export(id_of(stream), file, endpoints, context, cluster))
+    run_async(_export(parse_stream_id(stream), file, cluster_flags))
 
 
-async def _export(stream: str, file: str, *find_by: str) -> None:
+async def _export(stream: str, file: str, cluster_flags: ClusterFlags) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.diagnose.incidents import written_aside
-    from infctl.client.diagnose.replay import saved, text_of
+    from infctl.client.connect import open_cluster
+    from infctl.client.diagnose.incidents import write_atomically
+    from infctl.client.diagnose.replay import build_export, text_of
     from infctl.client.query.streams import fetch_details
 
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        told, *others = await fetch_details(store, keys, place, stream, content=True)
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
+        details, *others = await fetch_details(store, keys, cluster_target, stream, content=True)
     if others:
-        names = ", ".join(one.record.stream for one in (told, *others))
+        names = ", ".join(choice.record.stream for choice in (details, *others))
         raise UsageError(f"stream/{stream} has several choices", reason="Ambiguous", hint=f"name one: {names}")
-    assert told.word is not None
-    what = saved(told.record, told.word)
-    path = Path(file or f"{told.record.stream}.json")
+    assert details.info is not None
+    stream_export = build_export(details.record, details.info)
+    path = Path(file or f"{details.record.stream}.json")
     try:
-        async with written_aside(path) as into:
-            into.write(text_of(what).encode())
+        async with write_atomically(path) as output:
+            output.write(text_of(stream_export).encode())
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
-    io.out(f"{path}  {len(what.status.token_ids)} tokens, {what.status.phase}")
+    io.out(f"{path}  {len(stream_export.status.token_ids)} tokens, {stream_export.status.phase}")
 
 
 def replay(
+    cluster_flags: ClusterFlags,
     file: Annotated[str, typer.Argument(metavar="FILE", show_default=False)],
     on: Annotated[str, typer.Option("--on", metavar="group/NAME", help="Group to replay on.")],
     at: Annotated[int, typer.Option("--at", metavar="N", help="Resume after N tokens. Default: half.")] = -1,
     key_file: Annotated[
         str, typer.Option("--key-file", metavar="FILE", help="File with an API key, if the gateway requires one.")
     ] = "",
-    endpoints: Endpoints = "",
-    context: ContextName = "",
-    cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.progress import target_of
+    from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    group = target_of(on, "group").partition("/")[2]
-    run_async(_replay(file, group, None if at == -1 else at, key_file, endpoints, context, cluster))
+    group = parse_target(on, "group").partition("/")[2]
+    run_async(_replay(file, group, None if at == -1 else at, key_file, cluster_flags))
 
 
-async def _replay(file: str, group: str, at: int | None, key_file: str, *find_by: str) -> None:
+async def _replay(file: str, group: str, at: int | None, key_file: str, cluster_flags: ClusterFlags) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.diagnose.replay import read_saved
+    from infctl.client.connect import open_cluster
+    from infctl.client.diagnose.replay import read_export
     from infctl.client.diagnose.replay import replay as run
     from infctl.config.security.read_api import read_token
 
-    what = read_saved(Path(file))
+    stream_export = read_export(Path(file))
     key = read_token(Path(key_file)).decode() if key_file else ""
-    place = find_cluster(*find_by)
-    async with open_cluster(place) as (store, keys):
-        found = await run(store, keys, place, what, group, at, key)
-    if found.differs is None:
-        io.out(f"all {found.tokens} tokens after token {found.at} match on group/{group}")
+    cluster_target = cluster_flags.resolve()
+    async with open_cluster(cluster_target) as (store, keys):
+        comparison = await run(store, keys, cluster_target, stream_export, group, at, key)
+    if comparison.differs is None:
+        io.out(f"all {comparison.tokens} tokens after token {comparison.at} match on group/{group}")
         return
-    expected, said = ("end of stream" if one is None else f"id {one}" for one in found.differs)
+    expected, actual = ("end of stream" if token is None else f"id {token}" for token in comparison.differs)
     raise InfctlError(
-        f"group/{group} produced {said} at token {found.at + found.tokens}, expected {expected}",
+        f"group/{group} produced {actual} at token {comparison.at + comparison.tokens}, expected {expected}",
         reason="Differs",
-        hint=f"the stream's recovery contract was {what.spec.contract}",
+        hint=f"the stream's recovery contract was {stream_export.spec.contract}",
     )

@@ -15,9 +15,10 @@ from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.health_events import HealthEvent
 from infctl.domain.request import machine as request
 from infctl.domain.request.events import RequestEvent
-from infctl_daemon.runtime.recorder import from_wire, to_wire
+from infctl_daemon.runtime.recorder import to_wire
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.inputs.recorded_steps import from_wire
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -32,16 +33,16 @@ def replay(lines: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """The effects in order. Fails where a step decides otherwise than the record says it was carried out."""
     kind, events, step = MACHINES[lines[0]["machine"]]
     state = from_wire((kind,), lines[0]["initial"])
-    done: list[dict[str, Any]] = []
+    all_effects: list[dict[str, Any]] = []
     for line in lines[1:]:
         if "initial" in line:
             state = from_wire((kind,), line["initial"])
             continue
         state, effects = step(state, from_wire(get_args(events), line["event"]), line["now"])
-        again = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
-        assert again == line["effects"], line["event"]
-        done += again
-    return done
+        replayed = msgspec.json.decode(msgspec.json.encode([to_wire(e) for e in effects]))
+        assert replayed == line["effects"], line["event"]
+        all_effects += replayed
+    return all_effects
 
 
 TOKENS = 300  # six seconds: it is still in its middle when a machine that stood still gets to the kill

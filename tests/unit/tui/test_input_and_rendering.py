@@ -15,16 +15,16 @@ from textual.events import Key
 from textual.message import Message
 from textual.strip import Strip
 
-from infctl.tui.input_priority import CALM, MOST, wait_for_keys
+from infctl.tui.app import KEY_PAINT_SECONDS, MAX_UPDATE_DELAY_SECONDS, update_delay
 from infctl.tui.strip_patch import install
 from infctl.tui.terminal import TerminalDriver
 
 
 def test_updates_wait_for_keys_with_a_limit() -> None:
-    assert wait_for_keys(100.0, -float("inf"), 100.0) == 0.0
-    assert wait_for_keys(100.0, 100.0, 100.0) == pytest.approx(CALM)
-    assert wait_for_keys(100.0 + CALM, 100.0, 100.0) == 0.0
-    assert wait_for_keys(100.0 + MOST, 100.0 + MOST, 100.0) == 0.0
+    assert update_delay(100.0, -float("inf"), 100.0) == 0.0
+    assert update_delay(100.0, 100.0, 100.0) == pytest.approx(KEY_PAINT_SECONDS)
+    assert update_delay(100.0 + KEY_PAINT_SECONDS, 100.0, 100.0) == 0.0
+    assert update_delay(100.0 + MAX_UPDATE_DELAY_SECONDS, 100.0 + MAX_UPDATE_DELAY_SECONDS, 100.0) == 0.0
 
 
 class Typed(TerminalDriver):
@@ -34,38 +34,38 @@ class Typed(TerminalDriver):
         self.fileno = fileno
         self.exit_event = Event()
         self._debug = False
-        self.heard: Queue[Message] = Queue()
+        self.messages: Queue[Message] = Queue()
 
     def process_message(self, message: Message) -> None:
-        self.heard.put(message)
+        self.messages.put(message)
 
     def next_key(self) -> str:
-        found = self.heard.get(timeout=30.0)
-        assert isinstance(found, Key)
-        return found.key
+        message = self.messages.get(timeout=30.0)
+        assert isinstance(message, Key)
+        return message.key
 
 
 @pytest.fixture
 def typed() -> Iterator[tuple[Typed, int]]:
-    ours, theirs = os.pipe()
-    terminal = Typed(ours)
+    read_fd, write_fd = os.pipe()
+    terminal = Typed(read_fd)
     thread = Thread(target=terminal.run_input_thread, daemon=True)
     thread.start()
-    yield terminal, theirs
+    yield terminal, write_fd
     terminal.exit_event.set()
     thread.join(30.0)
-    os.close(ours)
-    os.close(theirs)
+    os.close(read_fd)
+    os.close(write_fd)
 
 
 def test_escape_alone_and_in_sequences(typed: tuple[Typed, int]) -> None:
-    terminal, end = typed
-    os.write(end, b"\x1b[B")
+    terminal, write_fd = typed
+    os.write(write_fd, b"\x1b[B")
     assert terminal.next_key() == "down"
-    os.write(end, b"\x1b")
+    os.write(write_fd, b"\x1b")
     assert terminal.next_key() == "escape"
-    os.write(end, "é".encode()[:1])
-    os.write(end, "é".encode()[1:])
+    os.write(write_fd, "é".encode()[:1])
+    os.write(write_fd, "é".encode()[1:])
     assert terminal.next_key() == "é"
 
 
@@ -81,8 +81,8 @@ def test_painted_strips_are_freed_without_gc() -> None:
         line = Line([Segment("four"), Segment("five")])
         assert [part.text for part in line.divide([8])] == ["fourfive"]
         assert [part.text for part in line.divide([4, 8])] == ["four", "five"]
-        gone = ref(line)
+        reference = ref(line)
         del line
-        assert gone() is None
+        assert reference() is None
     finally:
         gc.enable()

@@ -7,7 +7,6 @@ words, so the output is readable. `render_chat` returns exactly what `CHAT_TEMPL
 from __future__ import annotations
 
 import argparse
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -39,14 +38,14 @@ quick slow short long new old whole empty ready frozen alive dead healthy quiet 
 
 def _byte_chars() -> list[str]:
     """The printable stand-in of each byte, 0 to 255 (the alphabet of byte-level BPE)."""
-    keep = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    chars = {b: chr(b) for b in keep}
+    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
+    chars = {byte: chr(byte) for byte in printable}
     spare = 256
-    for b in range(256):
-        if b not in chars:
-            chars[b] = chr(spare)
+    for byte in range(256):
+        if byte not in chars:
+            chars[byte] = chr(spare)
             spare += 1
-    return [chars[b] for b in range(256)]
+    return [chars[byte] for byte in range(256)]
 
 
 BYTE_CHARS = _byte_chars()
@@ -60,12 +59,12 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
     space = BYTE_CHARS[32]
     for word in sorted(set(_WORDS.split())):
         for text in (word, space + word):
-            have = text[0]
+            prefix = text[0]
             for char in text[1:]:
-                if have + char not in vocab:
-                    vocab[have + char] = len(vocab)
-                    merges.append([have, char])
-                have += char
+                if prefix + char not in vocab:
+                    vocab[prefix + char] = len(vocab)
+                    merges.append([prefix, char])
+                prefix += char
     if vision:
         vocab[IMAGE] = len(vocab)
     added = [
@@ -79,16 +78,16 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
         | {"normalized": False, "special": True}
         for name in ((*SPECIALS, IMAGE) if vision else SPECIALS)
     ]
-    level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     return {
         "version": "1.0",
         "truncation": None,
         "padding": None,
         "added_tokens": added,
         "normalizer": None,
-        "pre_tokenizer": level,
+        "pre_tokenizer": byte_level,
         "post_processor": None,
-        "decoder": level,
+        "decoder": byte_level,
         "model": {
             "type": "BPE",
             "dropout": None,
@@ -104,8 +103,8 @@ def _tokenizer(*, vision: bool) -> dict[str, Any]:
     }
 
 
-def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> None:
-    """Writes config.json, generation_config.json, tokenizer.json and tokenizer_config.json into `out`."""
+def write_model(folder: Path, *, context: int = CONTEXT, vision: bool = False) -> None:
+    """Writes config.json, generation_config.json, tokenizer.json and tokenizer_config.json into `folder`."""
     tokenizer = _tokenizer(vision=vision)
     config = {
         "architectures": [VISION_MODEL if vision else "SimForCausalLM"],
@@ -126,7 +125,7 @@ def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> N
         "clean_up_tokenization_spaces": False,
         "chat_template": CHAT_TEMPLATE,
     }
-    out.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     files = {
         "config.json": config,
         "generation_config.json": {"eos_token_id": EOS_ID},
@@ -135,7 +134,7 @@ def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> N
     }
     for name, content in files.items():
         text = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
-        (out / name).write_text(text, encoding="utf-8")
+        (folder / name).write_text(text, encoding="utf-8")
 
 
 def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | None, generation: bool) -> str:
@@ -145,19 +144,14 @@ def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | No
         content = message.get("content")
         if isinstance(content, list):
             image = IMAGE if message.get("role") == "user" else ""
-            content = " ".join(str(p.get("text", image * ("image_url" in p))) for p in content if isinstance(p, dict))
+            texts = (
+                part.get("text", image if "image_url" in part else "") for part in content if isinstance(part, dict)
+            )
+            content = " ".join(map(str, texts))
         parts.append(f"<|{message.get('role', 'user')}|>\n{'' if content is None else content}<|end|>\n")
     if generation:
         parts.append("<|assistant|>\n")
     return "".join(parts)
-
-
-def revision(folder: Path) -> str:
-    """sha256 over config.json and tokenizer.json, for those who want a `--weight-version` of this folder."""
-    digest = hashlib.sha256()
-    for name in ("config.json", "tokenizer.json"):
-        digest.update((folder / name).read_bytes())
-    return digest.hexdigest()
 
 
 def main() -> None:

@@ -6,6 +6,8 @@ all in its own API's format.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -25,7 +27,6 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.disconnect_queue import DisconnectQueue
 from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
-from infctl_daemon.gateway.delivery.position_waiter import caught_up
 from infctl_daemon.gateway.delivery.response_snapshot import snapshot
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
@@ -33,6 +34,7 @@ from infctl_daemon.gateway.errors import ClientError, invalid, json_response
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
 from infctl_daemon.gateway.request.options import wants_ids
+from infctl_daemon.gateway.streams.ports import Subscriber
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.tracer import Tracer
@@ -90,24 +92,25 @@ class Responder:
             self.poller,
             ids=self.sends_ids(request),
         )
-        choices = [writer.join(one.id, one.job) for one in client_request.streams]
-        for one, choice, position in zip(client_request.streams, choices, positions or (), strict=False):
-            choice.seek(one.tokens[:position])
+        choices = [writer.join(source.id, source.job) for source in client_request.streams]
+        for source, choice, position in zip(client_request.streams, choices, positions or (), strict=False):
+            choice.seek(source.tokens[:position])
         headers = client_request.headers
         if positions is not None:
             headers = {**headers, "x-infctl-position": ".".join(map(str, positions))}
         if background and stream:
             choices[0].tokens((), "", 0, 0, "")  # the first event has the id, so it must not wait for a token
-        for one in client_request.streams if stream and not client_request.batch.stream else ():
-            one.feed(ev.OutputSeen())
+        if stream and not client_request.batch.stream:
+            for source in client_request.streams:
+                source.feed(ev.OutputSeen())
         client_request.responses.append(writer)
         try:
-            for one, choice, position in zip(
+            for source, choice, position in zip(
                 client_request.streams, choices, positions or [0] * len(choices), strict=True
             ):
-                one.show(choice, position)
+                source.show(choice, position)
             if stream:
-                return await self._stream_out(request, client_request, writer, headers)
+                return await self._stream_response(request, client_request, writer, headers)
             if background and writer.error is None:
                 return json_response(await snapshot(client_request), headers=headers)
             await writer.done.wait()
@@ -123,13 +126,13 @@ class Responder:
             # a disconnect arrives here as a cancellation
             client_request.responses.remove(writer)
             writer.release()
-            self.disconnects.take(partial(_leave, client_request.streams, writer))
+            self.disconnects.take(partial(_unsubscribe, client_request.streams, writer))
 
     async def reconnect(
-        self, request: web.Request, named: str, principal: Principal, options: ResumeOptions
+        self, request: web.Request, target_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
         """Reconnect a client to a request on this gateway. Raises ClientError."""
-        client_request = self.requests.find(named)
+        client_request = self.requests.find(target_id)
         if client_request is None or not principal.may_access(client_request.principal.name):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
         if options.stream and client_request.batch.keep != client_request.batch.per_prompt:
@@ -142,12 +145,12 @@ class Responder:
             message = "another gateway continued this response from before that event; read it again from the start"
             raise ClientError(ErrorType.CONFLICT, message, code="position_unknown", param="starting_after")
         event_id = read_event_id(options.event_id) if options.stream else None
-        for one in client_request.streams:
-            one.feed(ev.ReaderJoined())
+        for stream in client_request.streams:
+            stream.feed(ev.ReaderJoined())
         positions: Sequence[int] = [0] * len(client_request.streams)
         if event_id is not None:
             try:
-                if await _matches(client_request, event_id):
+                if await _matches_event_id(client_request, event_id):
                     positions = event_id.positions
                 else:
                     error = _mismatch_error(client_request, event_id)
@@ -156,15 +159,15 @@ class Responder:
                     if not options.rewind:
                         raise error
             except BaseException:
-                for one in client_request.streams:
-                    one.feed(ev.ReaderLeft())
+                for stream in client_request.streams:
+                    stream.feed(ev.ReaderLeft())
                 raise
         self.context.metrics.count(RETURNS, "shown")
         return await self.respond(
             request, client_request, stream=options.stream, positions=positions, after=options.after
         )
 
-    async def _stream_out(
+    async def _stream_response(
         self, request: web.Request, client_request: ClientRequest, writer: ResponseWriter, headers: dict[str, str]
     ) -> web.StreamResponse:
         """Stream the response. Raises ClientError if it fails before the headers are sent."""
@@ -177,7 +180,7 @@ class Responder:
         else:
             response = web.StreamResponse(headers=headers)
             end_with_connection(request, response)
-        whole = False
+        is_complete = False
         try:
             await writer.wait_for_output(HEAD_WAIT)
             if writer.error is not None and not writer.began_ms:
@@ -185,18 +188,18 @@ class Responder:
             await writer.begin(request, response)
             await writer.follow()
             await response.write_eof()
-            whole = writer.error is None
+            is_complete = writer.error is None
         except (ConnectionError, TimeoutError):
             log.debug("client.gone", request_id=client_request.id)
         finally:
             if writer.began_ms and self.tracer is not None:
-                self.tracer.written(client_request.streams[0], writer.began_ms, whole=whole)
+                self.tracer.written(client_request.streams[0], writer.began_ms, whole=is_complete)
         return response
 
 
-def _leave(streams: Sequence[Stream], writer: ResponseWriter) -> None:
-    for one, choice in zip(streams, writer.choices, strict=True):
-        one.leave(choice)
+def _unsubscribe(streams: Sequence[Stream], writer: ResponseWriter) -> None:
+    for stream, choice in zip(streams, writer.choices, strict=True):
+        stream.leave(choice)
     writer.choices.clear()  # breaks a reference cycle
 
 
@@ -223,7 +226,8 @@ class ResumeOptions:
 def resume_options(request: web.Request) -> ResumeOptions:
     """Parse the options of a reconnect. Raises ClientError."""
     wants_ids(request.headers, default=True)  # reject a bad value before the client counts as a reader
-    stream, rewind = (bool_param(request, name, default=name == "stream") for name in ("stream", "rewind"))
+    stream = bool_param(request, "stream", default=True)
+    rewind = bool_param(request, "rewind", default=False)
     return ResumeOptions(stream, request.headers.get("last-event-id", ""), rewind, starting_after(request))
 
 
@@ -249,17 +253,57 @@ def _is_event_certain(client_request: ClientRequest, sequence_number: int) -> bo
     return sequence_number <= items.sequence_number
 
 
-async def _matches(client_request: ClientRequest, event_id: EventId) -> bool:
+class PositionWaiter(Subscriber):
+    """A subscriber that writes nothing. `reached` is set when the stream reaches `position` or ends."""
+
+    def __init__(self, stream: Stream, position: int) -> None:
+        self.reached = asyncio.Event()
+        self._stream = stream
+        self.position = position
+        stream.close_fast_path()
+        stream.subscribers.append(self)
+
+    def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:
+        if note:
+            self._stream.note = note  # leave it for subscribers that have a client
+        if position >= self.position:
+            self.reached.set()
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> None:
+        self.reached.set()
+
+    def fail(self, error: ErrorType, message: str, code: str | None = None) -> None:
+        self.reached.set()
+
+    def disconnect(self) -> None:
+        self.reached.set()
+
+
+async def caught_up(behind: Sequence[tuple[Stream, int]], seconds: float) -> None:
+    """Wait up to `seconds` until each stream has reached its position or ended."""
+    waiters = [PositionWaiter(stream, position) for stream, position in behind]
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                for waiter in waiters:
+                    await waiter.reached.wait()
+    finally:
+        for (stream, _), waiter in zip(behind, waiters, strict=True):
+            if waiter in stream.subscribers:
+                stream.subscribers.remove(waiter)
+
+
+async def _matches_event_id(client_request: ClientRequest, event_id: EventId) -> bool:
     """Return whether the output begins with what the client has.
 
     A client that is ahead after a takeover gets nothing until the missing tokens are regenerated and compared.
     """
     if len(event_id.positions) != len(client_request.streams):
         return False
-    places = zip(client_request.streams, event_id.positions, strict=True)
-    if behind := [(stream, position) for stream, position in places if _is_behind(stream, position)]:
+    positions = zip(client_request.streams, event_id.positions, strict=True)
+    if behind := [(stream, position) for stream, position in positions if _is_behind(stream, position)]:
         await caught_up(behind, CATCH_UP)
-    return fits(event_id, [one.tokens[: one.shown] for one in client_request.streams])
+    return fits(event_id, [stream.tokens[: stream.shown] for stream in client_request.streams])
 
 
 def _mismatch_error(client_request: ClientRequest, event_id: EventId) -> ClientError:

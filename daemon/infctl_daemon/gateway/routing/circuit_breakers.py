@@ -32,7 +32,7 @@ class CircuitBreakers:
         if not self._known:
             return frozenset()
         now = self._now()
-        return {launch for launch, known in self._known.items() if not known.allows(now)}
+        return {launch for launch, breaker in self._known.items() if not breaker.allows(now)}
 
     def has_failed(self, launch: str) -> bool:
         """Return whether the launch has failed or refused a request lately, and completed none since."""
@@ -42,7 +42,7 @@ class CircuitBreakers:
         if kind not in FAILURES:
             return
         now = self._now()
-        for other in [one for one, known in self._known.items() if known.forgotten(now)]:
+        for other in [other for other, breaker in self._known.items() if breaker.forgotten(now)]:
             del self._known[other]  # it may have gone without a notice
         before = self._known.get(launch, CircuitBreaker())
         after = self._known[launch] = before.failed(now)
@@ -52,12 +52,12 @@ class CircuitBreakers:
             log.warning("worker.rests", launch=launch, failures=after.failures, seconds=round(seconds, 1), why=why)
 
     def sent(self, launch: str) -> None:
-        if (known := self._known.get(launch)) is not None:
-            self._known[launch] = known.sent(self._now())
+        if (breaker := self._known.get(launch)) is not None:
+            self._known[launch] = breaker.sent(self._now())
 
     def first_token(self, launch: str) -> None:
-        if (known := self._known.get(launch)) is not None:
-            self._known[launch] = known.spoke()
+        if (breaker := self._known.get(launch)) is not None:
+            self._known[launch] = breaker.spoke()
 
     def succeeded(self, launch: str) -> None:
         """Reset the breaker, after a complete response or the end of the launch."""
@@ -65,4 +65,4 @@ class CircuitBreakers:
 
     def stats(self) -> dict[str, int]:
         """Return how many times in a row each circuit has opened."""
-        return {launch: known.rests for launch, known in self._known.items() if known.rests}
+        return {launch: breaker.rests for launch, breaker in self._known.items() if breaker.rests}

@@ -45,9 +45,10 @@ class AttemptHistory:
     tried: deque[AttemptRecord] = field(default_factory=lambda: deque(maxlen=MAX_ATTEMPTS))
     forgotten: int = 0
 
-    def began(self, tried: AttemptRecord) -> None:
-        self.forgotten += len(self.tried) == MAX_ATTEMPTS
-        self.tried.append(tried)
+    def add(self, attempt: AttemptRecord) -> None:
+        if len(self.tried) == MAX_ATTEMPTS:
+            self.forgotten += 1
+        self.tried.append(attempt)
 
     def first_token(self, now: float, last_token_at: float) -> None:
         """Record the current attempt's first token; `last_token_at` is the time of the token before (0: none)."""

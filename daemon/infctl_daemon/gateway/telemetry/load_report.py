@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import Announce, Break, ErrorType
@@ -17,11 +19,43 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
 from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
 
-JUST_SENT = 1.0  # seconds for which a request without a token is not yet taken to be queued
+JUST_SENT_SECONDS = 1.0  # seconds for which a request without a token is not yet taken to be queued
 _WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
+DECAY_SECONDS = 60.0  # seconds after which a request counts for a third
+MAX_LAUNCHES = 4096
+
+
+class Hits(NamedTuple):
+    """Sums of tokens, in which older requests count less."""
+
+    prompt: float = 0.0
+    predicted: float = 0.0
+    cached: float = 0.0
+
+
+class CacheHits:
+    """Prefix cache hits by launch, as the router predicted and the engine reported them. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._launches: dict[str, tuple[float, Hits]] = {}
+
+    def add(self, launch: str, prompt: int, predicted: int, cached: int, now: float) -> None:
+        before = self.of(launch, now)
+        self._launches.pop(launch, None)
+        self._launches[launch] = now, Hits(before.prompt + prompt, before.predicted + predicted, before.cached + cached)
+        if len(self._launches) > MAX_LAUNCHES:
+            del self._launches[next(iter(self._launches))]
+
+    def of(self, launch: str, now: float) -> Hits:
+        updated_at, hits = self._launches.get(launch, (now, Hits()))
+        weight = math.exp((updated_at - now) / DECAY_SECONDS)
+        return Hits(hits.prompt * weight, hits.predicted * weight, hits.cached * weight)
+
+    def recent(self, now: float) -> list[str]:
+        """Return the launches that got a request in the last minute."""
+        return [launch for launch, (updated_at, _) in self._launches.items() if now - updated_at < DECAY_SECONDS]
 
 
 @dataclass(eq=False)
@@ -47,10 +81,9 @@ class LoadReport(StreamObserver):
         attempt = stream.attempt
         choice = stream.placement.routing
         if attempt is not None and not attempt.base and choice is not None:  # a replay's hits are not recorded
-            for metric, tokens in (
-                (PROMPT_TOKENS, choice.tokens), (PREDICTED_TOKENS, choice.cached), (CACHED_TOKENS, stream.job.cached)
-            ):  # fmt: skip
-                self.context.metrics.count(metric, by=tokens)
+            self.context.metrics.count(PROMPT_TOKENS, by=choice.tokens)
+            self.context.metrics.count(PREDICTED_TOKENS, by=choice.cached)
+            self.context.metrics.count(CACHED_TOKENS, by=stream.job.cached)
             if (record := self.table.of_group(choice.group)) is not None:
                 self.hits.add(record.launch, choice.tokens, choice.cached, stream.job.cached, self.context.now())
 
@@ -72,7 +105,7 @@ class LoadReport(StreamObserver):
         running = self.registry.received()
         now = self.context.now()
         latencies = self.latency.latencies(running, now)
-        found: dict[str, LaunchLoad] = {}
+        loads: dict[str, LaunchLoad] = {}
         attempts = self.attempts.totals(now)
         failures = self.failures.totals(now)
         served = self.served.totals(now)
@@ -84,39 +117,39 @@ class LoadReport(StreamObserver):
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             waits = [attempt.stream.waited() for attempt in self.registry.attempts_on(launch) if attempt.silent]
             latency = latencies.get(launch, LatencyStats())
-            rate, cache = self.prefills.stats(launch)
+            rate, kv_tokens = self.prefills.stats(launch)
             hits = self.hits.of(launch, now)
-            found[launch] = LaunchLoad(
+            loads[launch] = LaunchLoad(
                 streams=len(streams),
-                tokens=sum(len(s.tokens) for s in streams),
-                oldest_at_ms=min((s.started_ms for s in streams), default=0.0),
+                tokens=sum(len(stream.tokens) for stream in streams),
+                oldest_at_ms=min((stream.started_ms for stream in streams), default=0.0),
                 tokens_per_s=latency.tokens_per_s,
                 ttft_ms=latency.ttft_ms,
                 ttft_p95_ms=latency.ttft_p95_ms,
                 itl_ms=latency.itl_ms,
                 prefill_tokens_per_s=round(rate, 1) if rate else None,
-                kv_tokens=cache,
+                kv_tokens=kv_tokens,
                 prompt_tokens=round(hits.prompt),
                 predicted_tokens=round(hits.predicted),
                 cached_tokens=round(hits.cached),
                 attempts=attempts[launch],
                 failures=min(failures[launch], attempts[launch]),
                 waiting=len(waits),
-                just_sent=sum(seconds < JUST_SENT for seconds in waits),
+                just_sent=sum(seconds < JUST_SENT_SECONDS for seconds in waits),
                 served=served[launch],
                 probes=probes[launch],
                 kv_usage=self.prefills.kv_usage.get(launch),
                 unpaired=int(launch in unpaired),
                 slowdown=stragglers.get(launch),
             )
-        return found
+        return loads
 
     def usage(self) -> Iterator[GroupUsage]:
         """Yield the load of all gateways on each ready group, assuming that their streams are as long as ours."""
         for endpoint in self.table.endpoints():
             if endpoint.state is EndpointState.READY and endpoint.role is not Role.PREFILL:
                 launch = endpoint.launch
-                ours = len(self.registry.attempts_on(launch))
-                streams = max(ours, self.table.cluster_load.load.get(launch, 0))
-                tokens = self.registry.context_tokens(launch) * streams // ours if ours else 0
+                own_streams = len(self.registry.attempts_on(launch))
+                streams = max(own_streams, self.table.cluster_load.load.get(launch, 0))
+                tokens = self.registry.context_tokens(launch) * streams // own_streams if own_streams else 0
                 yield GroupUsage(endpoint.model, streams, tokens, endpoint.max_running, self.prefills.stats(launch)[0])

@@ -15,11 +15,12 @@ from pathlib import Path
 
 import msgspec
 
+from infctl.domain.engine import cores
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import GroupSpec, LaunchPlan, NodeLease
+from infctl.store.records import GroupSpec, LaunchPlan, NodeLease, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin
@@ -30,7 +31,6 @@ from infctl_daemon.engine.version import NOT_INSTALLED, Version, check_image
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import gate, kv_store
-from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_for
@@ -52,7 +52,7 @@ async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[st
         return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
     if spec.python and not os.access(spec.python, os.X_OK):
         raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
-    return await check_version(spec, _env(context, spec), warn, **popen_as(context.containers.user))
+    return await check_version(spec, _engine_env(context, spec), warn, **popen_as(context.containers.user))
 
 
 async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tuple[int | None, bytes]:
@@ -64,7 +64,7 @@ async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tup
     return result.code, result.out
 
 
-def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
+def _engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
     if spec.image:
         return dict(spec.env)
     user = context.containers.user
@@ -74,8 +74,8 @@ def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
 async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCommand:
     """Validate the launch and return its command. Raises StartFailed or ConfigError."""
     spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
-    if why := unsupported(spec):
-        raise StartFailed(why)
+    if problem := why_unsupported(spec):
+        raise StartFailed(problem)
 
     def warn(message: str) -> None:
         context.events.emit("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
@@ -91,15 +91,15 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     if tls is not None:
         await asyncio.to_thread(tls.make_ready)
         launch.encrypted = True
-    launch.port = await _port(context, spec)
-    rendezvous = _rendezvous(context, launch)
+    launch.port = await _choose_port(context, spec)
+    rendezvous = _choose_rendezvous_port(context, launch)
     if spec.role == Role.PREFILL:
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
-    events = _kv_events(context, launch, version, warn)
+    kv_event_args = _set_up_kv_events(context, launch, version, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
-    shared = await kv_store.arguments(context, launch, version, warn)
-    gated = gate.add_gate(context, launch) if context.is_standby else ()
-    _plan(launch, rendezvous)
+    kv_store_args = await kv_store.arguments(context, launch, version, warn)
+    gate_args = gate.add_gate(context, launch) if context.is_standby else ()
+    _create_plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(
         spec,
@@ -120,10 +120,12 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     attach_engine(context, launch, launch.model)
     env = {**command.env, **core_binding(context, spec, launch.pool)}
-    return replace(command, argv=(*command.argv, *events, *shared, *gated), env=env)
+    return replace(command, argv=(*command.argv, *kv_event_args, *kv_store_args, *gate_args), env=env)
 
 
-def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:
+def _set_up_kv_events(
+    context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
+) -> tuple[str, ...]:
     """Give the launch a KV feed if it can have one, and return the engine's arguments for that."""
     spec = launch.spec
     if launch.node_rank:
@@ -133,7 +135,8 @@ def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Cal
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
     members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
-    if not all(one and one.kv_events for one in members) or not kv_events.wanted(spec, launch.pool, version, sockets):
+    all_hosts_support_events = all(lease and lease.kv_events for lease in members)
+    if not all_hosts_support_events or not kv_events.wanted(spec, launch.pool, version, sockets):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
@@ -144,7 +147,8 @@ def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
     if launch.node_rank:
         return "" if launch.plan is not None and launch.plan.engine_plugin else "the owner starts it without the plugin"
     for host in launch.spec.placement[1:]:
-        if not ((lease := context.world.nodes.get(host.node)) and lease.engine_plugin):
+        lease = context.world.nodes.get(host.node)
+        if lease is None or not lease.engine_plugin:
             return f"node/{host.node} ran an older infctl-noded at the launch"
     return ""
 
@@ -155,10 +159,12 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
     """
     plan = launch.plan
-    older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
+    old_daemons = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
     folder = context.state_dir / "tokenizers"
     user = context.containers.user
-    tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user, context.images if spec.image else None)
+    tokenizer = await tokenizer_for(
+        spec, folder, _engine_env(context, spec), user, context.images if spec.image else None
+    )
     model = await asyncio.to_thread(
         identity.identify,
         spec.model_path,
@@ -170,10 +176,15 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         pins=[launch.pool.canary_revision],
     )
     if plan is None:
-        return replace(model, revision=model.legacy) if any(host.node in older for host in spec.placement) else model
-    ours, theirs = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
-    if ours != theirs:
-        raise StartFailed(f"the model here has revision {ours}, but the owner's has {theirs}", reason="WrongRevision")
+        has_old_host = any(host.node in old_daemons for host in spec.placement)
+        return replace(model, revision=model.legacy) if has_old_host else model
+    local_revision = model.published if plan.content else model.legacy
+    owner_revision = plan.content or plan.revision
+    if local_revision != owner_revision:
+        raise StartFailed(
+            f"the model here has revision {local_revision}, but the owner's has {owner_revision}",
+            reason="WrongRevision",
+        )
     return replace(model, revision=plan.revision)
 
 
@@ -190,7 +201,9 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     try:
         version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
         images = context.images if spec.image else None
-        tokens = await special_tokens(spec, version, folder, _env(context, spec), context.containers.user, images)
+        tokens = await special_tokens(
+            spec, version, folder, _engine_env(context, spec), context.containers.user, images
+        )
     except StartFailed as error:
         return error.message
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))
@@ -214,7 +227,7 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     role = Role(launch.spec.role)
     tls = context.engine_tls.context if context.engine_tls else None
     half = role is not Role.UNIFIED
-    launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
+    launch.engine = EngineClient(context.http, context.http_pool, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
         launch.engine, model, launch.pool, context.node, group=launch.spec.name, emit=context.events.emit, role=role,
         arithmetic=arithmetic(launch.spec), dp=launch.spec.dp,
@@ -223,22 +236,23 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     return launch.canary
 
 
-def _rendezvous(context: NodeContext, launch: Launch) -> int:
+def _choose_rendezvous_port(context: NodeContext, launch: Launch) -> int:
     """Return the planned rendezvous port, or choose a new one for this launch. Raises StartFailed."""
     if launch.plan is not None:
         return launch.plan.rendezvous
     count = context.state.read(launch.spec.name).count
     hosts = len(launch.spec.placement)
-    most = command_line.RENDEZVOUS_PORTS
-    tries = (command_line.rendezvous_port(launch.port, count + i, hosts) for i in range(most))
-    wanted = [command_line.bootstrap_port] if launch.spec.role == Role.PREFILL else []
-    for port in tries:
-        if all(ports.is_free(p, launch.address) for p in (port, *(of(port) for of in wanted))):
+    for attempt in range(command_line.RENDEZVOUS_PORTS):
+        port = command_line.rendezvous_port(launch.port, count + attempt, hosts)
+        needed_ports = [port]
+        if launch.spec.role == Role.PREFILL:
+            needed_ports.append(command_line.bootstrap_port(port))
+        if all(ports.is_free(needed, launch.address) for needed in needed_ports):
             return port
     raise StartFailed(f"no free rendezvous port above {launch.port}", reason="PortTaken")
 
 
-def _plan(launch: Launch, rendezvous: int) -> None:
+def _create_plan(launch: Launch, rendezvous: int) -> None:
     """Create the plan of a multi-host launch."""
     if launch.plan is not None or len(launch.spec.placement) == 1 or launch.model is None:
         return
@@ -261,31 +275,58 @@ def _plan(launch: Launch, rendezvous: int) -> None:
     )
 
 
-async def _port(context: NodeContext, spec: GroupSpec) -> int:
+async def _choose_port(context: NodeContext, spec: GroupSpec) -> int:
     """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
     owner = context.port_owner(spec.name)
-    had = context.ports.get(owner) or context.state.read(spec.name).port
-    wanted = spec.port or had
+    previous = context.ports.get(owner) or context.state.read(spec.name).port
+    wanted = spec.port or previous
     wait = PORT_WAIT if spec.port else 1.0
     promised = await asyncio.to_thread(procfs.promised_ports)
     port = 0
     if wanted and wanted not in promised and await ports.wait_free(wanted, wait, context.address):
-        port = wanted if context.reserved.take(wanted, context.address) else 0
+        port = wanted if context.port_reservations.take(wanted, context.address) else 0
     if not port and spec.port:
         raise StartFailed(f"port {spec.port} is taken by another process", reason="PortTaken")
     if not port:
-        others = {p for g, p in context.ports.items() if g != owner} | promised
-        take = partial(context.reserved.take, host=context.address)
+        others = {taken for group, taken in context.ports.items() if group != owner} | promised
+        take = partial(context.port_reservations.take, host=context.address)
         port = ports.choose(f"{context.state_dir}/{owner}", others, context.address, take)
         if not port:
             raise StartFailed(f"no free port between {ports.FIRST} and {ports.LAST}", reason="PortTaken")
-    if had and had != port:
-        context.reserved.release(had)
+    if previous and previous != port:
+        context.port_reservations.release(previous)
     context.ports[owner] = port
     return port
 
 
-def unsupported(spec: GroupSpec) -> str:
+def core_binding(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> dict[str, str]:
+    """Reserve a CPU engine's share of the cores if its spec leaves that to the daemon, and return the variables."""
+    if spec.env.get(cores.BIND) != cores.AUTO:
+        return {}
+    others = [other for other, _ in context.world.specs.values() if other.name != spec.name]
+    context.cores = {other.name: context.cores[other.name] for other in others if other.name in context.cores}
+    staying = [
+        other.name for other in others if other.env.get(cores.BIND) == cores.AUTO and not _is_replaced(other, spec)
+    ]
+    group_count = len(staying) + 1
+    if spec.template_hash and (role := pool.roles.get(spec.role)):  # its other replicas may not exist yet
+        replicas = role.replicas + role.spares
+        group_count = max(group_count, min(replicas, role.placement.max_per_node or replicas))
+    share = context.cores[spec.name] = cores.least_used(
+        sorted(os.sched_getaffinity(0)),
+        group_count,
+        spec.ranks_per_host,
+        [taken for name, taken in context.cores.items() if name in staying],
+        [taken for name, taken in context.cores.items() if name not in staying],
+    )
+    return {name: value for name, value in cores.binding(share).items() if name == cores.BIND or name not in spec.env}
+
+
+def _is_replaced(other: GroupSpec, by: GroupSpec) -> bool:
+    return other.pool == by.pool and other.template_hash != by.template_hash
+
+
+def why_unsupported(spec: GroupSpec) -> str:
     """Return why this version cannot start the group, or ""."""
     if spec.role not in tuple(Role):
         return f"role {spec.role} is not supported by this version"
