@@ -37,7 +37,7 @@ def test_only_the_files_of_a_long_deleted_group_are_removed(tmp_path, logs):
 
 
 def test_a_kept_log_does_not_restart_the_cleanup(tmp_path):
-    leave(tmp_path, "a")
+    write_leftovers(tmp_path, "a")
     for later in (0, 61, 122):
         Cleanup(60, logs=False).sweep(tmp_path, {"a"}, time.time() + later)
     assert files(tmp_path) == {"logs/a-aaaaaaaa.log"}
