@@ -148,7 +148,7 @@ async def test_a_gateway_drain_notifies_no_node(store):
     await store.put(K.intent("i1"), encode(Intent(intent="i1", kind="drain", target="gateway/gw", executors=["gw"])))
     await store.put(K.intent("i2"), encode(Intent(intent="i2", kind="drain", target="node/n1")))
     async with daemon(store) as n1, in_background(NotificationRelay(store, K, LOG).run()):
-        await n1.has(K.node_notification("n1"))
+        await n1.wait_for_keys(K.node_notification("n1"))
         assert await store.get(K.node_notification("gw")) is None
 
 
