@@ -173,23 +173,30 @@ class OciRuntime:
         self._abandoned.add(folder)
         deadline = time.monotonic() + EXIT_DEADLINE
         # `run` may still be creating the container. Killing it instead could leave half of one.
-        while processes := await asyncio.to_thread(procfs.marked, MARK, folder.name):
+        while processes := await asyncio.to_thread(procfs.find_by_env, MARK, folder.name):
             is_late = time.monotonic() > deadline
             if targets := frozenset(process for process in processes if is_late or procfs.is_init(process.pid)):
                 await asyncio.to_thread(kill.kill_recorded, _NOBODY, targets)
             if is_late:
                 break
             await asyncio.sleep(POLL_SECONDS)
-        try:
-            await self.call([folder.parent.name, "rm", "--force", "--volumes", folder.name])
-        except StartFailed as error:
-            if "no such container" not in error.message.lower():
-                return False
+        if not await self._remove_record(folder):
+            return False
         if not await self._remove_unit(folder.stem.removeprefix("infctl-")):
             return False
         shutil.rmtree(folder, ignore_errors=True)
         self._abandoned.discard(folder)
         return True
+
+    async def _remove_record(self, folder: Path) -> bool:
+        for _ in range(2):
+            try:
+                await self.call([folder.parent.name, "rm", "--force", "--volumes", folder.name])
+                return True
+            except StartFailed as error:
+                if "could not be stopped" not in error.message:  # podman says that once if its conmon was killed
+                    return "no such container" in error.message.lower()
+        return False
 
     async def _remove_unit(self, launch: str) -> bool:
         """Remove the systemd unit of a `run` command, if it has one. podman's helpers outlive the command a little."""
@@ -224,7 +231,7 @@ async def read_exit_status(client: Container) -> ExitStatus:
 
 def list_processes(name: str) -> list[procfs.Stat]:
     """Return the living processes of the named container, without its pid 1. Blocking."""
-    for process in procfs.marked(MARK, name):
+    for process in procfs.find_by_env(MARK, name):
         if procfs.is_init(process.pid):
             members = procfs.members(procfs.snapshot(), process)
             return [member for member in members if member.ident != process and member.state not in ("Z", "X")]

@@ -16,7 +16,6 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.domain.operations.planner.spec import RolloutPolicy
 from infctl.ports.store import Compare, Delete, Op, Put, TxnResult
@@ -41,6 +40,7 @@ from infctl.store.spec_hash import template_hash
 from infctl_daemon.controller import driver, election, service
 from infctl_daemon.controller.service import Controller
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 R = TypeVar("R", bound=Record)
@@ -95,12 +95,12 @@ class MemoryCluster:
 
     def all(self, kind: type[R], prefix: str, suffix: str = "") -> dict[str, R]:
         """Return the readable records below `prefix`, by the rest of their key without `suffix`."""
-        found = {}
+        records = {}
         for kv in self.store.under(prefix):
             with contextlib.suppress(BadRecord):
                 if kv.key.endswith(suffix):
-                    found[kv.key[len(prefix) :].removesuffix(suffix)] = decode(kind, kv.value)
-        return found
+                    records[kv.key[len(prefix) :].removesuffix(suffix)] = decode(kind, kv.value)
+        return records
 
     @property
     def groups(self) -> dict[str, GroupSpec]:
@@ -108,7 +108,7 @@ class MemoryCluster:
 
     @property
     def ready(self) -> set[str]:
-        return {name for name, one in self.all(EndpointRecord, K.endpoints).items() if one.state == "ready"}
+        return {name for name, endpoint in self.all(EndpointRecord, K.endpoints).items() if endpoint.state == "ready"}
 
     @property
     def status(self) -> PoolStatus | None:
@@ -116,10 +116,10 @@ class MemoryCluster:
 
     @property
     def leader(self) -> str:
-        return next((one.node for one in self.all(Leader, K.controller_leader).values()), "")
+        return next((leader.node for leader in self.all(Leader, K.controller_leader).values()), "")
 
     def events(self) -> Counter[str]:
-        return Counter(one.kind for one in self.all(EventRecord, K.events).values())
+        return Counter(event.kind for event in self.all(EventRecord, K.events).values())
 
     async def add_node(self, name: str, gpus: int, *, current: bool = True) -> None:
         lease = self.leases[name] = (await self.store.grant(3600)).id
@@ -236,8 +236,11 @@ class MemoryCluster:
 async def memory_cluster(monkeypatch: pytest.MonkeyPatch, *gpus: int) -> AsyncIterator[MemoryCluster]:
     """Nodes n1, n2, ... have these numbers of GPUs; n1 runs the controller, which hardly waits between plans."""
     for module, name, value in (
-        (driver, "REST", (0.0, 0.0)), (driver, "TICK", 0.005), (election, "JITTER", 0.0), (service, "RETRY", 0.002),
-    ):  # fmt: skip
+        (driver, "REST_SECONDS", (0.0, 0.0)),
+        (driver, "IDLE_PLAN_SECONDS", 0.005),
+        (election, "JITTER", 0.0),
+        (service, "RETRY_SECONDS", 0.002),
+    ):
         monkeypatch.setattr(module, name, value)
     cluster = MemoryCluster()
     try:

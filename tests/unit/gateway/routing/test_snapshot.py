@@ -9,7 +9,6 @@ import stat
 
 import pytest
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -23,6 +22,7 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.stream_client import until
+from tests.support.store.memory_store import MemoryStore
 
 KEYS = Keys()
 
@@ -162,7 +162,7 @@ async def test_snapshot_endpoint_needs_a_probe(outage, tokenizer):
         body, status = outage.ready()
         assert status == 200 and body["store"] == "away" and body["snapshot_revision"] == 40
         assert 5000 <= body["snapshot_age_ms"] < 15_000
-        assert outage.table.faulted("b-9") is not None and outage.expected == [(7, 40)]
+        assert outage.table.fault_of("b-9") is not None and outage.expected == [(7, 40)]
 
 
 async def test_store_replaces_snapshot_but_generations_never_fall(outage, tokenizer):

@@ -8,7 +8,6 @@ from typing import Any
 
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.group.machine import Group, Phase
 from infctl.domain.operations.drain import DrainSchedule, Result, Stage
 from infctl.store.keys import Keys
@@ -19,6 +18,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.runtime.recorder import Recorder
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 LAUNCH = "g-aaaaaaaa"
@@ -55,7 +55,7 @@ async def test_drain_waits_for_last_host() -> None:
         part = RankPart(launch=LAUNCH, group="g", node=node, node_rank=0, state="loaded")
         cluster.set_part(LAUNCH, node, part)
     context: Any = SimpleNamespace(
-        node="n1", store=store, keys=K, log=log, world=cluster, recorder=Recorder("drain"), counters=NodeCounters()
+        node="n1", store=store, keys=K, log=log, cluster=cluster, recorder=Recorder("drain"), counters=NodeCounters()
     )
     request = DrainRequest("i1", began=asyncio.get_running_loop().time(), schedule=DrainSchedule.of(900.0))
     group_loop: Any = loop

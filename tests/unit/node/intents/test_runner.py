@@ -8,7 +8,6 @@ from typing import Any
 
 import structlog
 
-from infctl.adapters.memory_store import MemoryStore
 from infctl.client.ops.intents import WrittenIntent, follow
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Delete, TxnResult
@@ -21,6 +20,7 @@ from infctl_daemon.node.cluster.leases import RotatingLease
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.intents.runner import IntentRunner
 from infctl_daemon.node.intents.status import IntentEntry
+from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
 
@@ -93,11 +93,11 @@ class Daemon:
     """The intents of one node, told of everything that is in the store, with no group that runs."""
 
     def __init__(self, store: MemoryStore, node: str, groups: dict[str, GroupSpec] | None = None) -> None:
-        self.world = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
-        self.world.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
+        self.cluster = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
+        self.cluster.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
         events = SimpleNamespace(emit=lambda *args, **fields: None)
         log = structlog.get_logger()
-        context: Any = SimpleNamespace(node=node, store=store, keys=K, world=self.world, log=log, events=events)
+        context: Any = SimpleNamespace(node=node, store=store, keys=K, cluster=self.cluster, log=log, events=events)
         self.intents = IntentRunner(context, lambda group: None, lambda group: None)
         self._store = store
 
@@ -105,7 +105,7 @@ class Daemon:
         for kv in (await self._store.range(K.groups)).kvs:
             if kv.key.endswith("/hold"):
                 hold = decode(Hold, kv.value)
-                self.world.holds[hold.group] = hold
+                self.cluster.holds[hold.group] = hold
         for kv in (await self._store.range(K.intents)).kvs:
             self.intents.changed(K.parts(kv.key)[1:], kv.value)
         self.intents.begin()
