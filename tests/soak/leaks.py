@@ -13,7 +13,7 @@ from datetime import datetime
 
 import psutil
 
-from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, busy
+from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, wait_until_idle
 from infctl.store.codec import decode
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL
@@ -118,7 +118,7 @@ class LeakCheck:
         cluster = self._cluster
         leftovers = []
         for fields in (REQUESTS, KV_TOKENS):
-            if (count := await busy(cluster.store, cluster.keys, SAMPLE_SECONDS, fields)) != 0:
+            if (count := await wait_until_idle(cluster.store, cluster.keys, SAMPLE_SECONDS, fields)) != 0:
                 leftovers.append(f"the engines' {' + '.join(fields)} is {count}")
         for gateway in GATEWAYS:
             async with cluster.http.get(f"{cluster.read_listeners(gateway)[-1]['admin']}/v1/status") as response:

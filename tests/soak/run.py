@@ -145,11 +145,15 @@ def main() -> int:
     parser.add_argument("--duration", type=float, default=DEFAULT_SECONDS, help="seconds of faults (default: 120)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="default: a random one")
     parser.add_argument("--engine", type=Engine, choices=list(Engine), default=Engine.SIM)
+    parser.add_argument("--folder", type=Path, help="an empty folder for the logs (default: a temporary one)")
     args = parser.parse_args()
     if args.duration <= 0:
         parser.error("--duration must be positive")
+    folder = Path(args.folder or tempfile.mkdtemp(prefix="infctl-soak-")).resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    if any(folder.iterdir()):
+        parser.error(f"{folder} is not empty")
     preload.install()
-    folder = Path(tempfile.mkdtemp(prefix="infctl-soak-"))
 
     async def run_until_terminated() -> list[str]:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)

@@ -1,27 +1,37 @@
 """Two minutes of the soak, and a sabotaged gateway that must fail it."""
 
+import os
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from infctl.client.local.plan import Engine
-from tests.soak.run import DEFAULT_SECONDS, run_soak
-
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
 
-SABOTAGE = Path(__file__).parents[1] / "support" / "fakes" / "sabotage.py"
+ROOT = Path(__file__).parents[2]
+SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
 
 
-async def test_soak_passes(tmp_path):
-    assert await run_soak(tmp_path, seed=1, duration=DEFAULT_SECONDS, engine=Engine.SIM) == []
+def run_soak(folder, *arguments, **env):
+    """Run what `make soak` runs; return its exit code and its log."""
+    command = [sys.executable, "-m", "tests.soak.run", "--folder", str(folder), *arguments]
+    with subprocess.Popen(command, cwd=ROOT, env=os.environ | env) as process:
+        try:
+            return process.wait(), (folder / "soak.log").read_text()
+        finally:
+            process.terminate()  # after a timeout, so that it stops its cluster
+
+
+def test_soak_passes(tmp_path):
+    code, log = run_soak(tmp_path, "--seed", "1")
+    assert code == 0, log.partition("first problems:")[2]
 
 
 @pytest.mark.long
-async def test_sabotaged_gateway_fails_the_soak(tmp_path, monkeypatch):
-    monkeypatch.setenv("INFCTL_GATEWAY_COMMAND", shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"]))
-    problems = await run_soak(tmp_path, seed=2, duration=40, engine=Engine.SIM)
-    assert any(": wrong: " in problem for problem in problems)
-    log = (tmp_path / "soak.log").read_text()
+def test_sabotaged_gateway_fails_the_soak(tmp_path):
+    gateway = shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"])
+    code, log = run_soak(tmp_path, "--seed", "2", "--duration", "40", INFCTL_GATEWAY_COMMAND=gateway)
+    assert code == 1 and ": wrong: " in log
     assert "schedule:" in log and "FAILED: make soak ARGS='--seed 2 " in log
