@@ -78,6 +78,8 @@ class Assignments:
         if (intent := self.intents.get(name)) is None:
             return set()
         kind, _, target = intent.target.partition("/")
+        if kind == "gateway":  # its executors are gateway processes
+            return set()
         nodes = set(intent.executors)
         if kind == "node":
             nodes.add(target)

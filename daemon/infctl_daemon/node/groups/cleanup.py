@@ -33,14 +33,15 @@ class Cleanup:
         await listed.wait()
         while True:
             with contextlib.suppress(StoreError):
-                deleted = {group for group in _list_groups(folder) if await store.get(keys.group_spec(group)) is None}
+                groups = _list_groups(folder, with_logs=self.logs)
+                deleted = {group for group in groups if await store.get(keys.group_spec(group)) is None}
                 self.sweep(folder, deleted, time.time())  # in the event loop, so that no launch starts meanwhile
             await asyncio.sleep(min(SWEEP_INTERVAL, self.after))
 
     def sweep(self, folder: Path, deleted: Container[str], now: float) -> None:
         states = _state_files(folder)
         marks = folder / "deleted"
-        for group in _list_groups(folder):
+        for group in _list_groups(folder, with_logs=self.logs):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
                 mark = marks / group
                 if group not in deleted:
@@ -61,5 +62,5 @@ def _state_files(folder: Path) -> tuple[StateFile, ...]:
     return StateFile(folder), StateFile(folder / "parts"), StateFile(folder / "standby")
 
 
-def _list_groups(folder: Path) -> set[str]:
-    return exit_records.groups(folder).union(*(state.groups() for state in _state_files(folder)))
+def _list_groups(folder: Path, *, with_logs: bool) -> set[str]:
+    return exit_records.groups(folder, with_logs=with_logs).union(*(state.groups() for state in _state_files(folder)))
