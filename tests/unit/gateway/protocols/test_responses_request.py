@@ -114,7 +114,9 @@ async def test_later_system_message_with_any_template(template, prompt):
         status = 400 if template == "rejects" and rendered != later else 200
         return SimpleNamespace(status=status, body=json.dumps({"tokens": list(text.encode())}).encode(), group="a")
 
-    record = SimpleNamespace(context_length=999, sampling_defaults={}, reasoning_parser="", tool_call_parser="")
+    record = SimpleNamespace(
+        context_length=999, auto_truncate=False, sampling_defaults={}, reasoning_parser="", tool_call_parser=""
+    )
     served = ServedVariant(record, SimpleNamespace(decode=lambda ids: bytes(ids).decode()))
     items = [USER, {"role": "system", "content": [part("input_text", "B")]}]
     batch = await render_responses(translated(instructions="A", input=items), 1, served, SimpleNamespace(post=post), "")
