@@ -26,7 +26,8 @@ class Liveness:
         self._reading = True
         self.postponed_until: Callable[[], float] = float  # returns a time; no ping is sent before the tick after it
         self._due = self._loop.time() + timeout
-        self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._due, self._on_timer)
+        self._timer: asyncio.TimerHandle | None = None
+        self._arm()
 
     def mark_received(self) -> None:
         """Record a message; the reader is busy until it calls `start_waiting`."""
@@ -57,9 +58,13 @@ class Liveness:
 
     def _set_deadline(self, due: float) -> None:
         self._due = due
-        if self._timer is not None and due < self._timer.when():
+        if self._timer is not None and due < self._fires_at:
             self._timer.cancel()
-            self._timer = self._loop.call_at(due, self._on_timer)
+            self._arm()
+
+    def _arm(self) -> None:
+        self._fires_at = self._due  # under uvloop, the handle of a timer that is already due has no `when`
+        self._timer = self._loop.call_at(self._due, self._on_timer)
 
     def _on_timer(self) -> None:
         now = self._loop.time()
@@ -75,4 +80,4 @@ class Liveness:
             self._awaits_response = True
             self._ping()
             self._due = now + self.timeout
-        self._timer = self._loop.call_at(self._due, self._on_timer)
+        self._arm()

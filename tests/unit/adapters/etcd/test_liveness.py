@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+import uvloop
 
 from infctl.adapters.etcd.liveness import DOUBT_S, Liveness
 
@@ -159,3 +161,17 @@ def test_no_callback_after_stop(liveness: Liveness, loop: FakeLoop, log: Any) ->
     receive(liveness)
     loop.advance(60)
     assert log == []
+
+
+def test_message_when_the_timer_is_due_on_uvloop():
+    async def wait_for_ping():
+        pinged = asyncio.Event()
+        liveness = Liveness(0.0, ping=pinged.set, on_timeout=lambda _: None)
+        liveness.mark_received()
+        liveness.start_waiting(0.01)
+        await asyncio.wait_for(pinged.wait(), 30)
+        liveness.stop()
+        return pinged.is_set()
+
+    with ThreadPoolExecutor() as threads:  # its own thread leaves the other tests' event loop alone
+        assert threads.submit(uvloop.run, wait_for_ping()).result()
