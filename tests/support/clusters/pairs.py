@@ -286,7 +286,8 @@ async def a_dead_prefill_workers_kv_comes_from_the_store(pairs: Pairs) -> None:
     await pairs.kill(first.transfer.group)
     last = await pairs.moved(task, first, expected.ids)
     assert last.transfer.shared and last.transfer.group != first.transfer.group
-    assert await computed(last.transfer.group) - earlier[last.transfer.group] == len(prompt) - STORED
+    recomputed = await computed(last.transfer.group) - earlier[last.transfer.group] - (len(prompt) - STORED)
+    assert 0 <= recomputed < STORED // PAGES, recomputed  # no page, but a health canary may have run meanwhile
 
 
 async def publishing_is_timed(pairs: Pairs, collector: Collector) -> None:
