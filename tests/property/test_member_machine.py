@@ -558,3 +558,15 @@ class TestMemberMachine(MemberModel.TestCase):  # type: ignore[misc, name-define
     def runTest(self) -> None:
         super().runTest()
         MemberModel.assert_coverage()
+
+
+def test_daemon_dies_between_kill_and_notice():
+    model = MemberModel()
+    model.a_launch_is_planned("death")
+    model.the_owner_says_its_part()
+    model.settle()
+    model.feed(ev.ProcessExited(model.launch, 1, "sglang::scheduler_TP1", "SIGKILL"))
+    model.on_host(ev.KillPart(model.launch, Cause.CRASH), True)
+    model.start_daemon()
+    model.settle()
+    assert model.ended(model.launch)

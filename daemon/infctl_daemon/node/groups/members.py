@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
+from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
 from infctl.domain.model import Limits
 from infctl.store.codec import decode
@@ -50,6 +51,15 @@ class MemberRegistry:
                 self._close_launch(group, self._recorded_launch(group), "its plan is no longer in the store")
         for plan in list(self._plans.values()):
             self._post_plan(plan)
+            self._report_unannounced_end(plan)
+
+    def _report_unannounced_end(self, plan: LaunchPlan) -> None:
+        """The previous daemon may have died between killing its ranks and writing the notice."""
+        recorded = self._context.state.read(plan.group)
+        has_ended_here = recorded.launch == plan.launch and not recorded.unfinished
+        if has_ended_here and plan.launch not in self._faults.get(plan.group, {}):
+            evidence = "its ranks on this host ended before the daemon restarted"
+            self._post(plan.group, ev.PartFound(plan.launch, Cause.DAEMON_RESTARTED, evidence))
 
     @property
     def running(self) -> set[str]:
