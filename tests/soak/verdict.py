@@ -55,10 +55,10 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
         for injection in injections
         if injection.kind in (Kind.KILL_GATEWAY, Kind.FREEZE_GATEWAY) and injection.target in original.gateways
     ]
-    # The journal is written in the background, so a gateway that dies early or without etcd may have left none.
+    # The journal is written in the background, so a gateway that dies or freezes early or without etcd may leave none.
     may_lack_journal = any(
-        kill.target == original.gateways[0] and (has_store_outage or kill.start < original.start + AFTERMATH_SECONDS)
-        for kill in gateway_kills
+        fault.target == original.gateways[0] and (has_store_outage or fault.start < original.start + AFTERMATH_SECONDS)
+        for fault in owner_faults
     )
     has_expired = exchange.longest_absence >= RESUME_SECONDS
     cannot_resume = exchange.is_resumable and (may_lack_journal or has_expired)
