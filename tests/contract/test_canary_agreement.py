@@ -33,6 +33,7 @@ class FixedEngine(EngineClient):
 
     def __init__(self, ids: tuple[int, ...]) -> None:
         self.ids = ids
+        self.task = ""
 
     async def loads(self, timeout: float) -> SchedulerLoads:
         return SchedulerLoads((1.0,), 0, 0)

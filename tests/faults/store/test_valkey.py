@@ -128,6 +128,9 @@ async def test_commands_find_streams(cluster):
 @pytest.mark.long
 async def test_drain_counts_moved_streams(cluster):
     """It runs before any gateway is killed, whose open records would count as cut."""
+    # A stop waits one second for its list of streams. On a busy machine, the first one spends that on imports.
+    await run_cli(cluster, "restart", "group/b", "--now", "--yes")
+    await cluster.healthy("a", "b")
     _, task = await start_stream(cluster.url, body(tokens=ENDLESS), group="a", headers=SYNC)
     out = await run_cli(cluster, "restart", "group/a", "--now", "--yes")
     task.cancel()

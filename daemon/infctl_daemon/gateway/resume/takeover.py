@@ -132,9 +132,8 @@ class Takeover:
                 await self._adopt(stored)
                 return None
             if probe is OwnerProbe.WITHOUT and reread_revision != stored.revision:
-                reread_revision = (
-                    stored.revision
-                )  # the owner flushed its records before it responded, so read them again
+                # the owner flushed its records before it responded, so read them again
+                reread_revision = stored.revision
                 continue
             verdict = judge(probe, leased=probe is OwnerProbe.SILENCE and await self._holds_lease(lead))
             if verdict is TakeoverAction.RELAY:
@@ -194,9 +193,8 @@ class Takeover:
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
         new_records = [self._make_next_record(choice) for choice in stored.choices]
         try:
-            restored = await self._restore(
-                new_records, stored
-            )  # first, so that we take nothing that we cannot continue
+            # first, so that we take nothing that we cannot continue
+            restored = await self._restore(new_records, stored)
         except NoWorkerForTakeover:
             await self._extend_records(stored, expiring_lease)
             raise
