@@ -224,9 +224,8 @@ async def test_migrate_and_cancel_report_one_outcome_per_stream(cluster: Cluster
     assert error["type"] == "cancelled"
 
     async def is_aborted() -> bool:
-        return (
-            await count_engine_requests(cluster, "b") == 1
-        )  # the daemon's own question may be there too, which is short
+        # the daemon's own question may be there too, which is short
+        return await count_engine_requests(cluster, "b") == 1
 
     await until(is_aborted, 20, "the engine has forgotten it")
     code, out, err = await infctl(cluster, "cancel", addresses[0], "--yes", "-o", "json")

@@ -66,9 +66,8 @@ def test_keys_work_and_the_terminal_is_restored(tmux: Tmux, tmp_path: Path) -> N
     tmux("send-keys", f"clear; {command}; echo left with $?", "Enter")
     assert "gpu/gpu-03/2" in tmux.until("qwen-b")
     colours = re.findall(r"\x1b\[([\d;]+)m", tmux("capture-pane", "-p", "-e"))
-    assert colours and not [
-        colour for colour in colours if re.search(r"[34]8;[25]", colour)
-    ]  # the terminal's own sixteen
+    # the terminal's own sixteen
+    assert colours and not [colour for colour in colours if re.search(r"[34]8;[25]", colour)]
     tmux("send-keys", "5")
     tmux.until("[5 Streams]")
     tmux("send-keys", "3")

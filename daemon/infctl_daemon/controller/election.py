@@ -131,9 +131,8 @@ async def _wait_for_vacancy(store: Store, key: str, node: str) -> int:
         listing = await store.range(key)
         if not listing.kvs:
             return 0
-        if (
-            _decode_holder(listing.kvs[0]) == node or not listing.kvs[0].lease
-        ):  # a key without a lease would stay forever
+        # a key without a lease would stay forever
+        if _decode_holder(listing.kvs[0]) == node or not listing.kvs[0].lease:
             return listing.kvs[0].mod_revision
         async with watching(store, key, listing.revision) as updates:
             async for update in updates:

@@ -26,9 +26,8 @@ async def check_repeated_prompts(cluster):
     await until(lambda: metric(cluster.admin, "kv_feeds"), 60, "the gateway follows the KV events", every=0.2)
     ranks = []
     for number, prompt in enumerate(PROMPTS):
-        _, first = await complete(
-            cluster, prompt, headers={"x-infctl-session": str(number)}
-        )  # spreads them over the ranks
+        # spreads them over the ranks
+        _, first = await complete(cluster, prompt, headers={"x-infctl-session": str(number)})
         response, second = await complete(cluster, prompt)
         assert (second.replica, response.cached) == (first.replica, TOKENS)
         ranks.append(first.replica)

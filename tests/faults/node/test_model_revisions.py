@@ -68,9 +68,8 @@ async def chat(cluster: Cluster, **fields: Any) -> tuple[int, Any]:
 async def test_a_fine_tune_serves_beside_its_base(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.apply_groups(["a", "b"], tp=1, sim=FAST, modelPath=write_sharded_model(tmp_path / "base", b"base"))
     base, _ = await cluster.ready("a", "b")
-    await start(
-        cluster, "tuned", write_sharded_model(tmp_path / "tuned", b"tune"), ["--sim-seed", "7"]
-    )  # it answers differently
+    # it answers differently
+    await start(cluster, "tuned", write_sharded_model(tmp_path / "tuned", b"tune"), ["--sim-seed", "7"])
     (tuned,) = await cluster.ready("tuned")
     assert tuned.revision != base.revision and tuned.legacy_revision == base.legacy_revision
     assert not await cluster.events("answer.differs")

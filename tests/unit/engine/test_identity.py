@@ -107,9 +107,8 @@ def test_a_digest_pinned_under_the_first_release_still_verifies(
     identified = identify(str(model), stated=pinned)
     assert identified.legacy.startswith(pinned) and identified.published == content_revision(model)
     assert identify(str(model), need_legacy=True).legacy == identified.legacy
-    assert identify(str(model)).legacy == (
-        identified.legacy if index else identified.content
-    )  # unless it would be slow
+    # unless it would be slow
+    assert identify(str(model)).legacy == (identified.legacy if index else identified.content)
 
 
 def test_adopted_launch_needs_unchanged_files(model: Path) -> None:

@@ -169,9 +169,8 @@ class StorageBudget:
         was_full = self._measured_bytes > self.total
         capacity = status.quota or self._quota
         self._set_capacity(min(capacity, self._quota) if self._compactor else capacity)
-        self._measured_bytes = (
-            status.db_size_in_use or self._used.total()
-        )  # if it is not reported, `infctl doctor` says so
+        # if it is not reported, `infctl doctor` says so
+        self._measured_bytes = status.db_size_in_use or self._used.total()
         self._unmeasured_bytes = self._unchecked_bytes
         self._unchecked_bytes = 0
         if was_full != (self._measured_bytes > self.total):

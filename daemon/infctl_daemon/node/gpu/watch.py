@@ -76,9 +76,8 @@ class GpuWatch:
         self._on_finding = on_finding
         self._assignments = GpuAssignments(rules.visible)
         self._rules = rules
-        self._checked_placements: set[tuple[str, str]] = (
-            set()
-        )  # (launch, GPU) pairs already checked against pending findings
+        # (launch, GPU) pairs already checked against pending findings
+        self._checked_placements: set[tuple[str, str]] = set()
         folder = context.state_dir / "gpu"
         stored = findings_store.read(folder, context.log)
         self._findings_store = findings_store.FindingsStore(folder, context.log)

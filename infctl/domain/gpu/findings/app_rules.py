@@ -74,9 +74,8 @@ def ended_for(state: Findings, line: KernelLine, meaning: XidMeaning) -> int | N
         for finding in state.open.values()
         if finding.pci == line.pci and state.epoch - finding.last_at <= SAME_FAULT_SECONDS
     ]
-    severe = [
-        finding for finding in recent if finding.fault_class.holds or not finding.settled
-    ]  # these kill every process on the GPU
+    # these kill every process on the GPU
+    severe = [finding for finding in recent if finding.fault_class.holds or not finding.settled]
     numbers = [
         finding.key.removeprefix("xid-")
         for finding in sorted(severe, key=lambda finding: finding.last_at, reverse=True)
