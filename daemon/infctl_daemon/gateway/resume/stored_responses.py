@@ -74,7 +74,14 @@ class StoredResponses(StreamObserver):
             record = await self.find_in_memory(request) or await self.peers.find_at_siblings(request)
             if record is not None and principal.may_access(record.principal):
                 return record
-        return await self.find(response, principal)
+        try:
+            return await self.find(response, principal)
+        except ClientError as error:
+            if error.error is not ErrorType.NOT_RECOVERABLE:
+                raise
+        # Clients answer this error by sending the whole conversation again.
+        message = f"response {response[:80]!r} not found: its gateway was lost before it had stored the response"
+        raise ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
 
     async def find_in_memory(self, request: str) -> ResponseRecord | None:
         if saving := self._saving.get(request):
