@@ -20,7 +20,7 @@ async def test_next_turn_gets_previous_response_not_found(tmp_path):
         async with http.stream("POST", f"{owner_url}/v1/responses", json=body) as stream:
             chunks = stream.aiter_text()
             first_event = (await anext(chunks)).partition("data: ")[2].partition("\n")[0]
-            await until(lambda: cluster.stream(stream.headers["x-request-id"]), 60, "the stream is recorded")
+            await until(lambda: cluster.stream(stream.headers["x-infctl-request-id"]), 60, "the stream is recorded")
             cluster.processes["owner"].kill()
             cluster.processes["owner"].wait()
         next_turn = {
