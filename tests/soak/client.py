@@ -127,7 +127,6 @@ class Client:
 
     async def _read_stream(self, exchange: Exchange, response: aiohttp.ClientResponse, mode: Mode) -> None:
         interrupt_after = 0 if mode is Mode.STREAM else self._rng.randint(3, 40)
-        has_cancelled = False
         reader = Reader()
         async for data in response.content.iter_any():
             for event in reader.feed(data):
@@ -136,7 +135,7 @@ class Client:
                     return
                 if event.body.get("error") or event.body.get("type") == "error":
                     _set_error(exchange, event.body)
-                    if has_cancelled and exchange.error == "cancelled":
+                    if exchange.has_cancelled and exchange.error == "cancelled":
                         exchange.error = ""
                     return
                 exchange.bodies.append(event.body)
@@ -150,7 +149,7 @@ class Client:
                 if self._event_id or "sequence_number" in event.body:  # not while it waits for a launch
                     interrupt_after -= 1
                     if interrupt_after == 0 and mode is Mode.CANCEL:
-                        has_cancelled = True
+                        exchange.has_cancelled = True
                         await self._cancel(exchange)
                     elif interrupt_after == 0:
                         return

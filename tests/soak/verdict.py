@@ -37,6 +37,7 @@ class Exchange:
     contract: str = ""
     bodies: list[Any] = field(default_factory=list)
     is_complete: bool = False
+    has_cancelled: bool = False
     longest_absence: float = 0.0
     error: str = ""
     message: str = ""
@@ -65,6 +66,8 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
     # Until its background write, only the owner knows a stream or a response.
     is_earlier_unreachable = exchange.earlier is not None and (bool(owner_faults) or has_store_outage)
     match exchange.error:
+        case "disconnected" if exchange.has_cancelled and (has_store_outage or owner_faults):
+            return True  # the owner had lost its lease, so the cancel was a takeover, after which it is silent (R3)
         case "disconnected":
             can_reconnect = exchange.is_resumable and exchange.request_id
             return not can_reconnect and any(kill.target == exchange.gateways[-1] for kill in gateway_kills)
