@@ -78,7 +78,8 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
         case "cancelled":
             return has_expired
         case "unavailable":
-            lacks_store = exchange.needs_store and has_store_outage
+            # A frozen gateway finds that its call to etcd has timed out.
+            lacks_store = exchange.needs_store and (has_store_outage or bool(owner_faults))
             return lacks_store or is_earlier_unreachable or worker_faults > MIGRATION_LIMIT
         case "poison":
             return crashes >= POISON_CRASHES

@@ -68,6 +68,7 @@ class Takeover:
         leases: Leases,
         on_taken: Callable[[str], None],
         guard: RewindGuard,
+        had_recent_outage: Callable[[], bool] = bool,
     ) -> None:
         self._context = context
         self._store = store
@@ -82,6 +83,7 @@ class Takeover:
         self._leases = leases
         self._on_taken = on_taken
         self._guard = guard
+        self._had_recent_outage = had_recent_outage
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def reconnect(
@@ -119,7 +121,9 @@ class Takeover:
         deadline = self._context.now() + self._context.limits.lease_ttl + DECISION_SLACK_SECONDS
         reread_revision = 0
         while True:
-            stored = await read_patiently(request_id, lambda: self._read(request_id))
+            stored = await read_patiently(
+                request_id, lambda: self._read(request_id), after_outage=self._had_recent_outage()
+            )
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
                 raise _no_such_stream()
             lead = stored.lead
