@@ -16,7 +16,7 @@ from tests.soak.verdict import Exchange, is_error_allowed
         ("overloaded", {}, set()),
         ("poison", {}, set()),
         ("unavailable", {}, set()),
-        ("unavailable", {"needs_store": True}, {Kind.KILL_ETCD, Kind.FREEZE_ETCD}),
+        ("unavailable", {"needs_store": True}, {Kind.KILL_ETCD, Kind.FREEZE_ETCD} | {Kind.FREEZE_GATEWAY}),
         ("disconnected", {}, {Kind.KILL_GATEWAY}),
         ("disconnected", {"is_resumable": True, "request_id": "r1"}, set()),
         ("not_found", {"is_resumable": True}, set()),

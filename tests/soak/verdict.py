@@ -79,7 +79,8 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
             return has_expired
         case "unavailable":
             # A frozen gateway finds that its call to etcd has timed out.
-            lacks_store = exchange.needs_store and (has_store_outage or bool(owner_faults))
+            was_frozen = any(fault.kind is Kind.FREEZE_GATEWAY for fault in owner_faults)
+            lacks_store = exchange.needs_store and (has_store_outage or was_frozen)
             return lacks_store or is_earlier_unreachable or worker_faults > MIGRATION_LIMIT
         case "poison":
             return crashes >= POISON_CRASHES
