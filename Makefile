@@ -14,8 +14,8 @@ ALL ?=
 
 QUICK_TESTS := tests/test_smoke.py tests/unit tests/hygiene
 # The slowest folders come first, so that all workers finish at about the same time.
-SLOW_TESTS := tests/soak tests/drills tests/matrix tests/faults
-OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS),$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
+SLOW_TESTS := tests/drills tests/matrix tests/faults
+OTHER_TESTS := $(filter-out $(QUICK_TESTS) $(SLOW_TESTS) tests/soak,$(sort $(patsubst %/,%,$(dir $(wildcard tests/*/test_*.py)))))
 BY_FILE = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -59,6 +59,11 @@ test: $(STAMP) ## Run the unit tests and one real rank failure (a few minutes; J
 test-all: JOBS ?= 5
 test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: faults, drills, CLI, conformance, properties
 	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
+
+# It runs alone, because it takes half of the machine's engine ports.
+.PHONY: test-soak
+test-soak: $(STAMP) ## Run two minutes of the soak with a fixed seed, and the tests of its verdict
+	$(BIN)/pytest -m 'not long' tests/soak $(ARGS)
 
 .PHONY: test-long
 test-long: $(STAMP) sglang mooncake podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples

@@ -277,6 +277,7 @@ def _create_plan(launch: Launch, rendezvous: int) -> None:
 
 async def _choose_port(context: NodeContext, spec: GroupSpec) -> int:
     """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
+    _release_unused_ports(context)
     owner = context.port_owner(spec.name)
     previous = context.ports.get(owner) or context.state.read(spec.name).port
     wanted = spec.port or previous
@@ -297,6 +298,15 @@ async def _choose_port(context: NodeContext, spec: GroupSpec) -> int:
         context.port_reservations.release(previous)
     context.ports[owner] = port
     return port
+
+
+def _release_unused_ports(context: NodeContext) -> None:
+    """Free the ports of deleted groups. An engine that is still stopping keeps its own, by its command line."""
+    for owner in list(context.ports):
+        if context.cluster.listed and owner.partition("/")[0] not in context.cluster.owners:
+            port = context.ports.pop(owner)
+            if port not in context.ports.values():
+                context.port_reservations.release(port)
 
 
 def core_binding(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> dict[str, str]:
