@@ -35,6 +35,7 @@ from infctl_daemon.proc import exit_records, log_limit
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.proc.tree import WatchedProcess
 
+SPEC_DELAY_SECONDS = 5.0  # after a daemon has listed the store, until its groups have seen their specs
 POLL_SECONDS = 0.25
 INPUTS_POLL_SECONDS = 30.0
 STOP_DEADLINE = 10.0
@@ -68,6 +69,7 @@ class Standby:
         self._is_stopped = False
         self._failure = ""  # of the current standby
         self._failure_count = 0
+        self._spec_due_at = 0.0
         self._retry_at = 0.0
         self._gate_deadline = 0.0
         self._checked_settings: tuple[GroupSpec, PoolSpec | None] | None = None
@@ -114,6 +116,7 @@ class Standby:
         with contextlib.suppress(AdoptionFailed):
             if launch := await adopt(self._standby_context, self._group, self._note_exit):
                 self._begin(launch)
+                self._spec_due_at = time.monotonic() + SPEC_DELAY_SECONDS
         self._ensure_supervisor()
 
     async def _supervise(self) -> None:
@@ -134,6 +137,7 @@ class Standby:
 
     async def _reconcile(self) -> None:
         if not self._context.cluster.listed and not self._is_stopped:
+            self._spec_due_at = time.monotonic() + SPEC_DELAY_SECONDS
             return
         async with self._lock:
             spec = self._spec
@@ -158,7 +162,8 @@ class Standby:
             return conflict
         if self._context.address != LOOPBACK and (why_off := plugin.why_off(spec)):
             return f"{gate.EXPOSED}, but {why_off}"
-        if not expects_launch(self._group_state, time.monotonic() - self._phase_began):
+        now = time.monotonic()
+        if now >= self._spec_due_at and not expects_launch(self._group_state, now - self._phase_began):
             return "the group is stopped"
         if self._active_launch is not None and self._active_launch.spec.placement != spec.placement:
             return "the next launch uses other GPUs"
