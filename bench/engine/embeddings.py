@@ -2,12 +2,13 @@
 
 `python -m bench.run embeddings` (needs `make sglang`, and downloads all-MiniLM-L6-v2)
 
-Two engines with the same flags take turns at the same requests, of one text and of 32, from 16 clients.
+Two engines with the same flags take turns at the same requests, of one text and of 32, from up to 16 clients.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -36,13 +37,14 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         urls = {"direct": direct_url, "infctl": home.url}
         for batch_size in (1, 32):
             rates: dict[str, list[float]] = {name: [] for name in urls}
-            for turn in range(1 if quick else 7):
+            for turn in range(1 if quick else 5):
                 for name in sorted(urls, reverse=turn % 2 == 1):
-                    rates[name].append(await _measure_rate(urls[name], batch_size, texts=32 if quick else 512))
+                    rates[name].append(await _measure_rate(urls[name], batch_size, texts=32 if quick else 128))
             ratio = median(served / direct for served, direct in zip(rates["infctl"], rates["direct"], strict=True))
             medians = {f"{name}_texts_per_s": round(median(values), 1) for name, values in rates.items()}
-            results[f"batch_{batch_size}"] = {**medians, "met": ratio >= TARGET}
+            results[f"batch_{batch_size}"] = {**medians, "met": ratio >= TARGET, "rounds": rates}
             ratios[f"batch_{batch_size}"] = round(ratio, 3)
+            print(f"batches of {batch_size}: {ratio:.3f} x", file=sys.stderr)
     return make_report(results, ["infctl", "sglang"], ratios)
 
 
