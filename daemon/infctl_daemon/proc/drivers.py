@@ -20,7 +20,7 @@ from pathlib import Path
 from infctl.config.daemons.node_defaults import NodeDefaults
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
 from infctl.domain.ids import launch_id
-from infctl_daemon.proc import cgroupfs, kill
+from infctl_daemon.proc import cgroupfs, exec_request, kill
 from infctl_daemon.proc.cgroup import MINIMAL_ENV, CgroupDriver
 from infctl_daemon.proc.container import UNKNOWN, Container, ContainerDriver, ExitStatus, Kind, SpawnRequest
 from infctl_daemon.proc.engine_user import EngineUser
@@ -130,7 +130,7 @@ def _create_driver(kind: Kind, state_dir: Path, folder: Path) -> ContainerDriver
 
 async def choose(state_dir: Path, run_dir: Path, kinds: Sequence[Kind] = KINDS) -> DriverChoice:
     """Return the first of `kinds` that works. `state_dir` identifies the daemon. Raises ConfigError."""
-    folder = run_dir / "orders"
+    folder = run_dir / exec_request.FOLDER
     refused: dict[Kind, str] = {}
     for kind in kinds:
         driver = _create_driver(kind, state_dir, folder)
@@ -160,7 +160,7 @@ async def find(name: str, main: ProcessId, state_dir: Path, run_dir: Path) -> Co
     kind = name.partition(":")[0]
     for known_kind in KINDS:
         if kind == known_kind:
-            driver = _create_driver(known_kind, state_dir, run_dir / "orders")
+            driver = _create_driver(known_kind, state_dir, run_dir / exec_request.FOLDER)
             return None if isinstance(driver, str) else await driver.find(name, main)
     return None
 

@@ -18,6 +18,13 @@ from infctl_daemon.proc import enter
 from infctl_daemon.proc.container import SpawnRequest
 
 DEADLINE = 20.0  # for the interpreter to start: normally 15 ms, but seconds on a swapping host
+FOLDER = "orders"  # in the daemon's run folder
+
+
+def remove_files(run_dir: Path, launch: str) -> None:
+    """Remove what a daemon left that was killed while it started the launch."""
+    for path in (run_dir / FOLDER).glob(f"{launch}.*"):
+        path.unlink(missing_ok=True)
 
 
 class ExecRequest:

@@ -125,6 +125,12 @@ def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
         os.close(folder)
 
 
+def remove_with_temporaries(path: Path) -> None:
+    """Remove a file of `write_durably`, and the unfinished copies that killed writers left."""
+    for file in (*path.parent.glob(f".{path.name}.[0-9]*.tmp"), path):
+        file.unlink(missing_ok=True)
+
+
 class StateFile:
     """The state of all groups of one daemon, in `<folder>/groups/`."""
 
@@ -156,7 +162,7 @@ class StateFile:
         write_durably(self._path(state.group), msgspec.json.encode(state))
 
     def remove(self, group: str) -> None:
-        self._path(group).unlink(missing_ok=True)
+        remove_with_temporaries(self._path(group))
 
     @property
     def node(self) -> NodeState:

@@ -16,7 +16,8 @@ import pytest_asyncio
 from infctl.store.controller_records import ControllerPause
 from infctl.store.records import EndpointRecord
 from infctl.store.spec_hash import launch_hash
-from infctl_daemon.proc import ports, procfs
+from infctl_daemon.proc import exec_request, ports, procfs
+from infctl_daemon.proc.container import SpawnRequest
 from tests.support.clusters.noded import Cluster, Noded, killed, node_cluster, until
 from tests.support.processes.leftovers import footprint
 
@@ -280,6 +281,23 @@ async def test_daemon_crash_during_start_leaves_one_launch(unstarted: Cluster, p
     assert launches_at_crash <= {(await cluster.status()).launch} or point in ("spawn", "spawned"), (
         "what ran was taken over"
     )
+
+
+async def test_spawn_request_of_killed_daemon_is_removed(unstarted: Cluster, tmp_path: Path) -> None:
+    cluster = unstarted
+    cluster.noded.start(stop_groups=False, crash_at="spawn")
+    await cluster.apply(cluster.spec())
+    assert await cluster.noded.ended(40.0) == -signal.SIGKILL
+    folder = cluster.noded.folder / "run" / exec_request.FOLDER
+
+    def write_request(launch):
+        request = SpawnRequest(launch, ["engine"], {"HF_TOKEN": "secret"}, tmp_path / "log", tmp_path)
+        return exec_request.ExecRequest(folder, request)
+
+    with write_request(cluster.noded.known("a").launch), write_request("of-another-daemon"):
+        cluster.noded.start(stop_groups=False)
+        await _assert_single_launch(cluster)
+        assert {path.name.partition(".")[0] for path in folder.iterdir()} == {"of-another-daemon"}
 
 
 async def test_loading_engine_keeps_port_without_daemon(unstarted: Cluster, tmp_path: Path) -> None:

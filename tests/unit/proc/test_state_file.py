@@ -88,3 +88,12 @@ def test_threads_that_write_one_file_at_once_all_succeed(tmp_path):
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda data: write_durably(path, data), contents))
     assert path.read_bytes() in contents and list(tmp_path.iterdir()) == [path]
+
+
+def test_removal_includes_an_interrupted_write(tmp_path, monkeypatch):
+    state_file = StateFile(tmp_path)
+    state_file.write(GroupState(group="ab"))
+    monkeypatch.setattr(os, "replace", lambda *_: None)  # the daemon is killed before the rename
+    state_file.write(GroupState(group="a"))
+    state_file.remove("a")
+    assert os.listdir(tmp_path / "groups") == ["ab.json"]

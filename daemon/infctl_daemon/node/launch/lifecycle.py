@@ -24,12 +24,12 @@ from infctl_daemon.node.launch import features, kv_store
 from infctl_daemon.node.launch.prepare import key_path, prepare
 from infctl_daemon.node.launch.spawn_request import container_request, remove_temporary, spawn_request
 from infctl_daemon.node.launch.state import ExitInfo, Launch
-from infctl_daemon.proc import drivers, kill, log_limit, log_tail, procfs
+from infctl_daemon.proc import drivers, exec_request, kill, log_limit, log_tail, procfs
 from infctl_daemon.proc.container import Container
 from infctl_daemon.proc.exit_records import log_path
 from infctl_daemon.proc.oci import OciContainer
 from infctl_daemon.proc.procfs import ProcessId
-from infctl_daemon.proc.state_file import GroupState, RecordedProcess
+from infctl_daemon.proc.state_file import GroupState, RecordedProcess, remove_with_temporaries
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 from infctl_daemon.runtime import crash
 from infctl_daemon.runtime.tasks import cancel_and_wait
@@ -302,8 +302,9 @@ async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str
     await asyncio.to_thread(lambda: kill.remove_from_shm(kill.left_in_shm(mapped, pids, state.started)))
     if state.launch:
         await asyncio.to_thread(remove_temporary, context, state.launch)
-        key_path(context, state.launch).unlink(missing_ok=True)
+        remove_with_temporaries(key_path(context, state.launch))
         kv_events.remove_sockets(context.run_dir, state.launch)
+        exec_request.remove_files(context.run_dir, state.launch)
     await asyncio.to_thread(
         context.state.write,
         GroupState(
