@@ -74,6 +74,16 @@ class MigratingStore:
             return listing
         return replace(listing, kvs=merge((await self._etcd.range(prefix, timeout=timeout)).kvs, listing.kvs))
 
+    async def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]:
+        valkey_keys = set()
+        async for kv in self._valkey.scan(prefix, timeout=timeout):
+            valkey_keys.add(kv.key)
+            yield kv
+        if prefix.startswith(self._in_etcd):
+            async for kv in self._etcd.scan(prefix, timeout=timeout):
+                if kv.key not in valkey_keys:
+                    yield kv
+
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op] = (), *, timeout: float = 5.0
     ) -> TxnResult:

@@ -5,7 +5,7 @@ Every `Store` is one. It promises less than a `Store` (checked by the request st
   choices of a request; each idempotency key is its own. Comparisons are certain to guard only the operations of their
   own partition, so a transaction over several may be applied in part although it did not succeed. `orelse` only reads.
 * A prefix in a transaction lies within one partition, and comparisons name single keys. `range` and `watch` also take
-  all keys of a kind, which may scan the whole store.
+  all keys of a kind, which may scan the whole store; `scan` takes only those.
 * Revisions are comparable only for one key, and only for equality. `TxnResult.revision_of` gives that of a put.
 * Every key has a lease, and expires between the end of that lease and one TTL after its own write or renewal. A put
   on a lease that is gone may succeed.
@@ -38,6 +38,8 @@ class RequestStore(Protocol):
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None: ...
 
     async def range(self, prefix: str, *, timeout: float = 10.0) -> RangeResult: ...
+
+    def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]: ...
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op] = (), *, timeout: float = 5.0

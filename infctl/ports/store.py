@@ -205,6 +205,13 @@ class Store(Protocol):
         timeout: float = 10.0,
     ) -> RangeResult: ...
 
+    def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]:
+        """Yield the keys under `prefix` in any order, with one page of values in memory. `timeout` is per page.
+
+        This is no snapshot: a key that is created or deleted meanwhile may or may not appear.
+        """
+        ...
+
     async def put(self, key: str, value: bytes, *, lease: int = 0, timeout: float = 5.0) -> int:
         """Write one key; returns the revision. Raises LeaseLost when the lease is gone."""
         ...

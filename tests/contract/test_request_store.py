@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.migrating_store import MigratingStore
 from infctl.domain.errors import LeaseLost, RequestStoreUnavailable, StoreFull
 from infctl.domain.ids import stream_id
 from infctl.ports.store import Compare, Delete, Events, Get, Put, Relist
@@ -21,6 +22,7 @@ from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
 from tests.support.network.certs import Authority
 from tests.support.store.etcd import BINARIES, LiveEtcd
+from tests.support.store.memory_store import MemoryStore
 from tests.support.store.valkey import PASSWORD, running_valkey
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -93,6 +95,23 @@ async def test_prefix_is_read_in_order_and_deleted(store, lease):
     assert [kv.key for kv in whole] == keys and limited == whole[:2]
     assert (await store.txn([], [Delete(prefix, prefix=True)])).deleted == 300
     assert [kv.value for kv in (await store.range(KEYS.request_tokens(request))).kvs] == [b"other"]
+
+
+async def test_scan_yields_each_key_of_several_pages_once(store, lease):
+    keys = sorted(KEYS.stream(new_request()) for _ in range(2100))
+    for start in range(0, len(keys), 100):
+        await store.txn([], [Put(key, b"x", lease) for key in keys[start : start + 100]])
+    await store.txn([], [Put(KEYS.segment(new_request(), 1, 0), b"x", lease)])
+    assert sorted([kv.key async for kv in store.scan(KEYS.streams)]) == keys
+
+
+async def test_scan_during_migration_prefers_the_new_store(store, lease):
+    old_key, shared_key = KEYS.stream(new_request()), KEYS.stream(new_request())
+    old_store = MemoryStore()
+    await old_store.txn([], [Put(old_key, b"old"), Put(shared_key, b"old")])
+    await store.txn([], [Put(shared_key, b"new", lease)])
+    both = MigratingStore(old_store, store, [KEYS.streams])
+    assert [(kv.key, kv.value) async for kv in both.scan(KEYS.streams)] == [(shared_key, b"new"), (old_key, b"old")]
 
 
 async def test_batch_over_partitions(store, lease):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,9 @@ from infctl.domain.engine.cores import Share
 from infctl.domain.model import Limits
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
+from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.cluster.events import EventWriter
@@ -117,3 +119,19 @@ class NodeContext:
         """Return the store that has the records of streams. Raises StoreError."""
         valkey = await self.valkey.find()
         return MigratingStore(self.store, valkey, [self.keys.streams]) if valkey else self.store
+
+    async def list_streams(self, launches: Collection[str], states: Collection[str]) -> list[StreamRecord]:
+        """Return the streams on `launches` that are in one of `states`. Raises StoreError.
+
+        The store also has every recent stream of the whole cluster, which is too much to read at once.
+        """
+        store = await self.find_request_store()
+        records = []
+        async for kv in store.scan(self.keys.streams):
+            try:
+                record = decode(StreamRecord, kv.value)
+            except BadRecord:
+                continue
+            if record.launch in launches and record.state in states:
+                records.append(record)
+        return records

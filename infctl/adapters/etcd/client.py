@@ -61,6 +61,7 @@ _REFUSED_FOR_S = 1.0  # how long a call retries while every member refuses conne
 _LINEARIZABLE = frozenset(("Range", "Put", "DeleteRange", "Txn", "LeaseGrant"))
 _MIN_ATTEMPT_S = 1.0  # a member gets at least this long before a read turns to the next
 _VERIFY_TIMEOUT_S = 1.0
+_SCAN_PAGE = 500
 _NO_OP = message("TxnRequest")()  # needs no permission, and is answered from the member's own state
 
 _log = logging.getLogger(__name__)
@@ -120,6 +121,16 @@ class EtcdStore:
         response = await self.call("Range", request, timeout, read=True)
         kvs = tuple(key_value(kv) for kv in response.kvs)
         return RangeResult(kvs, revision or response.header.revision, response.more)
+
+    async def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]:
+        request = range_request(prefix, prefix=True, limit=_SCAN_PAGE)
+        while True:
+            page = await self.call("Range", request, timeout, read=True)
+            for kv in page.kvs:
+                yield key_value(kv)
+            if not page.more:
+                return
+            request.key = page.kvs[-1].key + b"\0"
 
     async def put(self, key: str, value: bytes, *, lease: int = 0, timeout: float = 5.0) -> int:
         response = await self.call("Put", put_request(Put(key, value, lease)), timeout)

@@ -102,14 +102,19 @@ class ValkeyStore:
         _, _, member = self._locate(prefix)
         if member:
             return RangeResult((await self.txn([], [Get(prefix, prefix=True)], timeout=timeout)).gets[0], 0)
-        kvs: list[KeyValue] = []
-        async with self._connection.deadline(timeout):
-            scan = self._connection.client.scan_iter(match=f"infctl:{{????????}}{prefix}?*", count=SCAN_PAGE)
-            names = iter({name async for name in scan})
-            while page := list(itertools.islice(names, SCAN_PAGE)):
-                replies = await self._connection.execute([("HMGET", name, *FIELDS) for name in page])
-                kvs += [_decode(name, fields) for name, fields in zip(page, replies, strict=True) if fields[1]]
+        kvs = [kv async for kv in self.scan(prefix, timeout=timeout)]
         return RangeResult(tuple(sorted(kvs, key=lambda kv: kv.key)), 0)
+
+    async def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]:
+        async with self._connection.deadline(timeout):
+            matches = self._connection.client.scan_iter(match=f"infctl:{{????????}}{prefix}?*", count=SCAN_PAGE)
+            names = iter({name async for name in matches})
+        while page := list(itertools.islice(names, SCAN_PAGE)):
+            async with self._connection.deadline(timeout):
+                replies = await self._connection.execute([("HMGET", name, *FIELDS) for name in page])
+            for name, fields in zip(page, replies, strict=True):
+                if fields[1]:  # otherwise the key has expired since it was listed
+                    yield _decode(name, fields)
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op] = (), *, timeout: float = 5.0

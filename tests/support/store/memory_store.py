@@ -12,7 +12,7 @@ import asyncio
 import bisect
 import math
 import operator
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -116,6 +116,10 @@ class MemoryStore:
             kvs = [msgspec.structs.replace(kv, value=b"") for kv in kvs]
         page = kvs[:limit] if limit else kvs
         return RangeResult(tuple(page), revision or self.revision, len(page) < len(kvs))
+
+    async def scan(self, prefix: str, *, timeout: float = 10.0) -> AsyncIterator[KeyValue]:
+        for kv in (await self.range(prefix)).kvs:
+            yield kv
 
     async def put(self, key: str, value: bytes, *, lease: int = 0, timeout: float = 5.0) -> int:
         return (await self.txn((), (Put(key, value, lease),), timeout=timeout)).revision

@@ -109,8 +109,7 @@ class OrphanReaper:
         deadline = asyncio.get_running_loop().time() + context.limits.resume_window  # then the records have expired
         while launches:
             try:
-                store = await context.find_request_store()
-                listing = await store.range(context.keys.streams)
+                records = await context.list_streams(launches, RUNNING)
             except StoreError as error:
                 if isinstance(error, RequestStoreUnavailable) and asyncio.get_running_loop().time() > deadline:
                     context.log.warning("orphans could not be listed", why=error.message, hint=error.hint)
@@ -118,16 +117,12 @@ class OrphanReaper:
                 await asyncio.sleep(STORE_RETRY_SECONDS)
                 continue
             orphans = []
-            for kv in listing.kvs:
-                try:
-                    record = decode(StreamRecord, kv.value)
-                except BadRecord:
-                    continue
+            for record in records:
                 is_owner_gone = record.owner == name if name else record.owner not in self._gateways
                 is_old_enough = not started_before or record.started_at < started_before
-                is_running = record.launch in launches and record.state in RUNNING and has_full_rid(_work_of(record))
-                if is_owner_gone and is_old_enough and is_running and _can_probe(record):
-                    orphans.append(_Orphan(_work_of(record), record))
+                work = _work_of(record)
+                if is_owner_gone and is_old_enough and has_full_rid(work) and _can_probe(record):
+                    orphans.append(_Orphan(work, record))
             return orphans
         return []
 

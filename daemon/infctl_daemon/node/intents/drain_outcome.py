@@ -19,20 +19,11 @@ BATCH_SIZE = 100
 async def streams_on(context: NodeContext, launch: str) -> list[str]:
     """Return the streams recorded as running on the launch. Raises StoreError."""
     try:
-        store = await context.find_request_store()
-        listing = await store.range(context.keys.streams)
+        records = await context.list_streams([launch], ON_WORKER)
     except RequestStoreUnavailable as error:  # the list is only for the report, so the drain goes on
         context.log.warning("streams could not be listed", launch=launch, why=error.message, hint=error.hint)
         return []
-    streams = []
-    for kv in listing.kvs:
-        try:
-            record = decode(StreamRecord, kv.value)
-        except BadRecord:
-            continue
-        if record.launch == launch and record.state in ON_WORKER:
-            streams.append(record.stream)
-    return streams
+    return [record.stream for record in records]
 
 
 async def count(
