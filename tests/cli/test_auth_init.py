@@ -24,7 +24,8 @@ from infctl.store.stamp import now_ms
 from infctl.store.tool_records import ToolData
 from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.tools.ledger import ToolLedger
-from infctl_daemon.gateway.tools.space import LedgerSpace, ToolSettings
+from infctl_daemon.gateway.tools.space import LedgerSpace
+from tests.support.clusters.in_process import DEFAULTS
 from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
 from tests.support.store.etcd import BINARIES
 from tests.support.store.storage import make_budget
@@ -124,7 +125,7 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
 
         gateway = stores[Role.GATEWAY]
         key = ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
-        ledger = ToolLedger(gateway, KEYS, LedgerSpace(gateway, KEYS, ToolSettings(), make_budget(gateway)))
+        ledger = ToolLedger(gateway, KEYS, LedgerSpace(gateway, KEYS, DEFAULTS.tools, make_budget(gateway)))
         await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
         await ledger.renew(key, "amy", "c")
         await ledger.record(key, "amy", "c", State.UNKNOWN, ToolData())

@@ -28,7 +28,7 @@ class TraceSettings:
     """`endpoint` is the collector's full URL; `ratio` samples requests that arrive without a trace context."""
 
     endpoint: str
-    ratio: float = 1.0
+    ratio: float
 
 
 def add_trace_options(parser: argparse.ArgumentParser) -> None:

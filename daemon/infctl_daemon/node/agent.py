@@ -19,6 +19,7 @@ import psutil
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.request_store_finder import RequestStoreFinder
+from infctl.config.node_defaults import GpuSettings
 from infctl.config.security.read_api import ReadApi
 from infctl.config.security.request_store import load_environment_credentials
 from infctl.domain.causes import Cause
@@ -52,7 +53,6 @@ from infctl_daemon.node.cluster.status import StatusWriter
 from infctl_daemon.node.cluster.transactions import GroupTransactions
 from infctl_daemon.node.context import HubSettings, NodeContext
 from infctl_daemon.node.gpu import setup
-from infctl_daemon.node.gpu.setup import GpuSettings
 from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.groups.group_loop import GroupLoop, recorded_policy, restart_policy
 from infctl_daemon.node.groups.members import MemberRegistry

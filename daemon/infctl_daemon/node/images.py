@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 import msgspec
 import psutil
 
+from infctl.config.node_defaults import IMAGE_RUNTIME
 from infctl.domain.engine.mounts import Mount, is_allowed, parse_mount
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.ids import launch_id
@@ -46,7 +47,7 @@ _INHERITED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HF_HUB_OFFLINE", "TZ")
 class ImageSettings:
     """`images` of node.yaml."""
 
-    runtime: str = "auto"
+    runtime: str = IMAGE_RUNTIME
     allowed_mounts: tuple[str, ...] = ()
 
 

@@ -20,7 +20,7 @@ import infctl_daemon
 from infctl.config.daemons.gateway import GatewayConfig
 from infctl.config.daemons.load import load_config
 from infctl.config.daemons.node import NodeConfig
-from infctl.config.daemons.node_defaults import NodeDefaults
+from infctl.config.node_defaults import NodeDefaults
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, PermissionDenied
 from infctl.domain.ids import check_name
 from infctl_daemon.proc.systemd_unit import too_old

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from infctl.config.daemons.node_defaults import NodeDefaults
+from infctl.config.node_defaults import NodeDefaults
 from infctl.domain.errors import Conflict, InfctlError
 from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
 from infctl_daemon.node.options import add_options, find_settings, read_arguments

@@ -8,15 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from infctl.config.daemons.node_defaults import NodeDefaults
 from infctl.config.host_address import host_address
+from infctl.config.node_defaults import GpuSettings, NodeDefaults
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import check_name
 from infctl_daemon.node.agent import NodeSettings
 from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.context import HubSettings
-from infctl_daemon.node.gpu.setup import GpuSettings
 from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.images import ImageSettings
 from infctl_daemon.proc.engine_user import EngineUser
@@ -113,7 +112,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         cleanup=Cleanup(config.cleanup.after_seconds, config.cleanup.logs),
         limits=config.limits,
         container=None if config.container == "auto" else config.container,
-        gpu=replace(GpuSettings.of(config.gpu), simulated=args.simulated_gpus),
+        gpu=GpuSettings(**config.gpu.model_dump(), simulated=args.simulated_gpus),
     )
 
 

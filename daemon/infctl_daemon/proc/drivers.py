@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from infctl.config.daemons.node_defaults import NodeDefaults
+from infctl.config.node_defaults import NodeDefaults
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
 from infctl.domain.ids import launch_id
 from infctl_daemon.proc import cgroupfs, exec_request, kill

@@ -6,8 +6,14 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from infctl.config.daemons.node_defaults import NodeDefaults, default_node_name
 from infctl.config.host_address import host_address
+from infctl.config.node_defaults import (
+    CLEANUP_AFTER_SECONDS,
+    CLEANUP_LOGS,
+    IMAGE_RUNTIME,
+    NodeDefaults,
+    default_node_name,
+)
 from infctl.config.sections.gpu import GpuPart
 from infctl.config.sections.limits import LimitsPart
 from infctl.config.sections.read_api import ReadApiPart
@@ -29,15 +35,15 @@ class HubPart(Part):
 class ImagesPart(Part):
     """For groups with an image. They may mount `allowed_mounts` and what is below, read-only unless it has `:rw`."""
 
-    runtime: Literal["auto", "podman", "docker"] = "auto"
+    runtime: Literal["auto", "podman", "docker"] = IMAGE_RUNTIME
     allowed_mounts: list[MountText] = Field(default_factory=list)
 
 
 class CleanupPart(Part):
     """How long the files of a deleted group stay on this host, and whether its engines' logs are removed too."""
 
-    after_seconds: float = Field(default=86_400, ge=1)
-    logs: bool = True
+    after_seconds: float = Field(default=CLEANUP_AFTER_SECONDS, ge=1)
+    logs: bool = CLEANUP_LOGS
 
 
 class NodeConfig(Part):

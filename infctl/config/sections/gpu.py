@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 
+from infctl.config.node_defaults import GpuSettings
 from infctl.config.validation.check import Part
 from infctl.config.validation.values import AbsolutePath
 
@@ -25,13 +26,13 @@ class GpuPart(Part):
     GPU with the group's torch before its first launch and after an incident. The other settings belong to the
     checks before a launch."""
 
-    watch: Watch = "auto"
-    kernel_log: AbsolutePath = "/dev/kmsg"
-    nvml_library: AbsolutePath = ""
-    sample_seconds: Annotated[float, Field(ge=1.0, le=60.0)] = 5.0
-    canary: Canary = "auto"
-    canary_seconds: Annotated[float, Field(ge=1.0, le=3600.0)] = 60.0
-    foreign_memory_mib: Annotated[int, Field(ge=0)] = 1024
-    unowned_memory_mib: Annotated[int, Field(ge=0)] = 2048
-    require_nvml: bool = True
-    require_fabric: bool = True
+    watch: Watch = GpuSettings.watch
+    kernel_log: AbsolutePath = GpuSettings.kernel_log
+    nvml_library: AbsolutePath = GpuSettings.nvml_library
+    sample_seconds: Annotated[float, Field(ge=1.0, le=60.0)] = GpuSettings.sample_seconds
+    canary: Canary = GpuSettings.canary
+    canary_seconds: Annotated[float, Field(ge=1.0, le=3600.0)] = GpuSettings.canary_seconds
+    foreign_memory_mib: Annotated[int, Field(ge=0)] = GpuSettings.foreign_memory_mib
+    unowned_memory_mib: Annotated[int, Field(ge=0)] = GpuSettings.unowned_memory_mib
+    require_nvml: bool = GpuSettings.require_nvml
+    require_fabric: bool = GpuSettings.require_fabric

@@ -15,6 +15,7 @@ from infctl_daemon.gateway.cli import find_settings, read_arguments
 from tests.support.store.memory_store import MemoryStore
 
 FLAGS = ["--name=gw1", "--endpoints=127.0.0.1:1", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
+DEFAULTS = find_settings(read_arguments(FLAGS))
 
 
 @asynccontextmanager

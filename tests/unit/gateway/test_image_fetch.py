@@ -1,6 +1,7 @@
 """Fetching an image ends at its deadline. The other cases are in tests/faults/gateway/test_images.py."""
 
 import asyncio
+import dataclasses
 
 import aiohttp
 import pytest
@@ -8,7 +9,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.request.images import ImageLimits, ImageLoader
+from infctl_daemon.gateway.request.images import ImageLoader
+from tests.support.clusters.in_process import DEFAULTS
 
 
 async def test_image_fetch_times_out():
@@ -19,6 +21,8 @@ async def test_image_fetch_times_out():
     app = web.Application()
     app.router.add_get("/", endless)
     async with TestServer(app) as server, aiohttp.ClientSession() as http:
-        loader = ImageLoader(ImageLimits(fetch_seconds=0.1), [f"127.0.0.1:{server.port}"], http)
+        loader = ImageLoader(
+            dataclasses.replace(DEFAULTS.images, fetch_seconds=0.1), [f"127.0.0.1:{server.port}"], http
+        )
         with pytest.raises(ClientError, match=r"image 1 could not be fetched: .*images\.fetchSeconds"):
             await loader.load([str(server.make_url("/"))])

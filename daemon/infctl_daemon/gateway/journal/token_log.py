@@ -51,10 +51,10 @@ log = structlog.get_logger()
 class JournalSettings:
     """`mode` is the default for resumable requests. `quota` and `compact` are about etcd."""
 
-    mode: JournalMode = JournalMode.INTERVAL
-    interval: float = 0.25
-    quota: int = 2 << 30
-    compact: str = "auto"
+    mode: JournalMode
+    interval: float
+    quota: int
+    compact: str
 
 
 @dataclass(slots=True, eq=False)

@@ -29,11 +29,11 @@ _REDIRECTS = (301, 302, 303, 307, 308)
 class ImageLimits:
     """`max_pixels` is for one image, and the others are for all images of a request."""
 
-    max_count: int = 100
-    max_bytes: int = 32 << 20
-    max_pixels: int = 50_000_000
-    max_total_pixels: int = 400_000_000
-    fetch_seconds: float = 10.0
+    max_count: int
+    max_bytes: int
+    max_pixels: int
+    max_total_pixels: int
+    fetch_seconds: float
 
 
 @dataclass(frozen=True, slots=True)

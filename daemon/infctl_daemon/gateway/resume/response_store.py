@@ -46,8 +46,8 @@ class ResponseDeleted(Exception):
 class ResponseSettings:
     """`retention` is in seconds; 0 stores nothing."""
 
-    retention: float = 3600.0
-    max_bytes: int = 128 << 20
+    retention: float
+    max_bytes: int
 
 
 class ResponseStore:

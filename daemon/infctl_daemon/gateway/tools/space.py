@@ -25,9 +25,9 @@ PERIODS = 24  # per retention
 class ToolSettings:
     """`retention` is in seconds. `max_executions` is per principal."""
 
-    retention: float = 86400.0
-    max_executions: int = 100_000
-    max_result_bytes: int = 64 << 10
+    retention: float
+    max_executions: int
+    max_result_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,40 +5,16 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from infctl.config.node_defaults import GpuSettings
 from infctl_daemon.gpu.pci import nvidia_gpus, other_accelerators
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.members import MemberRegistry
 
 if TYPE_CHECKING:
-    from infctl.config.sections.gpu import GpuPart
     from infctl_daemon.node.gpu.watch import GpuWatch
-
-
-@dataclass(frozen=True, slots=True)
-class GpuSettings:
-    """The `gpu` section of node.yaml, in seconds. `simulated` is a number of fake GPUs to watch instead."""
-
-    watch: str = "auto"
-    kernel_log: str = "/dev/kmsg"
-    library: str = ""
-    period: float = 5.0
-    canary: bool = True
-    simulated: int = 0
-    canary_seconds: float = 60.0
-    foreign_memory_mib: int = 1024
-    unowned_memory_mib: int = 2048
-    require_nvml: bool = True
-    require_fabric: bool = True
-
-    @classmethod
-    def of(cls, section: GpuPart) -> GpuSettings:
-        fields = section.model_dump()
-        fields["canary"] = section.canary != "off"
-        return cls(library=fields.pop("nvml_library"), period=fields.pop("sample_seconds"), **fields)
 
 
 @functools.cache
@@ -85,7 +61,7 @@ def create_watch(
 
     sources = GpuSources(
         context.state_dir / "gpu", context.log,
-        kernel_log=settings.kernel_log, library=settings.library, period=settings.period,
+        kernel_log=settings.kernel_log, library=settings.nvml_library, period=settings.sample_seconds,
         simulated=settings.simulated,
     )  # fmt: skip
     incidents = IncidentRecorder(context, sources, loops, members.loops)
@@ -99,7 +75,8 @@ def create_watch(
     )
     watch = GpuWatch(
         context, sources, loops, members.loops, on_change, incidents.on_finding_opened,
-        canaries=settings.canary and not settings.simulated, canary_seconds=settings.canary_seconds, rules=rules,
+        canaries=settings.canary != "off" and not settings.simulated,
+        canary_seconds=settings.canary_seconds, rules=rules,
     )  # fmt: skip
     incidents.uses = watch.uses
     incidents.records = lambda: watch.records()[0]

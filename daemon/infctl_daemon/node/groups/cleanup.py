@@ -13,6 +13,7 @@ from collections.abc import Container
 from dataclasses import dataclass
 from pathlib import Path
 
+from infctl.config.node_defaults import CLEANUP_AFTER_SECONDS, CLEANUP_LOGS
 from infctl.domain.errors import InfctlError, StoreError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -26,8 +27,8 @@ SWEEP_INTERVAL = 600.0
 class Cleanup:
     """`cleanup` of node.yaml; `after` is in seconds."""
 
-    after: float = 86_400.0
-    logs: bool = True
+    after: float = CLEANUP_AFTER_SECONDS
+    logs: bool = CLEANUP_LOGS
 
     async def run(self, folder: Path, listed: asyncio.Event, store: Store, keys: Keys) -> None:
         await listed.wait()

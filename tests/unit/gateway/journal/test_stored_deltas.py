@@ -3,10 +3,10 @@
 from infctl.store.codec import decode, encode
 from infctl.store.stream_records import DELTAS, PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import restore_jobs
-from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered
 from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
@@ -20,7 +20,7 @@ async def test_deltas_survive_two_takeovers():
     lease = (await store.grant(60)).id
     stream = stream_of(f"{REQUEST}00")
     async with running(store) as journal:
-        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
+        token_log = make_token_log(store, journal, lambda: lease, DEFAULTS.journal)
         token_log.follow(stream, sync=False)
         for number in range(200):
             stream.tokens += [number] * 3

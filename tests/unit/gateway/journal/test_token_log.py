@@ -1,6 +1,7 @@
 """Token journalling: fencing, the write rate, and clean-up."""
 
 import asyncio
+import dataclasses
 import time
 from collections import Counter
 from types import SimpleNamespace
@@ -13,9 +14,10 @@ from infctl.store.records import StreamRecord
 from infctl.store.stream_records import PromptRecord, SegmentRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
-from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, JournalSettings, TokenLog
+from infctl_daemon.gateway.journal.token_log import SEGMENT_TOKENS, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
@@ -95,7 +97,7 @@ async def test_tokens_are_journalled_then_erased() -> None:
     lease = (await store.grant(60)).id
     stream = stream_of([])
     async with running(store) as journal:
-        token_log = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
+        token_log = make_token_log(store, journal, lambda: lease, dataclasses.replace(DEFAULTS.journal, interval=0.01))
         task = asyncio.create_task(token_log.run())
         token_log.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         for n in range(SEGMENT_TOKENS + 40):
@@ -117,7 +119,7 @@ async def test_tokens_before_open_are_journalled() -> None:
     stream = stream_of([])
     stream.tokens += [7, 8]
     async with running(store) as journal:
-        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
+        token_log = make_token_log(store, journal, lambda: lease, DEFAULTS.journal)
         token_log.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         stream.tokens.append(9)
         token_log.flush()
@@ -140,7 +142,7 @@ async def test_write_rate_is_shared_by_streams(monkeypatch: pytest.MonkeyPatch) 
     written: Counter[str] = Counter()
     journal = SimpleNamespace(put=lambda key, *_, **__: written.update([key.split("/")[-3]]))
     streams = [stream_of([]) for _ in range(50)]
-    token_log = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings(interval=0.01))
+    token_log = make_token_log(MemoryStore(), journal, lambda: 1, dataclasses.replace(DEFAULTS.journal, interval=0.01))
     for number, stream in enumerate(streams):
         stream.id = f"r{number}"
         token_log.follow(stream, sync=False)
@@ -161,7 +163,7 @@ async def test_new_stream_joins_the_next_flush(
     written: list[str] = []
     journal = SimpleNamespace(put=lambda key, *_, **__: written.append(key))
     stream = stream_of([])
-    token_log = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings())
+    token_log = make_token_log(MemoryStore(), journal, lambda: 1, DEFAULTS.journal)
     token_log._now = lambda: 0.0
     slept: list[float] = []
 

@@ -1,6 +1,7 @@
 """Stored responses: who may read them, their bounds, and what happens when etcd is full or down."""
 
 import asyncio
+import dataclasses
 import os
 from contextlib import asynccontextmanager
 
@@ -13,9 +14,9 @@ from infctl.store.stream_records import ResponseRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume import response_store
-from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseSettings, ResponseStore
+from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseStore
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import in_process
+from tests.support.clusters.in_process import DEFAULTS, in_process
 
 pytestmark = pytest.mark.asyncio
 
@@ -32,7 +33,7 @@ def record(size=0, principal="ann"):
 async def stores(**settings):
     """Yield a gateway and two running stores on its etcd."""
     async with in_process() as gateway:
-        args = gateway.context, gateway.blocks, ResponseSettings(**settings)
+        args = gateway.context, gateway.blocks, dataclasses.replace(DEFAULTS.responses, **settings)
         pair = ResponseStore(*args), ResponseStore(*args)
         tasks = [asyncio.create_task(part.run()) for store in pair for part in (store, store.lease)]
         try:

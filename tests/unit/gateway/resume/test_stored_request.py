@@ -1,6 +1,7 @@
 """A stored request stays complete across takeovers."""
 
 import asyncio
+import dataclasses
 from types import SimpleNamespace
 
 import pytest
@@ -9,11 +10,11 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
-from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, make_reads, read_stored
 from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import DEFAULTS
 from tests.support.store.memory_store import MemoryStore
 from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
@@ -48,7 +49,7 @@ async def test_logprobs_survive_takeovers(top: int) -> None:
     with_logprobs = stream_of(f"{REQUEST}00", logprobs)
     plain = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
+        token_log = make_token_log(store, journal, lambda: lease, DEFAULTS.journal)
         for stream in (with_logprobs, plain):
             token_log.follow(stream, sync=False)
         for number in range(300):
@@ -87,7 +88,7 @@ async def test_ended_choice_stays_until_its_request_ends() -> None:
     first = stream_of(f"{REQUEST}00")
     second = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        token_log = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
+        token_log = make_token_log(store, journal, lambda: lease, dataclasses.replace(DEFAULTS.journal, interval=0.01))
         task = asyncio.create_task(token_log.run())
         for stream in (first, second):
             token_log.follow(stream, sync=False)

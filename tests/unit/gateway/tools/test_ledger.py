@@ -1,6 +1,7 @@
 """The tool ledger and the SDK's executor, through a whole gateway on an in-memory store."""
 
 import asyncio
+import dataclasses
 import hashlib
 import json
 import os
@@ -30,9 +31,8 @@ from infctl.sdk import (
     ToolResultOmitted,
 )
 from infctl.sdk.session import StreamRequest, StreamSession
-from infctl_daemon.gateway.tools.space import ToolSettings
 from tests.support.clients.stream_client import until
-from tests.support.clusters.in_process import in_process
+from tests.support.clusters.in_process import DEFAULTS, in_process
 
 CLAIM = {"name": "pay", "arguments": {"invoice": 1}}
 
@@ -218,7 +218,7 @@ async def test_a_result_that_cannot_be_stored_still_ends_the_call(scene, result)
 
 
 async def test_records_are_bounded_in_number_and_all_expire():
-    async with scene_with(tools=ToolSettings(max_executions=3)) as scene:
+    async with scene_with(tools=dataclasses.replace(DEFAULTS.tools, max_executions=3)) as scene:
         claims = await asyncio.gather(*(scene.post(new_key(), CLAIM) for _ in range(5)))
         granted = [claim for claim in claims if claim != "tool_ledger_full"]
         assert len(granted) == 3

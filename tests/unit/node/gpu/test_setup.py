@@ -2,15 +2,17 @@
 
 import pytest
 
-from infctl.config.sections.gpu import GpuPart
+from infctl.config.node_defaults import GpuSettings
 from infctl_daemon.gpu import pci
 from infctl_daemon.node.gpu import setup
+from infctl_daemon.node.options import find_settings, read_arguments
 
 
-def test_every_setting_of_node_yaml_reaches_the_daemon():
-    assert setup.GpuSettings.of(GpuPart()) == setup.GpuSettings()
-    part = GpuPart.model_validate({"foreignMemoryMib": 5, "requireFabric": False, "canary": "off"})
-    assert setup.GpuSettings.of(part) == setup.GpuSettings(foreign_memory_mib=5, require_fabric=False, canary=False)
+def test_gpu_section_reaches_the_daemon(tmp_path):
+    config = tmp_path / "node.yaml"
+    config.write_text("gpu: {foreignMemoryMib: 5, requireFabric: false, canary: off}")
+    settings = find_settings(read_arguments(["--endpoints=127.0.0.1:1", f"--config={config}"]))
+    assert settings.gpu == GpuSettings(foreign_memory_mib=5, require_fabric=False, canary="off")
 
 
 @pytest.mark.parametrize(
@@ -24,4 +26,4 @@ def test_other_accelerators_are_reported(tmp_path, monkeypatch, vendor, kind, re
     (device / "class").write_text(kind)
     monkeypatch.setattr(setup, "_count_other_accelerators", lambda: len(pci.other_accelerators(tmp_path)))
     assert pci.nvidia_gpus(tmp_path) == []
-    assert [condition["reason"] for condition in setup.conditions(setup.GpuSettings(), None)] == reasons
+    assert [condition["reason"] for condition in setup.conditions(GpuSettings(), None)] == reasons

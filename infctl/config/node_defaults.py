@@ -8,6 +8,10 @@ from typing import Literal
 
 from infctl.config.host_address import LOOPBACK
 
+CLEANUP_AFTER_SECONDS = 86_400
+CLEANUP_LOGS = True
+IMAGE_RUNTIME: Literal["auto"] = "auto"
+
 
 def default_node_name() -> str:
     """Return the first label of the host name as a valid name."""
@@ -26,3 +30,20 @@ class NodeDefaults:
     run_dir: str = "/run/infctl/node"
     stop_groups_on_exit: bool = False
     log_level: Literal["info"] = "info"
+
+
+@dataclass(frozen=True)
+class GpuSettings:
+    """The `gpu` section of node.yaml. `simulated` is a number of fake GPUs to watch instead."""
+
+    watch: Literal["auto", "on", "off"] = "auto"
+    kernel_log: str = "/dev/kmsg"
+    nvml_library: str = ""
+    sample_seconds: float = 5.0
+    canary: Literal["auto", "off"] = "auto"
+    simulated: int = 0
+    canary_seconds: float = 60.0
+    foreign_memory_mib: int = 1024
+    unowned_memory_mib: int = 2048
+    require_nvml: bool = True
+    require_fabric: bool = True
