@@ -15,6 +15,7 @@ from infctl.sdk.events import Reader
 from tests.soak.answers import Answer, find_difference, read_answer, walk
 from tests.soak.cluster import WAIT_SECONDS, SoakCluster
 from tests.soak.report import Report
+from tests.soak.schedule import LONGEST_SECONDS
 from tests.soak.verdict import AFTERMATH_SECONDS, DISCONNECTED, Exchange, is_error_allowed
 from tests.soak.workload import CHAT, COMPLETIONS, GENERATE, MESSAGES, RESPONSES, Case, Mode
 
@@ -212,7 +213,9 @@ class Client:
         if len({body["id"] for body in exchange.bodies if "id" in body}) > 1:
             difference = "its id changes"
         if case.can_continue and exchange.contract.startswith("none"):
-            difference = "its contract is too weak"
+            duration = self._report.now() - exchange.start
+            if not self._cluster.had_unchecked_launch(duration + LONGEST_SECONDS + AFTERMATH_SECONDS):
+                difference = "its contract is too weak"
         if mode is Mode.IDEMPOTENT and self._has_run_twice(exchange):
             difference = "it ran again despite its idempotency key"
         is_success = self._judge(exchange, case.name, difference)

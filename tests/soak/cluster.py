@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -71,6 +72,7 @@ class SoakCluster:
         self.store = EtcdStore(endpoints)
         self.processes = ProcessRegistry(local.layout.processes_file)
         self.urls: dict[str, str] = {}
+        self._last_seen: dict[str, float] = {}  # by launch, in monotonic seconds
 
     def state_dir(self, node: str) -> Path:
         return self.folder / node.replace("noded", "node")
@@ -81,7 +83,17 @@ class SoakCluster:
     def read_launches(self, node: str) -> list[GroupState]:
         """Return the node's launches from its state files, which needs neither etcd nor its daemon."""
         state_file = StateFile(self.state_dir(node))
-        return [state for state in map(state_file.read, sorted(state_file.groups())) if state.processes]
+        states = [state for state in map(state_file.read, sorted(state_file.groups())) if state.processes]
+        self._last_seen |= {state.launch: time.monotonic() for state in states}
+        return states
+
+    def had_unchecked_launch(self, seconds: float) -> bool:
+        """Check whether a launch of the last `seconds` lacks capabilities because an earlier one died in its start."""
+        unchecked = set()
+        for node in NODES:
+            self.read_launches(node)
+            unchecked |= {json.loads(line)["launch"] for line in self.read_log(node) if "launch failed during" in line}
+        return any(self._last_seen.get(launch, 0.0) > time.monotonic() - seconds for launch in unchecked)
 
     def read_log(self, process: str) -> list[str]:
         return whole_lines(self.local.layout.logs / f"{process}.log").splitlines()

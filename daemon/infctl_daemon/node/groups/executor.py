@@ -11,7 +11,7 @@ from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
-from infctl.store.records import FaultNotice
+from infctl.store.records import FaultNotice, GroupSpec
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
@@ -45,6 +45,8 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         self._health: HealthWatch | None = None
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
+        self._passed_spec: GroupSpec | None = None  # of the last launch, if it was checked and answered its canary
+        self._is_failure_excused = False  # for the launch that began its warm-up last
         self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
         self.on_status_change: Callable[[], None] = lambda: None
         self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
@@ -247,6 +249,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         await self._await_special_tokens(launch, special_tokens)
         await lifecycle.record(self._context, launch)
         launch.finish_stage("engine", launch.engine_stages)
+        self._excuse_accident(launch)
         skipped = await self._warm_up(launch)
         launch.finish_stage("warmup")
         await self._prove_capabilities(launch, skipped)
@@ -301,6 +304,13 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     def _time_left(self) -> float:
         return self._timers["load"].when() - asyncio.get_running_loop().time() - WARMUP_MARGIN
 
+    def _excuse_accident(self, launch: Launch) -> None:
+        """Blame the warm-up or the check only for the second failure in a row, if the same spec has passed them."""
+        if self._is_failure_excused:
+            self._mark_safe()
+        self._is_failure_excused = launch.spec == self._passed_spec
+        self._passed_spec = None
+
     def _mark_safe(self) -> None:
         self._warmup.mark_safe()
         self._capabilities.mark_safe()
@@ -325,6 +335,8 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         if launch.ending:
             return
         self._mark_safe()
+        if launch.capabilities:
+            self._passed_spec = launch.spec
         if wrong_answer is not None:
             self._post(ev.CanaryFailed(name, wrong_answer.why))
             return
