@@ -145,7 +145,10 @@ def _decodes_slower(new: Sample, old: Sample) -> bool:
         return False
     new_batch = new.per_group(new.streams)
     old_batch = old.per_group(old.streams)
-    trades_latency_for_throughput = new_batch / new.itl_ms > BUSIER_RATIO * old_batch / old.itl_ms
+    generates_more = new_batch / new.itl_ms > BUSIER_RATIO * old_batch / old.itl_ms
+    # When traffic dips, the fast groups empty first, so a slow one generates more from its backlog alone.
+    serves_more = new.per_group(new.served) >= BUSIER_RATIO * old.per_group(old.served)
+    trades_latency_for_throughput = generates_more and serves_more
     return new_batch < LARGE_BATCH or not trades_latency_for_throughput
 
 

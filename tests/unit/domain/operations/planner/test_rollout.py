@@ -164,6 +164,8 @@ def test_a_slow_rollout_that_makes_progress_meets_its_deadline():
         ({"itl_ms": 35.0}, {}, ""),
         ({"itl_ms": 5.0}, {"itl_ms": 2.0}, ""),
         ({"itl_ms": 50.0, "streams": 200}, {"streams": 20}, ""),
+        ({"itl_ms": 50.0, "streams": 200, "served": 400}, {"streams": 20, "served": 100}, ""),
+        ({"itl_ms": 100.0, "streams": 64, "served": 47}, {"streams": 4, "served": 47}, "inter-token latency"),
         ({"ttft_ms": 2000.0, "cached_tokens": 0}, {}, ""),
     ],
 )
