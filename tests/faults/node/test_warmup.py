@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.warmup import PROMPT
+from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, running
 
@@ -79,6 +82,28 @@ async def test_crashing_warm_up_is_skipped_next_launch(cluster: Cluster) -> None
     await cluster.ready("b")
     assert await restarts(cluster, "b") == 1
     assert "warmup.skipped" in await until(lambda: warnings(cluster, "b"), 20, "a warning")
+
+
+@pytest.mark.parametrize("kills", [1, pytest.param(2, marks=pytest.mark.long)])
+async def test_warm_up_that_has_passed_survives_one_kill(tmp_path: Path, kills: int) -> None:
+    pauses = ["--sim-first-use-seconds", "0.6"]
+    restart = {"attempts": 5, "firstDelaySeconds": 0.1}
+    async with running(tmp_path, ["a"], tp=1, sim=pauses, health=ON, restart=restart) as cluster:
+        (first,) = await cluster.ready("a")
+        killed = {first.launch}
+        (await cluster.rank("a", 0)).kill()
+
+        async def find_warming_launch():
+            state = StateFile(tmp_path / "node").read("a")
+            is_new = state.processes and state.launch not in killed
+            return is_new and count_first_uses(cluster, state.launch) and state
+
+        for _ in range(kills):
+            state = await until(find_warming_launch, 60, "the next launch warms up")
+            killed.add(state.launch)
+            os.kill(state.processes[0].pid, signal.SIGKILL)
+        (last,) = await cluster.ready("a", above=first.generation)
+        assert (last.capabilities == first.capabilities) == (kills == 1)
 
 
 @pytest.mark.long
