@@ -1,7 +1,8 @@
 """Runs the controller in a node daemon: stands for election, and drives the pools while it leads.
 
-Invariants: no error leaves `run`; without templates the controller costs one lease and two watches, and the
-planner is not even imported; after an outage or a gap in a watch, everything starts again from a new listing (R5).
+Invariants: no error leaves `run`; without templates the controller costs one lease and two watches; after an outage
+or a gap in a watch, everything starts again from a new listing (R5). The planner is imported at start-up, because an
+upgrade may have replaced its files by the time this daemon leads.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec
 from infctl_daemon.controller import metrics
+from infctl_daemon.controller.driver import Driver
 from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected, first_of, watching
 from infctl_daemon.runtime.log import Logger, error_fields
 from infctl_daemon.runtime.metrics import Family, Metric, MetricStore, Rows
@@ -93,8 +95,6 @@ class Controller:
         try:
             await leadership.settle()
             revision = await self._wait_for_work()
-            from infctl_daemon.controller.driver import Driver
-
             driver = Driver(self._store, self._keys, leadership, self._log, self._counters, self._gauges)
             await driver.run(revision)
         except Gap:
