@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from infctl.domain.group.machine import Phase
 from infctl.domain.lease import LeaseState
 from infctl_daemon.node import metrics
 from infctl_daemon.node.cluster.membership import Membership
@@ -26,7 +27,11 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], membershi
         metrics.LEASE_HELD: {(): int(membership.holding == LeaseState.HELD)},
         metrics.LEASES_LOST: {(): membership.lost},
     }
-    groups = [(specs[name][0].pool if name in specs else "", name, loop) for name, loop in sorted(loops.items())]
+    groups = [
+        (specs[name][0].pool if name in specs else "", name, loop)
+        for name, loop in sorted(loops.items())
+        if name in specs or loop.state.phase is not Phase.IDLE  # a loop outlives its group
+    ]
     current_rows[metrics.PHASE] = {(pool, name, str(loop.state.phase)): 1 for pool, name, loop in groups}
     current_rows[metrics.GENERATION] = {(pool, name): loop.state.generation for pool, name, loop in groups}
     current_rows[metrics.PROCESSES] = {

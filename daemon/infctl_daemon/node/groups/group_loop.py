@@ -86,6 +86,7 @@ class GroupLoop:
         self._launch_seconds: float | None = None  # while it is ready
         self._published_seconds: float | None = None
         self.restarts = 0  # since this daemon started
+        self._deleted_launch = ""  # the last one of an earlier group with this name
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
         self._adoption_done = asyncio.Event()
         self.hold_reason = ""  # why the latest specification is not applied
@@ -136,8 +137,7 @@ class GroupLoop:
         self.executor.standby.follow(self.state, self.executor.launch)
         for effect in effects:
             self.executor.start(effect)
-        if isinstance(event, ev.LaunchClaimed) and self.state is not before and before.launch:
-            self.restarts += 1
+        self._count_restarts(before, event)
         if self.state.phase is not before.phase:
             self.since = now_text()
             self._time_launch(event, now)
@@ -149,6 +149,14 @@ class GroupLoop:
             self._notify_listeners()
         if (seconds := time.monotonic() - now) > SLOW_STEP_SECONDS:
             self._log.warning("a step was slow", took_ms=round(seconds * 1000, 1))
+
+    def _count_restarts(self, before: Group, event: GroupEvent) -> None:
+        has_launched = before.launch not in ("", self._deleted_launch)
+        if isinstance(event, ev.LaunchClaimed) and self.state is not before and has_launched:
+            self.restarts += 1
+        elif isinstance(event, ev.SpecDeleted) and event.reason == Cause.DELETED:
+            self.restarts = 0
+            self._deleted_launch = before.launch
 
     def _time_launch(self, event: GroupEvent, now: float) -> None:
         self._launch_seconds = None
