@@ -93,6 +93,8 @@ class KvFeed:
                         group.create_task(receive(replica, path))
         except Exception:
             log.exception("cannot receive KV events; gateways route by their own history")
+        finally:
+            # An ended launch stays in memory until a full garbage collection, which may be dozens of launches away.
             for replica in range(len(self._replicas)):
                 self._reset(replica, complete=False)
 
