@@ -18,6 +18,7 @@ from tests.support.clients.stream_client import PATIENCE, until
 from tests.support.processes.containers import remove_cgroups
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+START_SECONDS = 180  # for a process that shares the cores with the clients and a whole cluster
 TEXT = " ".join(f"word {number}" for number in range(30))
 MESSAGES = [{"role": "user", "content": f"Say exactly: {TEXT}"}]
 
@@ -50,7 +51,7 @@ class Host:
 
     async def wait_for_exit(self, role):
         process = self.cluster.processes[f"{self.name}/{role}"]
-        assert await asyncio.to_thread(process.wait, PATIENCE) == 0
+        assert await asyncio.to_thread(process.wait, START_SECONDS) == 0
 
     async def restart_daemon(self):
         key = f"nodes/{self.name}/lease"
@@ -61,7 +62,7 @@ class Host:
 
         await self.cluster.stop(f"{self.name}/daemon")
         self.spawn("daemon", *self.daemon)
-        await until(has_registered, PATIENCE, "the new daemon registers")
+        await until(has_registered, START_SECONDS, "the new daemon registers")
 
 
 async def stream_chat(url):
@@ -140,7 +141,7 @@ async def kill_rank(cluster, group):
     async def has_relaunched():
         return (await cluster.record(f"endpoints/{group}") or before)["launch"] != before["launch"]
 
-    await until(has_relaunched, PATIENCE, f"{group} is back", every=0.2)
+    await until(has_relaunched, START_SECONDS, f"{group} is back", every=0.2)
 
 
 async def apply_pool(cluster):

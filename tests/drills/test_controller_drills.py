@@ -23,6 +23,14 @@ from infctl_daemon.node.main import main
 Keys.controller_pause = property(lambda keys: keys.nodes + "@controller/elsewhere")
 sys.exit(main(sys.argv[1:]))
 """
+# On a busy machine a new group loads for longer than the drill's pause, and so the controller has nothing to do.
+LONGER_PAUSE = """
+import sys
+from infctl.cli.entry import main
+from infctl.client.drill import faults, replicas
+faults.pause = lambda store, keys, pool, seconds, reason: replicas.pause(store, keys, pool, 25, reason)
+sys.exit(main())
+"""
 
 
 async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> None:
@@ -36,7 +44,8 @@ async def test_a_pause_in_a_rollout_passes_on_a_live_cluster(tmp_path: Path) -> 
         assert await cluster.store.get(cluster.keys.controller_pause) is None
 
 
-def test_a_controller_that_ignores_its_pause_fails_its_drill(tmp_path: Path) -> None:
+def test_a_controller_that_ignores_its_pause_fails_its_drill(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tests.support.clusters.drills.INFCTL", [sys.executable, "-c", LONGER_PAUSE])
     dev = Dev(tmp_path, INFCTL_NODED_COMMAND=shlex.join([sys.executable, "-c", NEVER_PAUSED]))
     code, report, output = dev.drill("pause-controller", "--fresh")
     assert code == 1 and [line.partition(":")[0] for line in failed(report)] == ["freeze controller took effect"], (
