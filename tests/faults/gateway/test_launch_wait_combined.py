@@ -14,6 +14,7 @@ from tests.support.clusters.one_replica import (
     POISON,
     STEADY,
     assert_whole,
+    count_waiting,
     kill_engine,
     one_group,
     post,
@@ -44,6 +45,27 @@ async def test_takeover_waits(tmp_path, delay):
         cluster.processes["gateway"].kill()
         await reading
     assert token_ids == expected.ids
+
+
+async def test_gateway_that_started_without_etcd_waits(tmp_path):
+    async with one_group(tmp_path) as cluster:
+        expected = await stream_chat(cluster.url)
+        snapshot = tmp_path / "gateway" / "gw1.snapshot.json"
+        (endpoint,) = await cluster.ready("a")
+        await until(lambda: snapshot.exists() and endpoint.url in snapshot.read_text(), 60, "the snapshot is written")
+        scheduler = await cluster.rank("a", 0)
+        cluster.processes["gateway"].kill()
+        cluster.processes["gateway"].wait()
+        cluster.etcd.freeze()
+        try:
+            scheduler.kill()
+            await cluster.start_gateway()
+            await until(lambda: "snapshot.served" in cluster.log("gateway"), 60, "the gateway uses its snapshot")
+            answer = asyncio.create_task(stream_chat(cluster.url))
+            await count_waiting(cluster, 1)
+        finally:
+            cluster.etcd.thaw()
+        assert await answer == expected
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import sys
 from functools import partial
 from typing import Any
 
@@ -78,8 +79,11 @@ class LaunchWatch:
 
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
-        if self._unlisted or not self.is_enabled(model):
+        if not self.is_enabled(model):
             return None
+        if self._unlisted:  # the gateway started from its snapshot, so only its admission limits bound the queue
+            max_wait = max(pool.launch_wait for pool in self._table.pools_of(model))
+            return Forecast(Prospect.UNKNOWN, "etcd has not been read yet", max_wait=max_wait, capacity=sys.maxsize)
         if model not in self._forecasts:
             draining = {record.group for record in self._table.records() if record.state == EndpointState.DRAINING}
             pools = [pool for pool in self._table.pools_of(model) if pool.launch_wait]
