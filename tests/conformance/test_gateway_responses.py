@@ -41,7 +41,7 @@ IGNORED = {"service_tier", "max_tool_calls"}
 
 
 def test_every_field_of_sglang_is_known():
-    routing = fields_of(PROTOCOL, "PDRoutingFields")
+    routing = fields_of(PROTOCOL, "PDRoutingFields") | {"data_parallel_rank"}  # 0.5.23: an alias of routed_dp_rank
     assert fields_of(PROTOCOL, "ResponsesRequest") - routing - set(ResponsesBody.__struct_fields__) == IGNORED
 
 
