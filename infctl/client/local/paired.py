@@ -21,6 +21,7 @@ _MOONCAKE_ENV = {
     "MC_FORCE_TCP": "1",
     "SGLANG_HOST_IP": "127.0.0.1",
     "SGLANG_CPU_OMP_THREADS_BIND": "0",
+    "SGLANG_DISAGG_PREFILL_EARLY_SEND_CACHED_PREFIX": "0",  # on 0.5.23 it needs CUDA
 }
 _DECODE_ARGS = ("--disaggregation-decode-retraction-backup", "none")  # the default needs CUDA
 
