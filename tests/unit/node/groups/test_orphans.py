@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ from infctl.ports.store import Put
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
+from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups import orphans as orphans_module
 from infctl_daemon.node.groups.orphans import OrphanReaper
 from infctl_daemon.proc.procfs import loopback_id
@@ -79,6 +81,7 @@ async def test_responding_gateway_keeps_streams(
             store=store, keys=keys, http=http, limits=Limits(resume_window=0.05), node="n1", log=log,
             events=SimpleNamespace(emit=ignore), find_request_store=lambda: asyncio.sleep(0, store),
         )  # fmt: skip
+        context.list_streams = partial(NodeContext.list_streams, context)
         launch = SimpleNamespace(name=LAUNCH, engine=engine)
         loops: Any = {"a": SimpleNamespace(executor=SimpleNamespace(launch=launch))}
         orphans = OrphanReaper(context, loops)
