@@ -35,10 +35,8 @@ FAST_SCAN = 0.25
 SLOW_SCAN = 5.0
 SNAPSHOT_MAX_AGE = 0.1  # seconds for which launches share one snapshot of /proc
 CONTAINER_POLL = 1.0  # seconds between checks of a container for new processes
-DEEP_SCAN_PERIOD = 60  # every this many slow scans, read the memory maps
-DEEP_SCANS_PER_NEW_NAME = (
-    2  # scans that read the maps after a new name appears in /dev/shm; it exists before it is mapped
-)
+DEEP_SCAN_PERIOD = 60  # every this many scans, read the memory maps
+DEEP_SCANS_PER_NEW_NAME = 2  # scans that read the maps after a name appears in /dev/shm; it exists before it is mapped
 
 
 @dataclass(slots=True)
@@ -264,8 +262,6 @@ class ProcessTree:
 
     def _is_deep(self, scan_count: int) -> bool:
         """Decide whether this scan reads the memory maps, which are thousands of lines per engine process."""
-        if self.loading:
-            return scan_count % 8 == 0
         names = procfs.shared_names()
         if names - self._shm_names:
             self._deep_scans_left = DEEP_SCANS_PER_NEW_NAME

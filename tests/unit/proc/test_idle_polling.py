@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import secrets
 import subprocess
 import sys
@@ -12,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from infctl_daemon.proc import procfs
-from infctl_daemon.proc import tree as pidfd
+from infctl_daemon.proc import kill, procfs
+from infctl_daemon.proc import tree as tree_module
 from infctl_daemon.proc.tree import ProcessTree
 from infctl_daemon.runtime.ticker import last_tick, next_tick
 
@@ -24,6 +25,7 @@ sys.stdin.readline()
 f = open(sys.argv[1], 'w+b')
 f.truncate(4096)
 m = mmap.mmap(f.fileno(), 4096)
+print('mapped', flush=True)
 sys.stdin.readline()
 """
 
@@ -65,8 +67,8 @@ async def test_late_shared_memory_is_found(
     late_mapper: tuple[subprocess.Popen[bytes], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     child, name = late_mapper
-    monkeypatch.setattr(pidfd, "SLOW_SCAN", 0.05)
-    monkeypatch.setattr(pidfd, "DEEP_SCAN_PERIOD", 10**9)
+    monkeypatch.setattr(tree_module, "SLOW_SCAN", 0.05)
+    monkeypatch.setattr(tree_module, "DEEP_SCAN_PERIOD", 10**9)
     stat = procfs.stat(child.pid)
     assert stat is not None and child.stdin is not None
     tree = ProcessTree(stat.ident, lambda _: None)
@@ -83,3 +85,25 @@ async def test_late_shared_memory_is_found(
     scanning.cancel()
     await asyncio.gather(scanning, return_exceptions=True)
     tree.close()
+
+
+async def test_shared_memory_of_a_loading_engine_is_known_after_one_scan(late_mapper, monkeypatch) -> None:
+    """Its name has no pid, so it stays for good if the engine dies before a scan has read the maps."""
+    child, name = late_mapper
+    tree = ProcessTree(procfs.stat(child.pid).ident, lambda _: None)
+    scan_numbers = itertools.count(1)
+
+    async def map_and_then_die(_tree) -> None:
+        scan_number = next(scan_numbers)
+        if scan_number == 4:
+            child.stdin.write(b"\n")
+            child.stdin.flush()
+            assert child.stdout.readline() == b"mapped\n"
+        elif scan_number == 5:
+            assert await kill.kill_tree(tree, 45)
+
+    monkeypatch.setattr(tree_module, "SNAPSHOT_MAX_AGE", 0)
+    monkeypatch.setattr(ProcessTree, "_wait_for_next_scan", map_and_then_die)
+    tree.begin()
+    await asyncio.wait_for(tree.keep_scanning(), 45)
+    assert kill.left_in_shm(tree.shm, tree.pids(), time.time()) == [name.name]
