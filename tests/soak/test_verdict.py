@@ -29,6 +29,13 @@ def test_single_faults_that_excuse_an_error(error, fields, excuses):
     assert {kind for kind in Kind if is_error_allowed(exchange, [Injection(kind, "gateway", 60.0)])} == excuses
 
 
+def test_a_cancel_may_time_out_only_if_its_own_gateway_or_the_owner_froze():
+    stream = Exchange(0.0, gateways=["owner"])
+    cancel = Exchange(1.0, earlier=stream, gateways=["entry"], error="unavailable")
+    freezes = [Injection(Kind.FREEZE_GATEWAY, name, 2.0) for name in ("owner", "entry", "other")]
+    assert [freeze.target for freeze in freezes if is_error_allowed(cancel, [freeze])] == ["owner", "entry"]
+
+
 def test_only_the_framing_of_an_answer_may_differ():
     def read(*texts):
         return read_answer([{"choices": [{"index": 0, "text": text}]} for text in texts])

@@ -78,9 +78,12 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
         case "cancelled":
             return has_expired
         case "unavailable":
-            # A frozen gateway finds that its call to etcd has timed out.
-            was_frozen = any(fault.kind is Kind.FREEZE_GATEWAY for fault in owner_faults)
-            lacks_store = exchange.needs_store and (has_store_outage or was_frozen)
+            # A frozen gateway finds that its call to etcd has timed out, as may one for an earlier request's record.
+            was_frozen = any(
+                fault.kind is Kind.FREEZE_GATEWAY and fault.target in exchange.gateways for fault in injections
+            )
+            uses_store = exchange.needs_store or exchange.earlier is not None
+            lacks_store = uses_store and (has_store_outage or was_frozen)
             return lacks_store or is_earlier_unreachable or worker_faults > MIGRATION_LIMIT
         case "poison":
             return crashes >= POISON_CRASHES
