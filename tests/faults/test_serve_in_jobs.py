@@ -143,7 +143,7 @@ def test_sbatch_script_through_a_killed_rank(slurm):
         return wait_for(lambda: re.search(r"serving \w+ at (\S+)", read_output(job)))[1]
 
     submit = ("sbatch", "--parsable", CHECKOUT / "configs/serve.sbatch")
-    job = run(*submit, "first", *SIM, "--replicas=2")
+    job = run(*submit, "first", *SIM, "--replicas=2", "--sim-decode-seconds=0.05")  # a stream must outlast `srun`
     neighbour = run(*submit, "second", *SIM)
     url = wait_for_url(job)
     wait_for_url(neighbour)
@@ -151,10 +151,11 @@ def test_sbatch_script_through_a_killed_rank(slurm):
     def list_streams():
         return json.loads(run("srun", f"--jobid={job}", "--overlap", "infctl", "get", "streams", "-o", "json"))["items"]
 
+    slurm.env["SLURM_JOB_ID"] = job
+    groups = slurm.groups()
     with streaming(url, *slurm.launcher) as recovered:
         (stream,) = wait_for(list_streams)
-        slurm.env["SLURM_JOB_ID"] = job
-        engine = slurm.groups()[stream["status"]["group"]]["pid"]
+        engine = groups[stream["status"]["group"]]["pid"]
         run("pkill", "-KILL", f"--parent={engine}", "--full", "::scheduler")
     assert "stream.migrat" in slurm.infctl("get", "events")
 
