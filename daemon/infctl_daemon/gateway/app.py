@@ -343,7 +343,7 @@ class Gateway:
         self.takeover = Takeover(
             context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
             restorer=self.restorer, peers=peers, leases=self._leases, on_taken=self._intents.recheck, guard=guard,
-            had_recent_outage=self.journal.had_recent_outage,
+            last_outage=lambda: max(self.journal.failed_at, self.table.interrupted_at),
         )  # fmt: skip
         keys = IdempotencyKeys(
             context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait

@@ -163,6 +163,26 @@ async def test_owner_without_etcd_is_relayed(cluster: Cluster, expected: Seen) -
         assert record and (record.owner, record.term) == ("gw6", 1), "an owner that answers keeps its stream"
 
 
+async def test_unwritten_stream_is_not_called_lost_after_an_outage(cluster, expected):
+    async with proxy_to(cluster.etcd.endpoint) as owner_link, proxy_to(cluster.etcd.endpoint) as other_link:
+        owner = await start_gateway(cluster, "late-owner", "--endpoints", owner_link.endpoint)
+        owner_link.cut()
+        other_link.cut()
+        argv = [*command(cluster.folder), "--endpoints", other_link.endpoint]
+        other, admin = await cluster.spawn_gateway("no-lease", "no-lease", argv, "0")
+        await until(lambda: "store.unavailable" in cluster.log("no-lease"), 30, "it has noticed the outage")
+        seen, task = await begin(owner, 20)
+        await other_link.heal()
+        await until(lambda: is_routing(cluster, admin), 30, "it has reached etcd")
+        async with aiohttp.ClientSession() as http, http.get(f"{other}/v1/streams/{seen.stream}") as response:
+            assert response.status == 503
+            assert "catching up" in await response.text()
+        await owner_link.heal()
+        await task
+        await until(lambda: cluster.stream(seen.stream), 30, "its record is written")
+        assert_whole(await come_back(other, Seen(headers=seen.headers)), expected)
+
+
 async def test_remote_cancel_is_not_replayed_by_a_cut_off_owner(
     cluster: Cluster,
 ) -> None:

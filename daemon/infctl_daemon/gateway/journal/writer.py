@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
+import math
 from collections.abc import Callable, Sequence
 from itertools import islice
 
@@ -25,7 +25,6 @@ from infctl_daemon.gateway.streams.fence import Fence
 BATCH = 125  # values per transaction; etcd's limit is 128 (`--max-txn-ops`)
 MAX_CONCURRENT = 8  # transactions; concurrent calls share most of their overhead
 MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB including overhead
-CATCH_UP_SECONDS = 10.0  # for every gateway to write what an outage held up
 GATHER_SECONDS = 0.005  # to collect a batch
 IDLE_GATHER_SECONDS = 0.015  # the same if no caller is waiting
 MAX_PENDING = 20_000
@@ -70,7 +69,7 @@ class JournalWriter:
         self._flush_timer: asyncio.TimerHandle | None = None
         self._retry_seconds = 0.05
         self._trim_above = 0  # exceeds the bound if only final records are left
-        self._catch_up_until = 0.0
+        self.failed_at = -math.inf  # when a write last failed
         self.dropped = 0
         self.written = 0
         self.available = True
@@ -262,11 +261,8 @@ class JournalWriter:
             self.dropped += 1
         self._wake.set()
 
-    def had_recent_outage(self) -> bool:
-        return time.monotonic() < self._catch_up_until
-
     async def _back_off(self, why: str) -> None:
-        self._catch_up_until = time.monotonic() + CATCH_UP_SECONDS
+        self.failed_at = asyncio.get_running_loop().time()
         if self.available:
             log.warning("journal.unavailable", why=why, waiting=len(self._pending))
         self.available = False

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
@@ -50,11 +51,12 @@ from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
 DECISION_SLACK_SECONDS = 5.0  # seconds that a client waits for a decision, beyond the owner's lease TTL
 PROBE_INTERVAL = 0.2
 MAX_RELAY_TRIES = 4
+CATCH_UP_SECONDS = 10.0  # for every gateway to write what an outage held up
 log = structlog.get_logger()
 
 
 class Takeover:
-    """`on_taken` is called with the id of each stream that becomes ours."""
+    """`on_taken` is called with the id of each stream that becomes ours. `last_outage` is in the loop's time."""
 
     def __init__(
         self,
@@ -68,7 +70,7 @@ class Takeover:
         leases: Leases,
         on_taken: Callable[[str], None],
         guard: RewindGuard,
-        had_recent_outage: Callable[[], bool] = bool,
+        last_outage: Callable[[], float] = lambda: -math.inf,
     ) -> None:
         self._context = context
         self._store = store
@@ -83,7 +85,7 @@ class Takeover:
         self._leases = leases
         self._on_taken = on_taken
         self._guard = guard
-        self._had_recent_outage = had_recent_outage
+        self._last_outage = last_outage
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def reconnect(
@@ -121,10 +123,11 @@ class Takeover:
         deadline = self._context.now() + self._context.limits.lease_ttl + DECISION_SLACK_SECONDS
         reread_revision = 0
         while True:
-            stored = await read_patiently(
-                request_id, lambda: self._read(request_id), after_outage=self._had_recent_outage()
-            )
+            after_outage = asyncio.get_running_loop().time() < self._last_outage() + CATCH_UP_SECONDS
+            stored = await read_patiently(request_id, lambda: self._read(request_id), after_outage=after_outage)
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
+                if after_outage and is_stream_id(request_id):  # a 404 would make the client give up a live stream
+                    raise ClientError(ErrorType.UNAVAILABLE, "gateways are catching up after a store outage; try again")
                 raise _no_such_stream()
             lead = stored.lead
             is_own = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable
 
 import structlog
@@ -61,6 +62,7 @@ class RoutingWatcher(RoutingTable):
         self.endpoints_revision = 0  # the table has every endpoint change up to it
         self.endpoints_changed = asyncio.Event()
         self.fresh_at = 0.0
+        self.interrupted_at = -math.inf  # when a list or a watch last failed
         self.ready = asyncio.Event()
         self.on_replaced: Callable[[str], None] = lambda message: None
         self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
@@ -287,6 +289,7 @@ class RoutingWatcher(RoutingTable):
 
     def _mark_interrupted(self, prefix: str) -> None:
         self._interrupted.add(prefix)
+        self.interrupted_at = asyncio.get_running_loop().time()
         self.unverified.added.set()  # starts the probing of daemons during the outage
 
     def _advance_revision(self, revision: int) -> None:
