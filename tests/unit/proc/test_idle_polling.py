@@ -10,9 +10,11 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from infctl_daemon.node.launch import lifecycle
 from infctl_daemon.proc import kill, procfs
 from infctl_daemon.proc import tree as tree_module
 from infctl_daemon.proc.tree import ProcessTree
@@ -106,4 +108,16 @@ async def test_shared_memory_of_a_loading_engine_is_known_after_one_scan(late_ma
     monkeypatch.setattr(ProcessTree, "_wait_for_next_scan", map_and_then_die)
     tree.begin()
     await asyncio.wait_for(tree.keep_scanning(), 45)
+    assert kill.left_in_shm(tree.shm, tree.pids(), time.time()) == [name.name]
+
+
+async def test_shared_memory_is_known_when_a_loading_engine_is_stopped_between_scans(late_mapper):
+    child, name = late_mapper
+    tree = ProcessTree(procfs.stat(child.pid).ident, lambda _: None)
+    tree.begin()
+    child.stdin.write(b"\n")
+    child.stdin.flush()
+    assert child.stdout.readline() == b"mapped\n"
+    await lifecycle._terminate(SimpleNamespace(hurry=asyncio.Event()), tree, 45)
+    assert not tree.living
     assert kill.left_in_shm(tree.shm, tree.pids(), time.time()) == [name.name]

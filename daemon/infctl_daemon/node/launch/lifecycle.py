@@ -248,6 +248,8 @@ async def _remove_container(context: NodeContext, container: Container) -> ExitI
 
 
 async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
+    if tree.loading:
+        await tree.scan(deep=True)  # it has no handler for SIGTERM yet, and so leaves its files in /dev/shm
     main = tree.watched.get(tree.main)
     if main is None or not main.alive:
         return
