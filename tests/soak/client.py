@@ -212,7 +212,8 @@ class Client:
             difference = "its sequence numbers have a gap or a repeat"
         if len({body["id"] for body in exchange.bodies if "id" in body}) > 1:
             difference = "its id changes"
-        if case.can_continue and exchange.contract.startswith("none"):
+        has_weak_contract = exchange.contract.startswith("none") or exchange.error == "journal_impossible"
+        if case.can_continue and has_weak_contract:
             duration = self._report.now() - exchange.start
             if not self._cluster.had_unchecked_launch(duration + LONGEST_SECONDS + AFTERMATH_SECONDS):
                 difference = "its contract is too weak"

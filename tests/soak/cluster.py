@@ -72,6 +72,7 @@ class SoakCluster:
         self.store = EtcdStore(endpoints)
         self.processes = ProcessRegistry(local.layout.processes_file)
         self.urls: dict[str, str] = {}
+        self.killed_in_start: set[str] = set()  # launches
         self._last_seen: dict[str, float] = {}  # by launch, in monotonic seconds
 
     def state_dir(self, node: str) -> Path:

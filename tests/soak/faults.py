@@ -132,7 +132,12 @@ class Injector:
         async with self._record(fault, launch.launch):
             if fault.kind is Kind.FREEZE_RANK:
                 return await _freeze(processes, fault.seconds)
+            self._note_kill(launch)
             return _signal_all(processes, signal.SIGKILL)
+
+    def _note_kill(self, launch: GroupState) -> None:
+        if launch.stage != "checked":
+            self._cluster.killed_in_start.add(launch.launch)
 
     def _find_service(self, name: str) -> list[ProcessRecord]:
         if name == ETCD:
@@ -159,6 +164,7 @@ class Injector:
             processes = self._find_service(name)
             if fault.kind is Kind.KILL_NODE:
                 for launch in self._cluster.read_launches(name):
+                    self._note_kill(launch)
                     processes += _list_processes(launch)
             return await self._kill_and_restart(processes, fault.seconds)
 

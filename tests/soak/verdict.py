@@ -85,6 +85,8 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
             uses_store = exchange.needs_store or exchange.earlier is not None
             lacks_store = uses_store and (has_store_outage or was_frozen)
             return lacks_store or is_earlier_unreachable or worker_faults > MIGRATION_LIMIT
+        case "journal_impossible":
+            return exchange.message.endswith("not-continuable")  # the client checks why its contract is that weak
         case "poison":
             return crashes >= POISON_CRASHES
     return False
