@@ -30,6 +30,7 @@ from infctl_daemon.gateway.routing.engine_client import EngineClient
 
 log = structlog.get_logger()
 CANCEL_TIMEOUT = 6.0
+MAX_RETRIES = 3
 
 
 class RemoteCanceller:
@@ -54,7 +55,7 @@ class RemoteCanceller:
         except StoreError as error:
             raise ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}") from None
 
-    async def _cancel(self, request_id: str, principal: Principal) -> dict[str, str]:
+    async def _cancel(self, request_id: str, principal: Principal, retries: int = MAX_RETRIES) -> dict[str, str]:
         records = await read_streams(self._request_store, self._keys, request_id)
         if not records or not all(principal.may_access(record.principal or ANYONE.name) for record in records):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)
@@ -65,6 +66,8 @@ class RemoteCanceller:
             if await self._store.get(self._keys.gateway(owner)) is None:
                 for record in running:
                     if record.owner == owner and not await self._end_stream(record, "client"):
+                        if retries:  # after an outage, a live owner writes its backlog before it registers again
+                            return await self._cancel(request_id, principal, retries - 1)
                         raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
                 running = [record for record in running if record.owner != owner]
         if not running:

@@ -1,0 +1,37 @@
+"""A cancel races with the writes of an owner that has lost its registration."""
+
+import pytest
+
+from infctl.store.codec import decode, encode
+from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+from infctl_daemon.gateway.auth.principal import ANYONE
+from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
+from tests.support.clusters.in_process import in_process
+
+ID = "r" + "2" * 26
+KEY = Keys().stream(ID)
+
+
+def make_record(state):
+    return encode(StreamRecord(stream=ID, owner="unregistered", term=1, attempt=1, state=state))
+
+
+@pytest.mark.parametrize(("written", "expected"), [("DECODING", "CANCELLED"), ("FAILED", "FAILED")])
+async def test_a_late_write_of_the_owner_is_no_conflict(monkeypatch, written, expected):
+    async with in_process() as gateway:
+        store = gateway.request_store
+        await gateway.store.put(KEY, make_record("DECODING"))
+
+        async def read_before_the_owner_writes(key):
+            entry = await get(key)
+            if key == KEY:
+                monkeypatch.setattr(store, "get", get)
+                await gateway.store.put(KEY, make_record(written))
+            return entry
+
+        get = store.get
+        monkeypatch.setattr(store, "get", read_before_the_owner_writes)
+        canceller = RemoteCanceller(gateway.context, gateway.engines, gateway.store, store)
+        assert (await canceller.cancel(ID, ANYONE))["state"] == expected
+        assert decode(StreamRecord, (await store.get(KEY)).value).state == expected
