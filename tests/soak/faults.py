@@ -89,8 +89,10 @@ class Injector:
             case Kind.FREEZE_ETCD:
                 return await self._freeze_service(fault, ETCD)
             case Kind.DRAIN_GROUP:
-                launch = await self._choose_launch(fault, POOL)
-                return await self._drain(fault, f"group/{launch.group}")
+                # A group that has just failed may always be drained, so two drains could empty the pool.
+                async with self._locks[Kind.DRAIN_GROUP]:
+                    launch = await self._choose_launch(fault, POOL)
+                    return await self._drain(fault, f"group/{launch.group}")
             case Kind.DRAIN_NODE:
                 return await self._drain(fault, f"node/{_choose(fault, NODES)}")
             case Kind.DRAIN_GATEWAY:
