@@ -30,7 +30,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.renewal import idempotency_key
 from infctl_daemon.gateway.journal.wait import wait_for_change
 from infctl_daemon.gateway.request.context import BODY, RequestContext
-from infctl_daemon.gateway.resume.takeover import Takeover
+from infctl_daemon.gateway.resume.takeover import LookupFailed, Takeover
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 START_TIMEOUT = 3.0
@@ -107,6 +107,8 @@ class IdempotencyKeys:
                 continue
             try:
                 return await self._respond(request, caller, earlier, stream=stream)
+            except LookupFailed:
+                raise  # binding the key again could run the request twice
             except ClientError as error:
                 log.debug("idempotency.no_answer", request_id=earlier.stream, why=error.message)
                 if error.status != 404:

@@ -55,6 +55,13 @@ CATCH_UP_SECONDS = 10.0  # for every gateway to write what an outage held up
 log = structlog.get_logger()
 
 
+class LookupFailed(ClientError):
+    """The request cannot be reached right now. It may well be running."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ErrorType.UNAVAILABLE, message)
+
+
 class Takeover:
     """`on_taken` is called with the id of each stream that becomes ours. `last_outage` is in the loop's time."""
 
@@ -106,7 +113,7 @@ class Takeover:
                 if error.code != "not_found":
                     raise
                 log.debug("relay.let_go", request_id=request_id)  # the owner released it after our probe
-        raise ClientError(ErrorType.UNAVAILABLE, "the stream's owner keeps changing; try again")
+        raise LookupFailed("the stream's owner keeps changing; try again")
 
     async def owner_of(self, request_id: str, principal: Principal) -> str | None:
         """Return the peer URL of the request's gateway, or None if it is here or was taken over. Raises ClientError."""
@@ -127,7 +134,7 @@ class Takeover:
             stored = await read_patiently(request_id, lambda: self._read(request_id), after_outage=after_outage)
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
                 if after_outage and is_stream_id(request_id):  # a 404 would make the client give up a live stream
-                    raise ClientError(ErrorType.UNAVAILABLE, "gateways are catching up after a store outage; try again")
+                    raise LookupFailed("gateways are catching up after a store outage; try again")
                 raise _no_such_stream()
             lead = stored.lead
             is_own = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
@@ -152,9 +159,7 @@ class Takeover:
                 if await self._take(stored, probe):
                     return None
             elif self._context.now() > deadline:
-                raise ClientError(
-                    ErrorType.UNAVAILABLE, "the stream's gateway is not responding but still holds its lease; try again"
-                )
+                raise LookupFailed("the stream's gateway is not responding but still holds its lease; try again")
             else:
                 await asyncio.sleep(PROBE_INTERVAL)  # the owner may recover, and would not notify us
 
@@ -197,7 +202,7 @@ class Takeover:
         """Take the request over and continue it; return False if another gateway won. Raises ClientError."""
         keys = self._keys
         if not (live_lease := self._leases.live.current()) or not (expiring_lease := self._leases.expiring()):
-            raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
+            raise LookupFailed("this gateway has no lease yet")
         new_records = [self._make_next_record(choice) for choice in stored.choices]
         try:
             # first, so that we take nothing that we cannot continue
@@ -297,7 +302,7 @@ class Takeover:
 
 
 def _unavailable(error: StoreError) -> ClientError:
-    return ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}")
+    return LookupFailed(f"{error.store} is unavailable: {error.message}")
 
 
 def _no_such_stream() -> ClientError:

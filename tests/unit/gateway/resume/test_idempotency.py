@@ -13,6 +13,7 @@ from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.request.options import RequestOptions
 from infctl_daemon.gateway.resume import idempotency
 from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, IdempotencyKeys
+from infctl_daemon.gateway.resume.takeover import LookupFailed
 from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import context
 
@@ -64,6 +65,17 @@ async def test_key_is_rebound_after_a_failure() -> None:
     assert isinstance(await gateway.send("r2"), IdempotencyBinding)
     gateway.answers["r2"] = "two"
     assert await gateway.send("r3") == "two"
+
+
+async def test_unreachable_request_keeps_its_key():
+    gateway = Gateway()
+    await gateway.send("r1")
+    gateway.answers["r1"] = LookupFailed("etcd is unavailable")
+    with pytest.raises(ClientError) as raised:
+        await gateway.send("r2")
+    assert raised.value.status == 503
+    gateway.answers["r1"] = "one"
+    assert await gateway.send("r3") == "one"
 
 
 async def test_queued_request_is_not_run_twice(
