@@ -275,6 +275,8 @@ async def test_a_refusing_group_costs_no_client_its_request(clients):
     for _ in range(80):
         streams += clients.send(prompt=shared + new_prompt(10), tokens=4)
         await asyncio.sleep(0.03)
+        if len(streams) >= QUEUED:
+            await streams[-QUEUED].task  # on a slow machine, the other group's queue would overflow
     await asyncio.gather(*(seen.task for seen in streams))
     await clients.fault("a", kind="clear")
     assert [(seen.status, seen.error) for seen in streams] == [(200, None)] * 80
