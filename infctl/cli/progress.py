@@ -168,6 +168,7 @@ async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent,
     latest_statuses: dict[str, IntentStatus] = {}
     printed: dict[str, str] = {}
     printed_at = leases_checked_at = began
+    is_missing = False  # the gateway was not registered at the last check
     statuses = follow(store, keys, written, print_progress)
     pending: asyncio.Future[IntentStatus] | None = None
     try:
@@ -178,6 +179,7 @@ async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent,
             if done:
                 status = pending.result()
                 pending = None
+                is_missing = False
                 latest_statuses[node_of(status)] = status
                 if is_over(written.intent, latest_statuses):
                     return list(latest_statuses.values())
@@ -195,7 +197,8 @@ async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent,
                         printed_at = now
                         print_progress(f"{status.executor} draining: {status.message}")
                 if not done:
-                    await _check_gateway(store, keys, written, overdue=now - began > deadline + DEADLINE_SLACK_S)
+                    overdue = now - began > deadline + DEADLINE_SLACK_S
+                    is_missing = await _check_gateway(store, keys, written, was_missing=is_missing, overdue=overdue)
                 continue
             silent_nodes = [node for node in written.executors if node not in latest_statuses]
             if latest_statuses and not written.intent.executors:  # a group's intent needs only one daemon's status
@@ -230,14 +233,21 @@ async def _follow_until_closed(store: Store, keys: Keys, written: WrittenIntent,
         await _close(statuses)
 
 
-async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, overdue: bool) -> None:
-    """Raise if the gateway has stopped, or if its intent is `overdue`."""
+async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, was_missing: bool, overdue: bool) -> bool:
+    """Return whether the gateway is missing. Raise if it was missing before too, or if its intent is `overdue`.
+
+    One check proves nothing, because an etcd outage can cost a live gateway its lease for a moment.
+    """
     target = written.intent.target
+    is_missing = False
     with contextlib.suppress(StoreUnavailable):  # `follow` reports the outage
-        if written.executors[0] not in group_workers((await read_prefixes(store, keys, ("gateways",))).gateways):
-            raise InfctlError(f"{target} has stopped or lost its lease", reason="Failed", hint="infctl get gateways")
+        state = await read_prefixes(store, keys, ("gateways",))
+        is_missing = written.executors[0] not in group_workers(state.gateways)
+    if is_missing and was_missing:
+        raise InfctlError(f"{target} has stopped or lost its lease", reason="Failed", hint="infctl get gateways")
     if overdue:
         raise DeadlineExceeded(f"{target} has not reported by the deadline", hint=f"infctl describe {target}")
+    return is_missing
 
 
 def _no_daemon(silent_nodes: Sequence[str], statuses: Sized) -> str:
