@@ -17,7 +17,6 @@ from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, wait_until_idle
 from infctl.store.codec import decode
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL
-from infctl_daemon.proc.kill import remove_from_shm
 from tests.soak.cluster import GATEWAYS, NODES, POOLS, RESUME_SECONDS, SoakCluster
 from tests.soak.report import Report
 from tests.soak.schedule import LONGEST_SECONDS, Kind
@@ -170,9 +169,10 @@ class LeakCheck:
     async def _find_launches(self) -> list[str]:
         leftovers = []
         for launch in self._footprints.values():
-            if launch.launch in self._cluster.killed_in_start:
+            for leftover in await left_of(self._cluster.store, self._cluster.keys, launch):
                 # It may have made a file since its daemon's last scan, and a daemon deletes only what it has seen.
-                for name in remove_from_shm(launch.in_shm):
-                    self._report.log(f"allowed: {launch.launch} was killed in its start and left /dev/shm/{name}")
-            leftovers += await left_of(self._cluster.store, self._cluster.keys, launch)
+                if launch.launch in self._cluster.killed_in_start and leftover.startswith("/dev/shm/"):
+                    self._report.log(f"allowed: {launch.launch} was killed in its start and left {leftover}")
+                else:
+                    leftovers.append(leftover)
         return leftovers
