@@ -31,6 +31,7 @@ from infctl_daemon.gateway.journal.renewal import idempotency_key
 from infctl_daemon.gateway.journal.wait import wait_for_change
 from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.resume.takeover import LookupFailed, Takeover
+from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 START_TIMEOUT = 3.0
@@ -107,9 +108,9 @@ class IdempotencyKeys:
                 continue
             try:
                 return await self._respond(request, caller, earlier, stream=stream)
-            except LookupFailed:
-                raise  # binding the key again could run the request twice
             except ClientError as error:
+                if _may_still_run(error):
+                    raise  # binding the key again could run the request twice
                 log.debug("idempotency.no_answer", request_id=earlier.stream, why=error.message)
                 if error.status != 404:
                     outcome = f"failed: {error.message}"
@@ -173,6 +174,11 @@ class IdempotencyKeys:
     async def _release(self, binding: IdempotencyBinding) -> None:
         with contextlib.suppress(StoreError):
             await self._store.txn([Compare.unchanged(binding.key, binding.revision)], [Delete(binding.key)])
+
+
+def _may_still_run(error: ClientError) -> bool:
+    """Return whether the request is only out of reach, or waits for a gateway or worker to continue it."""
+    return isinstance(error, LookupFailed | NoWorkerForTakeover) or error.code == "moved"
 
 
 def _hash_body(request: web.Request) -> str:

@@ -14,6 +14,7 @@ from infctl_daemon.gateway.request.options import RequestOptions
 from infctl_daemon.gateway.resume import idempotency
 from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, IdempotencyKeys
 from infctl_daemon.gateway.resume.takeover import LookupFailed
+from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from tests.support.store.memory_store import MemoryStore
 from tests.unit.gateway.delivery.test_readers import context
 
@@ -67,10 +68,18 @@ async def test_key_is_rebound_after_a_failure() -> None:
     assert await gateway.send("r3") == "two"
 
 
-async def test_unreachable_request_keeps_its_key():
+@pytest.mark.parametrize(
+    "error",
+    [
+        LookupFailed("etcd is unavailable"),
+        NoWorkerForTakeover("tiny"),
+        ClientError(ErrorType.UNAVAILABLE, "gateway is shutting down", code="moved"),
+    ],
+)
+async def test_unreachable_request_keeps_its_key(error):
     gateway = Gateway()
     await gateway.send("r1")
-    gateway.answers["r1"] = LookupFailed("etcd is unavailable")
+    gateway.answers["r1"] = error
     with pytest.raises(ClientError) as raised:
         await gateway.send("r2")
     assert raised.value.status == 503
