@@ -174,9 +174,10 @@ async def test_unwritten_stream_is_not_called_lost_after_an_outage(cluster, expe
         seen, task = await begin(owner, 20)
         await other_link.heal()
         await until(lambda: is_routing(cluster, admin), 30, "it has reached etcd")
-        async with aiohttp.ClientSession() as http, http.get(f"{other}/v1/streams/{seen.stream}") as response:
-            assert response.status == 503
-            assert "catching up" in await response.text()
+        for method in ("GET", "DELETE"):
+            async with aiohttp.request(method, f"{other}/v1/streams/{seen.stream}") as response:
+                assert response.status == 503
+                assert "catching up" in await response.text()
         await owner_link.heal()
         await task
         await until(lambda: cluster.stream(seen.stream), 30, "its record is written")

@@ -26,6 +26,7 @@ from infctl.store.stream_intents import build_stream_intent, read_streams, write
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.resume.takeover import unknown_stream_error
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 
 log = structlog.get_logger()
@@ -45,20 +46,22 @@ class RemoteCanceller:
         self._request_store = request_store
         self._keys = context.keys
 
-    async def cancel(self, request_id: str, principal: Principal) -> dict[str, str]:
+    async def cancel(self, request_id: str, principal: Principal, *, after_outage: bool = False) -> dict[str, str]:
         """Cancel the stream and return the response body, `{id, state}`. Raises ClientError."""
         try:
             async with asyncio.timeout(CANCEL_TIMEOUT):
-                return await self._cancel(request_id, principal)
+                return await self._cancel(request_id, principal, after_outage)
         except TimeoutError:
             raise ClientError(ErrorType.UNAVAILABLE, "the stream's gateway did not confirm in time") from None
         except StoreError as error:
             raise ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}") from None
 
-    async def _cancel(self, request_id: str, principal: Principal, retries: int = MAX_RETRIES) -> dict[str, str]:
+    async def _cancel(
+        self, request_id: str, principal: Principal, after_outage: bool, retries: int = MAX_RETRIES
+    ) -> dict[str, str]:
         records = await read_streams(self._request_store, self._keys, request_id)
         if not records or not all(principal.may_access(record.principal or ANYONE.name) for record in records):
-            raise ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)
+            raise unknown_stream_error(request_id, after_outage=after_outage)
         running = [record for record in records if record.state not in TERMINAL]
         if not running:
             return {"id": request_id, "state": records[0].state}
@@ -67,7 +70,7 @@ class RemoteCanceller:
                 for record in running:
                     if record.owner == owner and not await self._end_stream(record, "client"):
                         if retries:  # after an outage, a live owner writes its backlog before it registers again
-                            return await self._cancel(request_id, principal, retries - 1)
+                            return await self._cancel(request_id, principal, after_outage, retries - 1)
                         raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
                 running = [record for record in running if record.owner != owner]
         if not running:

@@ -95,6 +95,10 @@ class Takeover:
         self._last_outage = last_outage
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
+    def is_after_outage(self) -> bool:
+        """Return whether other gateways may still be writing what a store outage held up."""
+        return asyncio.get_running_loop().time() < self._last_outage() + CATCH_UP_SECONDS
+
     async def reconnect(
         self, request: web.Request, request_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
@@ -130,12 +134,10 @@ class Takeover:
         deadline = self._context.now() + self._context.limits.lease_ttl + DECISION_SLACK_SECONDS
         reread_revision = 0
         while True:
-            after_outage = asyncio.get_running_loop().time() < self._last_outage() + CATCH_UP_SECONDS
+            after_outage = self.is_after_outage()
             stored = await read_patiently(request_id, lambda: self._read(request_id), after_outage=after_outage)
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
-                if after_outage and is_stream_id(request_id):  # a 404 would make the client give up a live stream
-                    raise LookupFailed("gateways are catching up after a store outage; try again")
-                raise _no_such_stream()
+                raise unknown_stream_error(request_id, after_outage=after_outage)
             lead = stored.lead
             is_own = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
             probe = OwnerProbe.WITHOUT if is_own else await self._probe_owner(lead)
@@ -299,6 +301,12 @@ class Takeover:
         self._restorer.begin(restored)
         for stream in restored.client_request.streams:
             self._on_taken(stream.id)
+
+
+def unknown_stream_error(request_id: str, *, after_outage: bool) -> ClientError:
+    if after_outage and is_stream_id(request_id):  # a 404 would make the client give up a live stream
+        return LookupFailed("gateways are catching up after a store outage; try again")
+    return _no_such_stream()
 
 
 def _unavailable(error: StoreError) -> ClientError:

@@ -214,7 +214,8 @@ class ClientRoutes:
         name = request.match_info["id"]
         principal = principal_of(request)
         if not (streams := self.registry.find(name)):
-            return json_response(await self.canceller.cancel(name, principal))
+            after_outage = self.takeover.is_after_outage()
+            return json_response(await self.canceller.cancel(name, principal, after_outage=after_outage))
         if not all(principal.may_access(stream.caller.principal.name) for stream in streams):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
         for stream in streams:
