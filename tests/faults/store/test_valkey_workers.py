@@ -109,12 +109,12 @@ async def test_conversation_on_either_worker_needs_no_store(cluster):
     try:
         for _ in range(10):
             turn = await respond(cluster, cluster.url, "bob", "Go on", previous_response_id=turn)
+        request = {"model": "tiny", "input": "Go on", "previous_response_id": turn}
+        for _ in range(4):
+            answer = await cluster.http.post(f"{cluster.url}/v1/responses", json=request, headers={"x-api-key": "eve"})
+            assert answer.status_code == 404
     finally:
         cluster.server.process.send_signal(signal.SIGCONT)
-    request = {"model": "tiny", "input": "Go on", "previous_response_id": turn}
-    for _ in range(4):
-        answer = await cluster.http.post(f"{cluster.url}/v1/responses", json=request, headers={"x-api-key": "eve"})
-        assert answer.status_code == 404
 
 
 async def test_streams_outlive_their_worker(cluster):

@@ -72,7 +72,9 @@ class StoredResponses(StreamObserver):
         """As `find`, but a response in the memory of any of the gateway's workers does not wait for the store."""
         if request := request_of_response(response):
             record = await self.find_in_memory(request) or await self.peers.find_at_siblings(request)
-            if record is not None and principal.may_access(record.principal):
+            if record is not None:
+                if not principal.may_access(record.principal):
+                    raise self._not_found(response)
                 return record
         try:
             return await self.find(response, principal)
@@ -106,12 +108,12 @@ class StoredResponses(StreamObserver):
             return record
         if outage is not None:
             raise _unavailable(outage)
-        settings = self.store.settings
-        message = (
-            f"response {response[:80]!r} not found: responses with store: true are kept for up to "
-            f"{settings.retention:g} s"
-        )
-        raise ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
+        raise self._not_found(response)
+
+    def _not_found(self, response: str) -> ClientError:
+        retention = self.store.settings.retention
+        message = f"response {response[:80]!r} not found: responses with store: true are kept for up to {retention:g} s"
+        return ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
 
     async def _fetch_from_owner(self, request: str, principal: Principal, *, cancel: bool) -> ResponseRecord | None:
         try:
