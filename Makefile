@@ -101,8 +101,9 @@ mooncake: ## Install Mooncake into the cache, for real prefill/decode pairs (140
 	@.ci/mooncake.sh
 
 .PHONY: conformance-sglang
+conformance-sglang: JOBS ?= 2
 conformance-sglang: $(STAMP) sglang mooncake ## Run the conformance and fault tests on the real SGLang
-	$(BIN)/pytest -m 'sglang and not long' $(ARGS)
+	$(BIN)/pytest -m 'sglang and not long' -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
 
 .PHONY: demo-sglang
 demo-sglang: $(STAMP) sglang ## Run the demo on the real SGLang (ARGS='--model HuggingFaceTB/SmolLM2-135M-Instruct')

@@ -1,4 +1,4 @@
-"""Hooks for all tests: start processes from the fork server, attach their logs to a failure, and free disk space."""
+"""Hooks for all tests: order them, start processes from the fork server, attach logs to a failure, free disk space."""
 
 from __future__ import annotations
 
@@ -15,6 +15,17 @@ from tests.support.processes import preload
 
 STARTED = pytest.StashKey[float]()
 preload.install()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Keep tests that share real engines on one worker."""
+    items.sort(key=lambda item: "shared_rig" not in item.fixturenames)  # first: they leave a core to conformance tests
+    items.sort(key=lambda item: "smollm_cluster" in item.fixturenames)  # last: the cluster uses CPU until the run ends
+    for item in items:
+        if item.get_closest_marker("sglang"):
+            shared = [name for name in ("kind", "shared_rig", "smollm_cluster") if name in item.fixturenames]
+            item.add_marker(pytest.mark.xdist_group(shared[0] if shared else item.path.stem))
 
 
 @pytest.hookimpl(tryfirst=True)
