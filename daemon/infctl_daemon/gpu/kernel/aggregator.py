@@ -67,7 +67,7 @@ class LineAggregator:
         self._lost = 0
         self._lost_sent_at = -math.inf
         self._swept_at = -math.inf
-        self._waiting = 0  # entries with a count
+        self._waiting: list[_Entry] = []  # entries with a count
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -88,7 +88,7 @@ class LineAggregator:
         entry.count += 1
         if entry.count > 1:
             return None
-        self._waiting += 1
+        self._waiting.append(entry)
         entry.due = entry.delivered_at + REPEAT_SECONDS
         return entry.due <= now
 
@@ -110,25 +110,17 @@ class LineAggregator:
             events.append(RecordsLost(self._lost))
             self._lost = 0
             self._lost_sent_at = now
-        if self._waiting:
-            ready = [entry for entry in self._entries.values() if entry.count and (everything or entry.due <= now)]
-            gpus_with_action = {entry.line.pci for entry in ready if entry.line.action is not None}
-            if gpus_with_action:
-                ready += [
-                    entry
-                    for entry in self._entries.values()
-                    if entry.count
-                    and entry.due > now
-                    and entry.line.action is not None
-                    and entry.line.pci in gpus_with_action
-                ]
-            for entry in sorted(
-                {id(entry): entry for entry in ready}.values(), key=lambda entry: (entry.seq, entry.at)
-            ):
+        cutoff = math.inf if everything else now
+        gpus_with_action = {
+            entry.line.pci for entry in self._waiting if entry.due <= cutoff and entry.line.action is not None
+        }
+        for entry in sorted(self._waiting, key=lambda entry: (entry.seq, entry.at)):
+            joins_due_action = entry.line.action is not None and entry.line.pci in gpus_with_action
+            if entry.due <= cutoff or joins_due_action:
                 events.append(LineSeen(entry.line, entry.at, entry.count, entry.seq, entry.replayed))
                 entry.count = 0
                 entry.delivered_at = now
-                self._waiting -= 1
+        self._waiting = [entry for entry in self._waiting if entry.count]
         self._sweep(now)
         return events
 
@@ -139,10 +131,10 @@ class LineAggregator:
         lost = self._lost_sent_at + REPEAT_SECONDS if self._lost else math.inf
         if not self._waiting:
             return lost
-        return min(lost, min(entry.due for entry in self._entries.values() if entry.count))
+        return min(lost, min(entry.due for entry in self._waiting))
 
     def _find_or_add_entry(self, line: KernelLine, key: Key, replayed: bool, now: float) -> _Entry | None:
-        if len(self._entries) >= MAX_FULL_KEYS and now >= self._swept_at + REPEAT_SECONDS:
+        if len(self._entries) >= MAX_FULL_KEYS:
             self._sweep(now)
         levels: tuple[tuple[Key, int], ...] = (
             (key, MAX_FULL_KEYS),
@@ -159,7 +151,9 @@ class LineAggregator:
         return None
 
     def _sweep(self, now: float) -> None:
-        """Drop idle entries, so that their next line is delivered at once."""
+        """Drop idle entries, but not on every call: a storm of distinct lines causes a `take` for each."""
+        if now < self._swept_at + REPEAT_SECONDS:
+            return
         self._swept_at = now
         idle = [
             key
