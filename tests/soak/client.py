@@ -71,7 +71,10 @@ class Client:
         if mode is Mode.IDEMPOTENT:
             repeat = Exchange(self._report.now(), needs_store=True, earlier=exchange)
             await self._send(repeat, "POST", case.path, body, headers)
-            self._judge_answer(repeat, case, mode)
+            if not self._judge_answer(repeat, case, mode):
+                return
+            if repeat.request_id != exchange.request_id:
+                exchange = repeat  # it ran again, which supersedes the first answer's tool calls
         if case.next_turn:
             await self.run_case(case.next_turn, mode, exchange)
         if body and "tools" in body and exchange.is_complete:

@@ -91,11 +91,14 @@ class IdempotencyKeys:
         body_hash = _hash_body(request)
         record = IdemRecord(stream=request_id, body=body_hash, gateway=self._context.name, at=now_text())
         failed: KeyValue | None = None  # the binding of an earlier request that failed
+        earlier: IdemRecord | None = None
         now = asyncio.get_running_loop().time
         deadline = now() + START_TIMEOUT
         since_revision = 0
         outcome = "has not started yet"
         while now() < deadline:
+            if failed is not None and earlier is not None:
+                await restart(earlier.stream)
             binding = await self._bind(key, record, failed)
             if isinstance(binding, IdempotencyBinding):
                 return binding
@@ -120,8 +123,6 @@ class IdempotencyKeys:
                     since_revision = await wait_for_change(
                         self._store, prefixes, max(since_revision, binding.mod_revision), deadline - now()
                     )
-            if failed is not None:
-                await restart(earlier.stream)
         message = f"another request with this idempotency key came first, and {outcome}"
         raise ClientError(ErrorType.UNAVAILABLE, message)
 

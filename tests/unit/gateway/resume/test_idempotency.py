@@ -26,6 +26,7 @@ class Gateway:
         self.store = MemoryStore()
         self.answers: dict[str, object] = {}
         self.lease = 0
+        self.restart = AsyncMock()
 
     async def send(self, request_id: str, body: bytes = b"{}", principal: str = "ann", key: str = "k") -> object:
         self.lease = self.lease or (await self.store.grant(60)).id
@@ -33,7 +34,7 @@ class Gateway:
         request = MagicMock(path="/v1/completions")
         request.__getitem__.side_effect = {BODY: body}.get
         caller = RequestContext(Principal(principal), RequestOptions(key=key))
-        return await self.idempotency.join(request, caller, request_id, AsyncMock(), stream=True)  # type: ignore[arg-type]
+        return await self.idempotency.join(request, caller, request_id, self.restart, stream=True)
 
     async def reconnect(self, request: object, request_id: str, *rest: object) -> object:
         answer = self.answers[request_id]
@@ -64,6 +65,7 @@ async def test_key_is_rebound_after_a_failure() -> None:
     await gateway.send("r1")
     gateway.answers["r1"] = ClientError(ErrorType.NOT_RECOVERABLE, "gone")
     assert isinstance(await gateway.send("r2"), IdempotencyBinding)
+    gateway.restart.assert_awaited_once_with("r1")
     gateway.answers["r2"] = "two"
     assert await gateway.send("r3") == "two"
 
@@ -126,6 +128,7 @@ async def test_repeat_reports_a_late_failure(monkeypatch: pytest.MonkeyPatch) ->
     with pytest.raises(ClientError, match="its time is over") as raised:
         await gateway.send("r2")
     assert raised.value.error is ErrorType.UNAVAILABLE, "the next one with this key runs"
+    gateway.restart.assert_not_called()  # nothing replaced the first request, so its tool calls stay valid
 
 
 async def test_store_outage_is_retryable() -> None:
