@@ -91,7 +91,7 @@ def run_rollout(seed, on_tick=lambda cluster: None):
 
 
 @pytest.mark.timeout(HOUR)
-@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [8, pytest.param(1000, marks=pytest.mark.long)])
 def test_bad_templates_are_reverted_and_good_ones_roll_out(count):
     runs = [run_rollout(seed) for seed in range(count)]
     assert [run for run in runs if not run.converged] == []

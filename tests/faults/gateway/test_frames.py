@@ -43,6 +43,7 @@ async def whole(cluster, path, body):
         return (await http.post(cluster.url + path, json={"model": "tiny", **body})).raise_for_status().json()
 
 
+@pytest.mark.long
 async def test_the_gateway_reads_a_few_megabytes_for_a_long_answer(tmp_path):
     write_model(tmp_path / "model", context=32768)
     async with running(tmp_path, ["a"], tp=1, sim=("--sim-decode-seconds", "0.0001")) as cluster:

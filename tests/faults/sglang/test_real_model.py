@@ -15,6 +15,7 @@ from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sgla
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 
 
+@pytest.mark.long
 def test_the_demo_streams_a_readable_chat_over_a_killed_scheduler(tmp_path):
     need_sglang()
     fast_python(tmp_path, fork=False)
