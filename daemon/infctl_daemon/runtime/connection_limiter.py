@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import Callable
 from itertools import takewhile
 from typing import Any, cast
@@ -18,7 +17,7 @@ from infctl_daemon.runtime.server_tls import ServerTls
 _OVERLOADED_RESPONSE = (
     b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 )
-TIMER_GRANULARITY = 0.05  # seconds; granularity of the header timeout
+TICKS_PER_TIMEOUT = 20
 
 
 class ConnectionLimiter:
@@ -39,7 +38,8 @@ class ConnectionLimiter:
         self._slow_client = slow_client
         self._per_address = per_address
         self._open_by_address: dict[str, int] = {}
-        self._deadlines: dict[asyncio.Protocol, tuple[float, asyncio.Transport]] = {}  # deadlines, oldest first
+        self._deadlines: dict[asyncio.Protocol, tuple[int, asyncio.Transport]] = {}  # in ticks, oldest first
+        self._ticks = 0
         self._timer_running = False  # one timer for all: creating one per connection would delay each request
         self.open = 0
         self.refused = 0
@@ -78,20 +78,22 @@ class ConnectionLimiter:
         return address
 
     def start_header_timeout(self, protocol: asyncio.Protocol, transport: asyncio.Transport) -> None:
-        self._deadlines[protocol] = time.monotonic() + self._header_timeout, transport
+        self._deadlines[protocol] = self._ticks + TICKS_PER_TIMEOUT + 1, transport  # the current tick is partly over
         if not self._timer_running:
-            self._expire()
+            self._tick()
 
-    def _expire(self) -> None:
-        """Close the connections past their deadline, and schedule the next check."""
-        now = time.monotonic()
+    def _tick(self) -> None:
+        """Close the connections past their deadline, and schedule the next tick.
+
+        A late tick counts once, so a busy event loop does not time out requests that it has yet to read.
+        """
+        self._ticks += 1
         deadlines = self._deadlines
-        for protocol in list(takewhile(lambda waiting: deadlines[waiting][0] <= now, deadlines)):
+        for protocol in list(takewhile(lambda waiting: deadlines[waiting][0] <= self._ticks, deadlines)):
             deadlines.pop(protocol)[1].abort()
         self._timer_running = bool(deadlines)
         if deadlines:
-            deadline, _ = next(iter(deadlines.values()))
-            asyncio.get_running_loop().call_later(max(deadline - now, TIMER_GRANULARITY), self._expire)
+            asyncio.get_running_loop().call_later(self._header_timeout / TICKS_PER_TIMEOUT, self._tick)
 
     def leave(self, protocol: asyncio.Protocol, address: str) -> None:
         self.request_received(protocol)

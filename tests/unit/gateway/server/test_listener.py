@@ -50,6 +50,27 @@ async def test_connection_limit_per_address() -> None:
             writer.close()
 
 
+async def test_busy_server_answers_a_request_that_was_on_time():
+    timeout = 0.5
+    limiter = ConnectionLimiter(9, timeout)
+
+    async def answer(request):
+        limiter.request_received(request.protocol)
+        return web.Response()
+
+    app = web.Application()
+    app.router.add_get("/", answer)
+    listener = Listener(app, limiter, None, 75.0)
+    reader, writer = await asyncio.open_connection(*address(await listener.open(("127.0.0.1", 0), "--listen")))
+    with contextlib.closing(writer):
+        await until(lambda: limiter.open, 20, "the connection is accepted", every=0)
+        writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
+        asyncio.get_running_loop().call_soon(time.sleep, 1.5 * timeout)
+        status_line = await asyncio.wait_for(reader.readline(), 20)
+    await listener.close()
+    assert status_line == b"HTTP/1.1 200 OK\r\n"
+
+
 async def test_connection_without_a_request_times_out() -> None:
     timeout = 0.4
     limiter = ConnectionLimiter(9, timeout)
