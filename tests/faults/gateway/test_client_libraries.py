@@ -7,7 +7,8 @@ import pytest
 from tests.support.clients.client_libraries import need_clients, through_a_kill
 from tests.support.clusters.cluster import running
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]  # importing the libraries takes minutes on a busy machine
+# Importing the libraries takes minutes on a busy machine.
+pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(900)]
 
 SIM = ("--sim-recite", "--tool-call-parser", "auto")
 # Every stream would take half a minute on `slow`, so the kill cannot miss it.

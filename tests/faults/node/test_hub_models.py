@@ -120,6 +120,7 @@ async def test_delete_cancels_download(hub: Hub, tmp_path: Path) -> None:
         assert not list((tmp_path / "hf").rglob("*.incomplete"))
 
 
+@pytest.mark.long
 async def test_download_may_outlast_load_deadline(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pinned = hub.push(tmp_path / "upstream", {"model.safetensors": bytes(12 * CHUNK)})
     async with hosts_cluster(tmp_path, ("a", "b")) as cluster:

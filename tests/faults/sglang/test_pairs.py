@@ -23,7 +23,6 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-LONG_DRILLS = ("cut-kv-transfer", "kill-decode")
 PARSERS = ("--reasoning-parser", "deepseek-r1", "--tool-call-parser", "glm47")
 
 
@@ -97,9 +96,8 @@ async def test_a_parsed_chat_survives_its_decode_worker(pairs):
     assert reasoning and reasoning == expected.message.reasoning_content
 
 
-@pytest.mark.parametrize(
-    "name", ["kill-prefill", *(pytest.param(drill, marks=pytest.mark.long) for drill in LONG_DRILLS)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["kill-prefill", "cut-kv-transfer", "kill-decode"])
 async def test_drill(pairs, name):
     outcome = await DrillRun(for_slow_engine(find(name)), pairs.target, print).play()
     assert [check for check in outcome.checks if not check.holds] == []
