@@ -60,11 +60,14 @@ def _engine_timeout(spec: GroupSpec) -> int:
 def _default_flags(spec: GroupSpec, version: Version) -> list[str]:
     """Return the flags that the specification may override."""
     defaults: list[tuple[str, ...]] = [
-        ("--random-seed", str(RANDOM_SEED)),
         ("--stream-interval", "1"),
         ("--load-snapshot-publish-interval", "1"),  # a heartbeat at each decode batch, not at each fifteenth
         ("--watchdog-timeout", str(_engine_timeout(spec))),
     ]
+    # Other engines choose their own seed: with a shared one, replicas give unseeded requests the same samples.
+    # The simulator's seed stands for its weights.
+    if spec.deterministic or spec.engine == "sim":
+        defaults.append(("--random-seed", str(RANDOM_SEED)))
     if _engine_timeout(spec) > _TORCH_TIMEOUT:
         defaults.append(("--dist-timeout", str(_engine_timeout(spec))))
 

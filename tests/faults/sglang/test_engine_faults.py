@@ -152,6 +152,14 @@ async def wait_for_notice(cluster: Cluster, footprint: Footprint, seconds: float
     return (await until(look, seconds, f"the notice of {footprint.launch}"))[0]
 
 
+async def test_new_replicas_draw_different_samples(cluster: Cluster) -> None:
+    """It comes first: later, even engines with the same seed are at different places in their random streams."""
+    request = body(tokens=12, temperature=2.0)
+    first, second = [await watch(cluster.url, request, group=group) for group in ("a", "b")]
+    assert len(first.ids) == len(second.ids) == 12
+    assert first.ids != second.ids
+
+
 async def test_seed_does_not_depend_on_the_batch(cluster: Cluster) -> None:
     greedy = {"temperature": 0, "max_new_tokens": 12, "ignore_eos": True}
     seeded = greedy | {"temperature": 2.0, "sampling_seed": 7}

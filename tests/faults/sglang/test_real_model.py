@@ -38,7 +38,7 @@ def test_no_ordinary_or_oversized_request_ends_a_launch(smollm):
         return httpx.post(f"{smollm.url}/v1/chat/completions", json=body, timeout=300, trust_env=False)
 
     before = launches(), troubles()
-    penalised = chat("Name three colours.", repetition_penalty=1.05)
+    penalised = chat("Name three colours.", repetition_penalty=1.05, temperature=0)
     assert penalised.status_code == 200 and penalised.json()["choices"][0]["message"]["content"]
     long = chat("the lease holds " * 700)
     assert long.status_code == 200 and long.json()["usage"]["prompt_tokens"] > 2000

@@ -49,8 +49,8 @@ def value(command: argv.EngineCommand, flag: str) -> str:
 
 
 def test_the_engine_decides_the_module_and_nothing_else() -> None:
-    real = build(spec(python="/venv/bin/python"))
-    sim = build(spec(engine="sim"))
+    real = build(spec(deterministic=True, python="/venv/bin/python"))
+    sim = build(spec(engine="sim", deterministic=True))
     assert real.argv[:3] == ("/venv/bin/python", "-m", "sglang.launch_server")
     assert sim.argv[:3] == (sys.executable, "-m", "infctl_daemon.engine.sim")
     quiet = ("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info")
@@ -155,9 +155,14 @@ def test_only_named_variables_are_inherited_and_metrics_folders_never() -> None:
     assert env == {"PATH": "/bin", "A": "1"}
 
 
+def test_only_deterministic_and_simulated_groups_share_a_seed() -> None:
+    assert "--random-seed" not in build(spec(engine="sglang")).argv
+    assert value(build(spec(engine="sglang", deterministic=True)), "--random-seed") == "42"
+    assert value(build(spec(engine="sim")), "--random-seed") == "42"  # stored known answers depend on it
+
+
 def test_defaults_give_way_to_the_groups_own_arguments() -> None:
-    assert value(build(spec()), "--random-seed") == str(argv.RANDOM_SEED)
-    assert value(build(spec(engine_args=["--random-seed", "7"])), "--random-seed") == "7"
+    assert value(build(spec(deterministic=True, engine_args=["--random-seed", "7"])), "--random-seed") == "7"
     assert value(build(spec(engine_args=["--watchdog-timeout", "900"])), "--watchdog-timeout") == "900"
 
 
