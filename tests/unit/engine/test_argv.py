@@ -162,6 +162,7 @@ def test_only_deterministic_and_simulated_groups_share_a_seed() -> None:
 
 
 def test_defaults_give_way_to_the_groups_own_arguments() -> None:
+    assert value(build(spec(engine_args=["--random-seed", "7"])), "--random-seed") == "7"
     assert value(build(spec(deterministic=True, engine_args=["--random-seed", "7"])), "--random-seed") == "7"
     assert value(build(spec(engine_args=["--watchdog-timeout", "900"])), "--watchdog-timeout") == "900"
 
