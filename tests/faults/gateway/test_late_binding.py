@@ -12,7 +12,8 @@ from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_access import write_keys_file
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
@@ -35,14 +36,16 @@ async def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("late")
     write_model(folder / "model", context=160_000)
     file = write_keys_file(folder, *({"name": name, "key": name, "weight": weight} for name, weight in WEIGHTS.items()))
-    gateway = [str(BIN / "infctl-gateway"), "--keys-file", str(file)]
+    # The simulator hashes a long prompt in one step. On a busy machine that is a stall, which would move streams.
+    timers = lenient_timers(folder)
+    timers["gateway"] += ("--keys-file", str(file))
     ports = dict(zip("ab", free_ports(2), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
     restart = {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}
     spec = {"maxRunning": SLOTS, "maxQueued": QUEUED, "restart": restart}
-    async with running(folder, tp=1, sim=SIM, own=own, gateway=gateway, **spec) as cluster:
+    async with running(folder, tp=1, sim=SIM, own=own, **timers, **spec) as cluster:
         cluster.fault_ports = ports
-        cluster.gateway_command = gateway
+        cluster.gateway_command = timers["gateway"]
         yield cluster
 
 
