@@ -275,6 +275,24 @@ async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, ht
     assert taken["choices"][0]["message"]["tool_calls"] == [unclaimed_call]
 
 
+async def test_a_refused_rerun_supersedes_the_old_call_and_can_be_retried(cluster, client, http, database):
+    headers = {"idempotency-key": "deposit"}
+    request, old_call = await generate(http, cluster.url, **headers)
+    await until(lambda: cluster.store.get(cluster.keys.stream(request)), 30, "the request is recorded")
+    kill_gateway(cluster)  # without a journal, the response is lost
+    pay = payer(client, database)
+
+    bad_headers = {**headers, "x-infctl-replaces": "nonsense"}  # checked only after the key is bound again
+    refused = await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=bad_headers)
+    assert refused.status_code == 400, refused.text
+    with pytest.raises(ToolConflict, match="restarted"):
+        await pay(old_call)
+
+    _, new_call = await generate(http, cluster.spare, **headers)
+    await pay(new_call)
+    assert len(sql(database, "select * from payments")) == 1
+
+
 async def test_a_takeover_continues_from_the_end_of_claimed_arguments(cluster, client, http, database):
     request, call = await generate(http, cluster.url, **{"x-infctl-resume": "on", "x-infctl-journal": "sync"})
     kill_gateway(cluster)

@@ -140,6 +140,24 @@ async def test_store_outage_is_retryable() -> None:
     assert raised.value.status == 503 and raised.value.error is ErrorType.UNAVAILABLE
 
 
+async def test_outage_between_restart_and_binding_is_retryable():
+    gateway = Gateway()
+    await gateway.send("r1")
+    gateway.answers["r1"] = ClientError(ErrorType.NOT_RECOVERABLE, "gone")
+
+    def lose_store(request_id):
+        gateway.store.unavailable = True
+
+    gateway.restart.side_effect = lose_store
+    with pytest.raises(ClientError) as raised:
+        await gateway.send("r2")
+    assert raised.value.error is ErrorType.UNAVAILABLE
+
+    gateway.restart.side_effect = None
+    gateway.store.unavailable = False
+    assert isinstance(await gateway.send("r3"), IdempotencyBinding)
+
+
 async def test_unadmitted_request_releases_its_key() -> None:
     gateway = Gateway()
     binding = await gateway.send("r1")
