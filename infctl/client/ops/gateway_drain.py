@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from infctl.client.connect import actor
 from infctl.client.ops.intents import AUDIT_TTL_SECONDS, WrittenIntent
 from infctl.client.ops.uncertain_write import uncertain_write
@@ -17,6 +19,9 @@ from infctl.store.keys import Keys
 from infctl.store.stamp import intent_id, now_text
 from infctl.view.state.drains import gateway_phase, gateway_requests
 from infctl.view.state.snapshot import Snapshot
+
+REGISTER_TIMEOUT_SECONDS = 5.0
+REGISTER_POLL_SECONDS = 0.25
 
 
 def is_gateway(target: str) -> bool:
@@ -55,9 +60,18 @@ async def write_gateway_intent(
 
 
 async def _read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
-    snapshot = await read_prefixes(store, keys, ("gateways",))
-    if (record := merge_workers(snapshot.gateways).get(target.partition("/")[2])) is None:
-        raise NotFound(f"{target} not found", hint="infctl get gateways")
+    name = target.partition("/")[2]
+    now = asyncio.get_running_loop().time
+    deadline = now() + REGISTER_TIMEOUT_SECONDS
+    # An etcd outage can cost a live gateway its lease, and it takes a moment to register again.
+    while True:
+        snapshot = await read_prefixes(store, keys, ("gateways",))
+        record = merge_workers(snapshot.gateways).get(name)
+        if record is not None:
+            break
+        if now() >= deadline:
+            raise NotFound(f"{target} not found", hint="infctl get gateways")
+        await asyncio.sleep(REGISTER_POLL_SECONDS)
     if record.replaced_by:
         message = f"{target} has been replaced, and exits once its streams have finished"
         raise Conflict(message, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import socket
 import subprocess
 from collections.abc import AsyncIterator
@@ -264,3 +265,19 @@ async def test_replaced_process_streams_are_no_orphans(site: Site, expected: str
     await site.workers.hold(0)
     assert await stream.task == expected
     assert not await site.cluster.events("stream.orphan-aborted")
+
+
+async def test_drain_and_undrain_wait_for_a_gateway_to_register_again(site: Site) -> None:
+    process = await site.start()
+    cluster = site.cluster
+    for arguments, status in ((("drain", "--yes"), 503), (("undrain",), 200)):
+        process.send_signal(signal.SIGSTOP)
+        try:
+            await cluster.store.txn([], [Delete(cluster.keys.gateway("edge"))])  # as when its lease expires
+            command = asyncio.create_task(cluster.cli(*arguments, "gateway/edge"))
+            await asyncio.wait([command], timeout=2.0)
+        finally:
+            process.send_signal(signal.SIGCONT)
+        result = await command
+        assert result[0] == 0, result
+        assert await site.ready() == status
