@@ -1,7 +1,7 @@
 """A keep-alive connection pool for the GET requests that poll each engine every second.
 
-A poll costs about 290 us of CPU, against 640 us with aiohttp. With eight groups that would add 0.3 % of a core, and put
-the idle daemon over its target of 1 %.
+A poll costs about 290 us of CPU, against 640 us with aiohttp. With eight groups that would add 0.3 % of a core to the
+idle daemon, whose target is 1 %.
 
 A connection carries one request at a time and is reused only after a complete response. If an idle connection turns out
 to be closed, the request is retried, finally on a new one.
