@@ -83,6 +83,27 @@ def test_sigterm_drains_and_a_second_one_stops(tmp_path):
     assert not psutil.wait_procs(home.processes(), timeout=30)[1]
 
 
+def test_sigterm_does_not_wait_for_a_gateway_that_has_exited(tmp_path):
+    home = Home(tmp_path)
+    wait_an_hour_for_gateways = (
+        "from infctl.cli.entry import main; from infctl.client.ops import gateway_drain; "
+        "gateway_drain.REGISTER_TIMEOUT_SECONDS = 3600; main()"
+    )
+    argv = [sys.executable, "-c", wait_an_hour_for_gateways, "serve", *SIM, "--port=0"]
+    with running(argv, home) as (serve, _):
+        (gateway,) = [child for child in psutil.Process(serve.pid).children() if "--listen" in child.cmdline()]
+        try:
+            gateway.suspend()
+            wait_for(lambda: not json.loads(home.infctl("get", "gateways", "-o", "json"))["items"])
+            serve.terminate()
+            time.sleep(2)  # the drain begins
+            gateway.kill()
+            assert serve.wait(60) == 143
+        finally:
+            home.infctl("serve", "--stop")
+    assert not psutil.wait_procs(home.processes(), timeout=30)[1]
+
+
 def test_jobs_on_one_host_use_their_own_clusters(tmp_path):
     jobs = {name: Home(tmp_path, SLURM_JOB_ID=job_id) for name, job_id in (("first", "1"), ("second", "2"))}
 

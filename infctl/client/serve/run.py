@@ -42,6 +42,7 @@ from infctl.store.records import EndpointRecord, PoolSpec
 _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a launch that stalls
 _STOP_DEADLINE = 60.0
 _DRAIN_DEADLINE = 900.0
+_DRAIN_REASON = "SIGTERM"
 _POLL = 0.5
 _OPS_PER_TXN = 100  # etcd allows 128
 _RESTARTS = 5
@@ -195,14 +196,21 @@ def _is_whole(instance: Instance) -> bool:
 
 
 async def _drain(instance: Instance, store: Store, keys: Keys, terminated: asyncio.Event) -> None:
-    """Wait until the gateway is idle, or `terminated` is set."""
+    """Wait until the gateway is idle, a process of the cluster has exited, or `terminated` is set."""
+    async with asyncio.TaskGroup() as tasks:
+        drain = tasks.create_task(_drain_gateway(store, keys))
+        while not drain.done() and _is_whole(instance) and not terminated.is_set():
+            await asyncio.wait([drain], timeout=_POLL)
+        drain.cancel()
+
+
+async def _drain_gateway(store: Store, keys: Keys) -> None:
     # Slurm and systemd may have sent the signal to etcd and the daemons as well.
     with contextlib.suppress(InfctlError, TimeoutError):
         async with asyncio.timeout(_DRAIN_DEADLINE):
             target = f"gateway/{GATEWAY}"
-            drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, "SIGTERM", _DRAIN_DEADLINE)
-            instance.record(drain=drain.intent.intent)
-            while _is_whole(instance) and not terminated.is_set():
+            drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, _DRAIN_REASON, _DRAIN_DEADLINE)
+            while True:
                 status = await store.get(keys.intent_status(drain.intent.intent, GATEWAY))
                 if status is not None and decode(IntentStatus, status.value).state in CLOSED:
                     return
@@ -265,12 +273,14 @@ async def _forget_last_run(store: Store, keys: Keys, instance: Instance, pool: s
     facts = read_facts(instance.layout)
     pools = {pool, facts.get("pool", pool)}
     stale = [keys.node_spec(NODE), keys.node_status(NODE), keys.controller_pause]
-    if drain := facts.get("drain"):
-        stale += [keys.intent(drain), keys.intent_status(drain, GATEWAY)]
+    snapshot = await read_prefixes(store, keys, ("groups", "intents"))
+    for name, intent in snapshot.intents.items():
+        if intent.reason == _DRAIN_REASON and intent.target == f"gateway/{GATEWAY}":
+            stale += [keys.intent(name), keys.intent_status(name, GATEWAY)]
     for name in pools:
         stale += [key(name) for key in (keys.pool_spec, keys.pool_status, keys.pool_rollout, keys.pool_answer)]
         stale += [keys.disruption(name), keys.pool_launch_time(name)]
-    for name, spec in (await read_prefixes(store, keys, ("groups",))).groups.items():
+    for name, spec in snapshot.groups.items():
         if spec.pool in pools and spec.template_hash:
             stale += [key(name) for key in (keys.group_status, keys.group_hold, keys.endpoint, keys.group_spec)]
     for first in range(0, len(stale), _OPS_PER_TXN):
