@@ -215,10 +215,9 @@ class Injector:
     async def _drain_gateway(self, fault: Fault, gateway: str) -> bool:
         async with self._record(fault, gateway):
             self._cluster.urls.pop(gateway, None)
-            # A gateway whose lease has just expired is not listed, and its streams may outlast the deadline.
-            allowed = (EXIT_NOT_FOUND, EXIT_DEADLINE)
+            allowed = (EXIT_DEADLINE,)  # its streams may outlast the deadline
             is_drained = await self._run_command("drain", f"gateway/{gateway}", *self._drain_flags, allowed=allowed)
-            await self._run_command("undrain", f"gateway/{gateway}", allowed=() if is_drained else (EXIT_NOT_FOUND,))
+            await self._run_command("undrain", f"gateway/{gateway}")
             await self._cluster.add_gateway(gateway)
             return is_drained
 

@@ -275,7 +275,9 @@ async def test_drain_and_undrain_wait_for_a_gateway_to_register_again(site: Site
         try:
             await cluster.store.txn([], [Delete(cluster.keys.gateway("edge"))])  # as when its lease expires
             command = asyncio.create_task(cluster.cli(*arguments, "gateway/edge"))
-            await asyncio.wait([command], timeout=2.0)
+            # A command that starts later takes as long to reach etcd, however slow the machine is.
+            assert await site.phases() == []
+            await asyncio.wait([command], timeout=0.5)
         finally:
             process.send_signal(signal.SIGCONT)
         result = await command
