@@ -64,6 +64,11 @@ def get_ready_status(url):
     return httpx.get(f"{url}/ready", trust_env=False, timeout=60).status_code
 
 
+def find_child(process, flag):
+    (child,) = [child for child in psutil.Process(process.pid).children() if flag in child.cmdline()]
+    return child
+
+
 def test_sigterm_drains_and_a_second_one_stops(tmp_path):
     home = Home(tmp_path)
     argv = [*INFCTL, "serve", *SIM, "--port=0"]
@@ -83,15 +88,26 @@ def test_sigterm_drains_and_a_second_one_stops(tmp_path):
     assert not psutil.wait_procs(home.processes(), timeout=30)[1]
 
 
+def test_a_stream_outlasts_an_undrain_and_an_etcd_stall_after_sigterm(tmp_path):
+    home = Home(tmp_path)
+    argv = [*INFCTL, "serve", "--engine=sim", "--sim-decode-seconds=0.04", "--port=0"]
+    with running(argv, home) as (serve, url):
+        etcd = find_child(serve, "--data-dir")
+        with streaming(url):
+            serve.terminate()
+            wait_for(lambda: get_ready_status(url) == 503)
+            home.infctl("undrain", "gateway/local")
+            wait_for(lambda: get_ready_status(url) == 503)
+            etcd.suspend()
+            time.sleep(7)  # longer than a read waits
+            etcd.resume()
+        assert serve.wait(120) == 143
+
+
 def test_sigterm_does_not_wait_for_a_gateway_that_has_exited(tmp_path):
     home = Home(tmp_path)
-    wait_an_hour_for_gateways = (
-        "from infctl.cli.entry import main; from infctl.client.ops import gateway_drain; "
-        "gateway_drain.REGISTER_TIMEOUT_SECONDS = 3600; main()"
-    )
-    argv = [sys.executable, "-c", wait_an_hour_for_gateways, "serve", *SIM, "--port=0"]
-    with running(argv, home) as (serve, _):
-        (gateway,) = [child for child in psutil.Process(serve.pid).children() if "--listen" in child.cmdline()]
+    with running([*INFCTL, "serve", *SIM, "--port=0"], home) as (serve, _):
+        gateway = find_child(serve, "--listen")
         try:
             gateway.suspend()
             wait_for(lambda: not json.loads(home.infctl("get", "gateways", "-o", "json"))["items"])

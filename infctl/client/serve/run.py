@@ -31,7 +31,7 @@ from infctl.config.context import job_context
 from infctl.config.host_address import in_url
 from infctl.config.security.tls_files import check_files, from_settings
 from infctl.domain.engine.embedding import task_of
-from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, UsageError
+from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, NotFound, StoreUnavailable, UsageError
 from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.ports.store import Delete, Store
 from infctl.store.codec import decode
@@ -199,22 +199,33 @@ async def _drain(instance: Instance, store: Store, keys: Keys, terminated: async
     """Wait until the gateway is idle, a process of the cluster has exited, or `terminated` is set."""
     async with asyncio.TaskGroup() as tasks:
         drain = tasks.create_task(_drain_gateway(store, keys))
+        # Slurm and systemd may have sent the signal to etcd and the daemons as well.
         while not drain.done() and _is_whole(instance) and not terminated.is_set():
             await asyncio.wait([drain], timeout=_POLL)
         drain.cancel()
 
 
 async def _drain_gateway(store: Store, keys: Keys) -> None:
-    # Slurm and systemd may have sent the signal to etcd and the daemons as well.
+    """Return once the gateway is idle, at the deadline, or if etcd refuses the drain."""
     with contextlib.suppress(InfctlError, TimeoutError):
         async with asyncio.timeout(_DRAIN_DEADLINE):
-            target = f"gateway/{GATEWAY}"
-            drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, _DRAIN_REASON, _DRAIN_DEADLINE)
-            while True:
-                status = await store.get(keys.intent_status(drain.intent.intent, GATEWAY))
-                if status is not None and decode(IntentStatus, status.value).state in CLOSED:
-                    return
+            while not await _try_drain(store, keys):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL)
+
+
+async def _try_drain(store: Store, keys: Keys) -> bool:
+    """Return False if an undrain, an etcd outage or a lost lease got in the way. Raises InfctlError."""
+    target = f"gateway/{GATEWAY}"
+    try:
+        drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, _DRAIN_REASON, _DRAIN_DEADLINE)
+        while True:
+            kv = await store.get(keys.intent_status(drain.intent.intent, GATEWAY))
+            status = decode(IntentStatus, kv.value) if kv else None
+            if status is not None and status.state in CLOSED:
+                return status.outcome == "drained"
+            await asyncio.sleep(_POLL)
+    except (StoreUnavailable, NotFound):
+        return False
 
 
 async def _stop(instance: Instance) -> list[str]:
