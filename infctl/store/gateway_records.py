@@ -54,6 +54,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     version: str = ""
     streams: int = 0
     queued: int = 0
+    open_requests: int = 0  # HTTP requests, also those that are still being uploaded or prepared
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     worker_of: str = ""  # the gateway, if this is the record of one of its several workers
@@ -74,6 +75,11 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     started_at: str = ""
     updated_at: str = ""
     stats: dict[str, Any] = msgspec.field(default_factory=dict)
+
+    @property
+    def requests_in_flight(self) -> int:
+        """What a drain waits for. A request may have no stream yet, and a stream may outlast its request."""
+        return max(self.streams + self.queued, self.open_requests)
 
     @property
     def waiting_for_slot(self) -> int:

@@ -117,7 +117,7 @@ def why_held(snapshot: Snapshot, name: str) -> str:
 def gateway_requests(gateways: Iterable[GatewayRecord], name: str) -> int:
     """Count the requests in flight at a gateway, including those of the processes that it replaced."""
     return sum(
-        gateway.streams + gateway.queued
+        gateway.requests_in_flight
         for gateway in gateways
         if name in (gateway.gateway, gateway.worker_of, gateway.replaced_by)
     )

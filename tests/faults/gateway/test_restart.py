@@ -218,6 +218,33 @@ async def test_a_drain_fails_readiness_keeps_serving_and_outlasts_a_restart(site
     assert await site.ready() == 200
 
 
+async def test_a_drain_waits_for_a_request_that_is_still_being_uploaded(site: Site) -> None:
+    cli = site.cluster.cli
+    await site.start()
+    await site.workers.hold(0)
+    may_finish = asyncio.Event()
+
+    async def slow_body() -> AsyncIterator[bytes]:
+        yield json.dumps(body(tokens=3)).encode()
+        while not may_finish.is_set():
+            await asyncio.sleep(0.2)
+            yield b" "
+
+    async def is_draining() -> bool:
+        return await site.phases() == ["Draining"]
+
+    async with aiohttp.ClientSession(headers={"content-type": "application/json"}) as http:
+        upload = asyncio.ensure_future(http.post(f"{site.url}/v1/completions", data=slow_body()))
+        code, out, err = await cli("drain", "gateway/edge", "--deadline", "1s", "--yes")
+        assert code == 4 and "1 request in flight" in out + err
+        await until(is_draining, 30, "its record counts the request")
+        may_finish.set()
+        response = await upload
+        assert response.status == 200 and b"[DONE]" in await response.read()
+    assert (await cli("wait", "gateway/edge", "--for", "drained"))[0] == 0
+    assert (await cli("undrain", "gateway/edge"))[0] == 0
+
+
 @pytest.mark.parametrize(
     ("fields", "why"), [({}, "cannot drain gateways"), ({"drained": False, "replaced_by": "x"}, "has been replaced")]
 )

@@ -149,13 +149,13 @@ class GatewayDrain(StreamObserver):
 
     async def _count_requests(self) -> int:
         """Count our requests, those of our other workers, and of the processes that we replaced. Raises StoreError."""
-        count = len(self._registry.streams) + self._queued()
+        count = max(len(self._registry.streams) + self._queued(), self._context.open_requests)
         admitted = 0
         for kv in (await self._store.range(self._context.keys.gateways)).kvs:
             with contextlib.suppress(BadRecord):
                 record = decode(GatewayRecord, kv.value)
                 if self._name in (record.replaced_by, record.worker_of) and record.gateway != self._context.name:
-                    count += record.streams + record.queued
+                    count += record.requests_in_flight
                     admitted += record.stats.get("counters", {}).get("admitted", 0)
         if admitted > self._admitted_by_siblings:  # short requests fall between two of their records
             self._busy_at = self._context.now()

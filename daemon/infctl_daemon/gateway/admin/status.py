@@ -113,6 +113,7 @@ class GatewayStatus:
             snapshot_age_ms=round((context.now() - table.fresh_at) * 1000.0, 1),
             endpoints_revision=table.endpoints_revision,
             queued=self.admission.stats()["waiting"],
+            open_requests=context.open_requests,
             queued_by_model=self.admission.queued_by_model(),
             demands={model: list(rows) for model, rows in self.admission.slot_queue.slots.demands().items()},
             refused_per_s=self.admission.refused_per_s(),

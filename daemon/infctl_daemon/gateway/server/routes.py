@@ -10,6 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
@@ -75,7 +76,8 @@ class ClientRoutes:
     shedder: LoadShedder
 
     def app(self) -> web.Application:
-        app = web.Application(middlewares=[typed_errors, errors_as_events, self.usage.measure, self.auth.check])
+        middlewares = (typed_errors, errors_as_events, self.usage.measure, self.auth.check, self._count_open_requests)
+        app = web.Application(middlewares=middlewares)
         app[ERROR_SHAPES] = {api.path: api.error_shape for api in APIS.values() if api.error_shape}
         for name, api in APIS.items():
             app.router.add_post(api.path, partial(self.generate, name))
@@ -96,6 +98,14 @@ class ClientRoutes:
         for path, reason in UNSERVED.items():
             app.router.add_route("*", path, partial(refuse, reason))
         return app
+
+    @web.middleware
+    async def _count_open_requests(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        self.context.open_requests += 1
+        try:
+            return await handler(request)
+        finally:
+            self.context.open_requests -= 1
 
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
