@@ -20,7 +20,7 @@ from infctl.store.stamp import intent_id, now_text
 from infctl.view.state.drains import gateway_phase, gateway_requests
 from infctl.view.state.snapshot import Snapshot
 
-REGISTER_TIMEOUT_SECONDS = 5.0
+REGISTER_POLLS = 20
 REGISTER_POLL_SECONDS = 0.25
 
 
@@ -61,17 +61,16 @@ async def write_gateway_intent(
 
 async def _read_drainable(store: Store, keys: Keys, target: str) -> Snapshot:
     name = target.partition("/")[2]
-    now = asyncio.get_running_loop().time
-    deadline = now() + REGISTER_TIMEOUT_SECONDS
     # An etcd outage can cost a live gateway its lease, and it takes a moment to register again.
-    while True:
+    # A budget of reads, because a deadline could pass during one read that waits for the outage to end.
+    for _ in range(REGISTER_POLLS):
         snapshot = await read_prefixes(store, keys, ("gateways",))
         record = merge_workers(snapshot.gateways).get(name)
         if record is not None:
             break
-        if now() >= deadline:
-            raise NotFound(f"{target} not found", hint="infctl get gateways")
         await asyncio.sleep(REGISTER_POLL_SECONDS)
+    else:
+        raise NotFound(f"{target} not found", hint="infctl get gateways")
     if record.replaced_by:
         message = f"{target} has been replaced, and exits once its streams have finished"
         raise Conflict(message, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")

@@ -304,6 +304,9 @@ async def test_drain_and_undrain_wait_for_a_gateway_to_register_again(site: Site
             command = asyncio.create_task(cluster.cli(*arguments, "gateway/edge"))
             # A command that starts later takes as long to reach etcd, however slow the machine is.
             assert await site.phases() == []
+            cluster.etcd.freeze()
+            await asyncio.sleep(6)  # longer than the command waits for a gateway
+            cluster.etcd.thaw()
             await asyncio.wait([command], timeout=0.5)
         finally:
             process.send_signal(signal.SIGCONT)
