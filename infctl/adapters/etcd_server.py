@@ -171,13 +171,13 @@ class EmbeddedEtcd:
         lock = os.open(self.dir / "etcd.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             while True:
-                try:
+                # before the lock, because a dying etcd can release it while its ports are still taken
+                if running := self.running:
+                    self.attached = True
+                    return running
+                with contextlib.suppress(BlockingIOError):
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
-                except BlockingIOError:
-                    if running := self.running:
-                        self.attached = True
-                        return running
                 if loop.time() > deadline:
                     raise Conflict(f"{self.dir} is locked, but no embedded etcd is running there", reason="EtcdLocked")
                 await asyncio.sleep(_POLL_S)
@@ -293,12 +293,15 @@ def _reap(pid: int) -> None:
 
 
 def start_ticks(pid: int) -> int | None:
-    """Return the process's start time in clock ticks since boot; None if it is gone or a zombie."""
+    """Return the process's start time in clock ticks since boot; None once all its threads have exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (OSError, ValueError):
         return None
-    return None if fields[0] in "ZX" else int(fields[19])
+    # The state is the main thread's. Until the other threads have exited too, files and ports stay open.
+    thread_count = int(fields[17])
+    has_exited = fields[0] in "ZX" and thread_count <= 1
+    return None if has_exited else int(fields[19])
 
 
 async def _wait_for_exit(pidfd: int, timeout: float) -> bool:

@@ -18,7 +18,9 @@ import pytest
 from infctl.adapters.etcd_binary import EtcdBinary, check_upgrade, command, find_etcd, packaged_etcd, parse_version
 from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd, start_ticks
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
+from infctl_daemon.proc import procfs
 from tests.support.network.net import free_ports
+from tests.support.processes.zombie import zombie_with_a_thread
 from tests.support.store.etcd import BINARIES, store_on
 
 every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)
@@ -69,6 +71,22 @@ async def test_acknowledged_writes_survive_a_kill(binary: EtcdBinary, folder: Pa
 
 
 @needs_etcd
+async def test_restart_waits_for_the_ports_of_a_dying_member(folder):
+    """A killed etcd can release its lock before its sockets. Its clients know only the old port."""
+    client_port, peer_port = free_ports(2)
+    folder.mkdir()
+    etcd = EmbeddedEtcd(folder, unsafe_no_fsync=True)
+    (folder / "etcd.json").write_text(json.dumps({"client_port": client_port, "peer_port": peer_port}))
+    with zombie_with_a_thread(client_port, peer_port) as dying:
+        record = RunningEtcd(dying.pid, procfs.stat(dying.pid).ident.start, client_port, peer_port, "3.5.1")
+        etcd.pid_path.write_text(json.dumps(asdict(record)))
+        starting = asyncio.create_task(etcd.start())
+        await asyncio.sleep(0)  # it has looked for a running member
+    restarted = await starting
+    assert (restarted.client_port, restarted.peer_port) == (client_port, peer_port)
+    assert restarted.pid != dying.pid and not etcd.attached
+
+
 @needs_etcd
 async def test_client_port_differs_from_peer_port(folder: Path) -> None:
     """A member's own was chosen, and nobody listens there yet: it looks free."""
@@ -83,6 +101,7 @@ async def test_client_port_differs_from_peer_port(folder: Path) -> None:
         await etcd.stop()
 
 
+@needs_etcd
 async def test_starting_twice_at_once_gives_one_process(folder: Path) -> None:
     starters = [EmbeddedEtcd(folder) for _ in range(3)]
     running = await asyncio.gather(*(etcd.start() for etcd in starters))
