@@ -11,11 +11,14 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.proc.kill import STUCK_AFTER
-from tests.support.clusters.noded import node_cluster
+from tests.support.clusters.noded import killed, node_cluster
+from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.processes import container_cases as cases
 from tests.support.processes.freezer import Freezer
 
 pytestmark = [pytest.mark.root]
+
+START_A_THREAD = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()"
 
 
 async def test_unkillable_process_blocks_relaunch(tmp_path: Path, freezer: Freezer) -> None:
@@ -45,3 +48,33 @@ async def test_unkillable_process_blocks_relaunch(tmp_path: Path, freezer: Freez
         assert second.generation > first.generation
         assert (await cluster.status(phase="ready")).reason == ""
         await cases.until(lambda: not Path(f"/proc/{rank}").exists(), "the process is gone")
+
+
+@pytest.mark.parametrize("is_daemon_down", [False, True], ids=["daemon-up", "daemon-down"])
+async def test_zombie_with_a_blocked_thread_blocks_relaunch(tmp_path, freezer, is_daemon_down):
+    """Such a process is shown as defunct, and still holds its GPU's memory."""
+    # SGLang's processes have many threads, the simulator's only one
+    (tmp_path / "sitecustomize.py").write_text(START_A_THREAD)
+    python_path = os.pathsep.join([str(tmp_path), ENGINE_ENV["PYTHONPATH"]])
+    async with node_cluster(tmp_path) as cluster:
+        await cluster.apply(cluster.spec(env={"PYTHONPATH": python_path}))
+        first = await cluster.ready()
+        before = cluster.footprint()
+        zombie = cluster.noded.pid("a", "main")
+        if is_daemon_down:
+            cluster.noded.signal(signal.SIGKILL)
+            await cluster.noded.ended()
+        try:
+            freezer.hold_thread(zombie)
+            await killed(zombie)
+            if is_daemon_down:
+                cluster.noded.start()
+            stuck = await cluster.status(reason="stuck")
+            assert stuck.launch == first.launch
+            assert f"(pid {zombie}) in state D in " in stuck.message
+            assert await cluster.endpoint() is None
+        finally:
+            freezer.let_go()
+        await cluster.nothing_left(before)
+        second = await cluster.ready(not_launch=first.launch)
+        assert second.generation > first.generation

@@ -239,4 +239,4 @@ class _Child:
 
     def _list_survivors(self) -> tuple[ProcessId, ...]:
         members = procfs.members(procfs.snapshot(), self._ident)
-        return tuple(s.ident for s in members if s.state not in ("Z", "X"))
+        return tuple(member.ident for member in members if not member.has_exited)

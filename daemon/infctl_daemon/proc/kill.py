@@ -66,7 +66,7 @@ def kill_recorded(
     living = [
         stat.ident
         for stat in procfs.members(procfs.snapshot(), main, recorded | _identify(container_pids or ()))
-        if stat.state not in ("Z", "X") and stat.ident.pid != own_pid
+        if not stat.has_exited and stat.ident.pid != own_pid
     ]
     for ident in living:
         if ident in killed or (is_container_killed and container_pids and ident.pid in container_pids):
@@ -75,7 +75,7 @@ def kill_recorded(
             fd = pidfd_open(ident.pid)
             try:
                 # check after opening, when the pidfd can no longer refer to another process
-                if procfs.is_alive(ident):
+                if ident in _identify([ident.pid]):
                     pidfd_send_signal(fd, signal.SIGKILL)
             finally:
                 os.close(fd)

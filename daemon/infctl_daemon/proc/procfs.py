@@ -35,13 +35,19 @@ class ProcessId:
 
 @dataclass(frozen=True, slots=True)
 class Stat:
-    """The fields of /proc/<pid>/stat that we use. `state` is the letter: R S D T Z …"""
+    """The fields of /proc/<pid>/stat that we use. `state` is the main thread's letter: R S D T Z …"""
 
     ident: ProcessId
     ppid: int
     session: int
     state: str
     name: str
+    thread_count: int = 1
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether all threads have exited. A zombie's remaining threads keep its ports and its GPU."""
+        return self.state in ("Z", "X") and self.thread_count <= 1
 
 
 def _read(path: str) -> bytes:
@@ -64,7 +70,14 @@ def stat(pid: int) -> Stat | None:
     # the name is in parentheses and may hold anything, so split after the last one
     name = raw[raw.find(b"(") + 1 : raw.rfind(b")")].decode(errors="replace")
     fields = raw[raw.rfind(b")") + 2 :].split()
-    return Stat(ProcessId(pid, int(fields[19])), int(fields[1]), int(fields[3]), fields[0].decode(), name)
+    return Stat(
+        ident=ProcessId(pid, int(fields[19])),
+        ppid=int(fields[1]),
+        session=int(fields[3]),
+        state=fields[0].decode(),
+        name=name,
+        thread_count=int(fields[17]),
+    )
 
 
 def open_stat(pid: int) -> int:

@@ -26,7 +26,7 @@ def main_of(child: subprocess.Popen[bytes]) -> ProcessId:
 
 def find_living(main: ProcessId) -> list[ProcessId]:
     """Scan for the session's live processes."""
-    return [stat.ident for stat in procfs.members(procfs.snapshot(), main) if stat.state not in ("Z", "X")]
+    return [stat.ident for stat in procfs.members(procfs.snapshot(), main) if not stat.has_exited]
 
 
 class SessionContainer:

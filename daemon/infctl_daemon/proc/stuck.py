@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from infctl_daemon.proc import procfs
 from infctl_daemon.proc.procfs import ProcessId
 
 PROC = Path("/proc")
@@ -40,15 +41,30 @@ def _read(pid: int, name: str) -> str:
 
 
 def examine(ident: ProcessId, title: str = "") -> StuckProcess | None:
-    """Read the process's wait channel and stack. Return None if it is gone or a zombie."""
-    fields = _read(ident.pid, "stat").rpartition(")")[2].split()
-    if len(fields) < 20 or int(fields[19]) != ident.start or fields[0] in ("Z", "X"):
+    """Read the process's wait channel and stack. Return None if all its threads have exited."""
+    process = procfs.stat(ident.pid)
+    if process is None or process.ident != ident:
         return None
-    channel = _read(ident.pid, "wchan").strip()
+    thread = _find_remaining_thread(ident.pid) if process.state in ("Z", "X") else process
+    if thread is None:
+        return None
+    channel = _read(thread.ident.pid, "wchan").strip()
     # "[<0>] nv_wait_event+0x1c/0x40 [nvidia]"
-    lines = (line.split("]", 1)[-1].strip() for line in _read(ident.pid, "stack").splitlines()[:MAX_FRAMES])
+    lines = (line.split("]", 1)[-1].strip() for line in _read(thread.ident.pid, "stack").splitlines()[:MAX_FRAMES])
     stack = tuple(line.split("+", 1)[0] for line in lines if line)
-    return StuckProcess(ident, title, fields[0], "" if channel == "0" else channel, stack)
+    return StuckProcess(ident, title, thread.state, "" if channel == "0" else channel, stack)
+
+
+def _find_remaining_thread(pid: int) -> procfs.Stat | None:
+    """Return a thread that has outlived the main one. /proc/<thread id> can be read like a process."""
+    try:
+        thread_ids = [int(path.name) for path in (PROC / str(pid) / "task").iterdir()]
+    except OSError:
+        return None
+    for thread in map(procfs.stat, thread_ids):
+        if thread is not None and thread.state not in ("Z", "X"):
+            return thread
+    return None
 
 
 def text(processes: Iterable[StuckProcess]) -> str:

@@ -28,6 +28,13 @@ class Freezer:
         (self._group / "freezer.state").write_text("FROZEN")
         self._wait(lambda: state(pid) == "D")
 
+    def hold_thread(self, pid):
+        """Hold one thread of the process, other than its main thread."""
+        thread_id = next(int(name) for name in os.listdir(f"/proc/{pid}/task") if int(name) != pid)
+        (self._group / "tasks").write_text(str(thread_id))
+        (self._group / "freezer.state").write_text("FROZEN")
+        self._wait(lambda: state(thread_id) == "D")
+
     def let_go(self) -> None:
         (self._group / "freezer.state").write_text("THAWED")
 

@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.engine import roles
-from infctl_daemon.proc import kill, ports, procfs, spawn, threads
+from infctl_daemon.proc import kill, ports, procfs, session, spawn, stuck, threads
 from infctl_daemon.proc.procfs import ProcessId, Stat
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 from tests.support.processes.container_cases import PIDFD_HAS_EXIT_STATUS
+from tests.support.processes.zombie import zombie_with_a_thread
 
 FAMILY = """
 import os, sys, time
@@ -227,6 +228,23 @@ async def test_reused_pid_is_not_killed(family: subprocess.Popen[bytes]) -> None
     assert kill.kill_recorded(stranger, frozenset({stranger})) == []
     assert procfs.is_alive(main)
     assert len(kill.kill_recorded(main, frozenset({main}))) == 3
+
+
+async def test_a_recorded_launch_ends_only_with_its_last_thread():
+    with zombie_with_a_thread() as rank:
+        main = _ident(rank)
+        assert session.find_living(main) == [main]
+        await kill.end_recorded(main, frozenset({main}), None, print)
+        assert session.find_living(main) == []
+        assert rank.poll() is not None
+
+
+def test_a_zombie_is_reported_by_its_remaining_thread():
+    with zombie_with_a_thread() as rank:
+        survivor = stuck.examine(_ident(rank), "rank")
+        assert survivor is not None
+        assert survivor.state in ("R", "S", "D")
+        assert survivor.text.startswith(f"rank (pid {rank.pid})")
 
 
 def test_the_output_goes_to_a_private_file(tmp_path: Path) -> None:
