@@ -27,7 +27,7 @@ from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_binary import EtcdBinary, check_upgrade, command, find_etcd
-from infctl.adapters.free_port import free_port
+from infctl.adapters.free_port import free_port, is_free
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 from infctl.domain.errors import Conflict, InfctlError, StartFailed, StoreError
 
@@ -59,7 +59,10 @@ class RunningEtcd:
 
 
 class EmbeddedEtcd:
-    """One member on 127.0.0.1. A port of 0 means the one last used in this directory, or else a free one."""
+    """One member on 127.0.0.1. A port of 0 means the one last used in this directory, or else a free one.
+
+    Once started, an instance restarts only on the same client port, because its clients know no other.
+    """
 
     def __init__(
         self,
@@ -123,6 +126,7 @@ class EmbeddedEtcd:
             running = await self._lock_and_spawn(deadline)
             try:
                 await self._wait_ready(running, deadline)
+                self._client_port = running.client_port
                 return running
             except StartFailed:
                 if self.attached:
@@ -193,6 +197,9 @@ class EmbeddedEtcd:
         for warning in set(binary.warnings) - _warned:
             _log.warning("%s", warning)
             _warned.add(warning)
+        if self._client_port and not is_free(self._client_port):
+            hint = "find it with ss -ltnp"
+            raise StartFailed(f"another program uses etcd's port {self._client_port}", reason="PortTaken", hint=hint)
         # the peers' ports are taken, although they look free until their members start
         peers = tuple((self._cluster or {}).values()) or (self._peer_port or 0,)
         client_port = self._client_port or free_port(saved.get("client_port"), other_than=peers)

@@ -32,10 +32,10 @@ def _release() -> None:
 
 def free_port(preferred: int | None = None, *, other_than: Collection[int] = ()) -> int:
     """Return `preferred` if it is free, else a free and unreserved port. Raises StartFailed."""
-    if preferred and preferred not in other_than and _is_free(preferred):
+    if preferred and preferred not in other_than and is_free(preferred):
         return preferred
     for port in random.sample(range(FIRST, LAST + 1), 200):
-        if port not in other_than and _is_free(port) and _reserve(port):
+        if port not in other_than and is_free(port) and _reserve(port):
             return port
     with socket.socket() as probe, contextlib.suppress(OSError):
         probe.bind(("127.0.0.1", 0))
@@ -54,12 +54,12 @@ def free_ports(count: int) -> list[int]:
 def free_engine_port(hosts: Collection[str] = ("127.0.0.1",)) -> int:
     """Reserve a port for a group's `spec.port` that is free on all `hosts`. Raises StartFailed."""
     for port in random.sample(FIXED_ENGINE_PORTS, len(FIXED_ENGINE_PORTS)):
-        if all(_is_free(port, host) for host in hosts) and _reserve(port):
+        if all(is_free(port, host) for host in hosts) and _reserve(port):
             return port
     raise StartFailed("no free port for an engine")
 
 
-def _is_free(port: int, host: str = "127.0.0.1") -> bool:
+def is_free(port: int, host: str = "127.0.0.1") -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -10,15 +10,17 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import httpx
 import psutil
 import pytest
 
+from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.config.context import Context, load_contexts, save_context
 from infctl.store.keys import Keys
-from tests.support.clients.stream_client import until
+from tests.support.clients.stream_client import PATIENCE, until
 from tests.support.clusters.noded import model
 from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.fakes.hub import hub_serving
@@ -47,6 +49,12 @@ def read_until(stream, text):
         assert line, f"no {text!r} in {output}"
         output += line
     return output
+
+
+def wait_for_etcd(home):
+    deadline = time.monotonic() + PATIENCE
+    while (done := home.run("get", "groups")).returncode:
+        assert time.monotonic() < deadline, done.stderr
 
 
 def test_the_readme_and_chat_stream_over_a_killed_scheduler(home):
@@ -114,6 +122,43 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
         hub.flowing.clear()  # pauses the download halfway
         home.env |= {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "0"}
         await asyncio.to_thread(use)
+
+
+def test_serving_continues_while_the_port_of_etcd_is_taken(home):
+    argv = [*INFCTL, "serve", "--engine=sim", "--port=0"]
+    with subprocess.Popen(
+        argv, env=home.env, cwd=home.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        try:
+            url = re.search(r"serving .+ at (\S+)", read_until(process.stdout, "stop with Ctrl-C"))[1]
+
+            def complete():
+                body = {"prompt": "The", "max_tokens": 2}
+                return httpx.post(f"{url}/v1/completions", json=body, timeout=120, trust_env=False)
+
+            etcd = EmbeddedEtcd(next(home.folder.rglob("etcd.pid")).parent).running
+            serve = psutil.Process(process.pid)
+            serve.suspend()  # so that we get the port first
+            try:
+                os.kill(etcd.pid, signal.SIGKILL)
+                while etcd.alive:
+                    time.sleep(0.01)
+                other_program = socket.create_server(("127.0.0.1", etcd.client_port))
+            finally:
+                serve.resume()
+            with other_program:
+                read_until(process.stdout, f"another program uses etcd's port {etcd.client_port}")
+                assert complete().status_code == 200
+                time.sleep(3)  # several attempts
+            wait_for_etcd(home)
+            first_launch = home.wait_ready()["demo-0"]["launch"]
+            home.scheduler("demo-0").kill()
+            while home.wait_ready()["demo-0"]["launch"] == first_launch:
+                time.sleep(0.1)
+            assert complete().status_code == 200
+        finally:
+            process.terminate()
+        assert "another program" not in process.stdout.read(), "it is reported once"
 
 
 def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):

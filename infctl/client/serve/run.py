@@ -304,19 +304,36 @@ async def _forget_last_run(store: Store, keys: Keys, instance: Instance, pool: s
 async def _supervise(
     cluster: LocalCluster, groups: GroupWatch, on_progress: OnProgress, terminated: asyncio.Event
 ) -> None:
-    """Report changes of the groups, and restart infctl's own processes. Raises Crashed if they keep exiting."""
+    """Report changes of the groups, and restart infctl's own processes.
+
+    Raises InfctlError if the daemon or the gateway cannot be kept running. While they run, they serve without etcd.
+    """
     restarts: list[float] = []
+    has_etcd_start_failed = False
     while True:
         await asyncio.sleep(_POLL)
         if terminated.is_set():
             return
-        gone = [name for name in (NODED, GATEWAYD) if cluster.processes.alive(name) is None]
         if not cluster.etcd.running:
-            gone.append("etcd")
+            report = (lambda _: None) if has_etcd_start_failed else on_progress  # once for each outage
+            has_etcd_start_failed = not await _restart_etcd(cluster, report)
+        gone = [name for name in (NODED, GATEWAYD) if cluster.processes.alive(name) is None]
         if gone:
             restarts = [*(at for at in restarts if time.monotonic() - at < _RESTART_WINDOW), time.monotonic()]
             if len(restarts) > _RESTARTS:
-                raise Crashed(f"{gone[0]} keeps exiting", hint=f"logs are in {cluster.layout.root}")
+                log_tail = cluster.log_tail(gone[0], lines=3)
+                raise Crashed(f"{gone[0]} keeps exiting:\n{log_tail}", hint=f"logs are in {cluster.layout.root}")
             on_progress(f"{', '.join(gone)} exited; restarting")
             await cluster.revive()
         await groups.poll()
+
+
+async def _restart_etcd(cluster: LocalCluster, on_progress: OnProgress) -> bool:
+    """Try once, and return whether etcd runs."""
+    on_progress("etcd exited; restarting")
+    try:
+        await cluster.etcd.start()
+    except (InfctlError, OSError) as error:
+        on_progress(f"until etcd starts, requests are served but a crashed engine is not restarted: {error}")
+        return False
+    return True
