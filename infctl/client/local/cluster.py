@@ -46,11 +46,11 @@ from infctl.client.local.plan import (
     replicated_pool,
     write_json,
 )
-from infctl.client.local.processes import ProcessRegistry, read_engine_processes, send, wait_gone
+from infctl.client.local.processes import ProcessRecord, ProcessRegistry, read_engine_processes, send, wait_gone
 from infctl.client.ops.apply import apply_specs
 from infctl.client.ops.specs import Spec, to_specs
 from infctl.config.documents.load import load_documents
-from infctl.domain.errors import DeadlineExceeded, StartFailed, StoreError
+from infctl.domain.errors import DeadlineExceeded, InfctlError, StartFailed, StoreError
 from infctl.store.codec import BadRecord, decode
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
@@ -201,7 +201,7 @@ class LocalCluster:
         self._spawn(tuple(member.endpoint for member in running))
 
     async def stop(self, *, hurry: bool = False) -> list[str]:
-        """Stop the cluster and return the names of what was running. Idempotent."""
+        """Stop the cluster and return the names of what was running. Idempotent. Raises InfctlError."""
         stopped: list[str] = []
         states = [self._state_dir(name) for name in self.nodes]
         engines = [r for state in states for r in read_engine_processes(state) if r.alive]
@@ -226,8 +226,15 @@ class LocalCluster:
         stopped += await self.etcd.stop()
         if engines:
             stopped.append(f"{len(engines)} engine processes")
+        self._check_gone([*self.processes.read().values(), *survivors])
         self.processes.forget()
         return stopped
+
+    def _check_gone(self, killed: Sequence[ProcessRecord]) -> None:
+        stuck = [f"{record.name} (pid {record.pid})" for record in killed if record.alive]
+        if stuck:
+            hint = "it waits in the kernel, and keeps its ports and GPUs; try again later, or reboot"
+            raise InfctlError(f"{', '.join(stuck)} survived SIGKILL", reason="ProcessStuck", hint=hint)
 
     def log_tail(self, name: str, lines: int = 12) -> str:
         return tail(self.layout.logs / f"{name}.log", lines)

@@ -230,10 +230,11 @@ async def _try_drain(store: Store, keys: Keys) -> bool:
 
 async def _stop(instance: Instance) -> list[str]:
     """Stop the cluster's processes, and select the context that was current before it."""
-    stopped = await LocalCluster(instance.layout, lambda _: None).stop()
-    instance.remove_context()
-    instance.record(detached="")
-    return stopped
+    try:
+        return await LocalCluster(instance.layout, lambda _: None).stop()
+    finally:
+        instance.remove_context()
+        instance.record(detached="")
 
 
 def _check_port(host: str, port: int) -> None:
