@@ -68,6 +68,14 @@ def read_answer(bodies: Sequence[Any]) -> Answer:
     return answer
 
 
+def select_event(answer: Answer, event_type: str) -> Answer:
+    """Return the part of a streamed answer that events of one type carried."""
+    prefix = f"{event_type}."
+    output = {path: values for path, values in answer.output.items() if path.startswith(prefix)}
+    final = {path: value for path, value in answer.final.items() if path.startswith(prefix)}
+    return Answer(output, final)
+
+
 def find_difference(answer: Answer, reference: Answer, *, is_complete: bool) -> str:
     """Describe the first difference, or return "". An incomplete answer must be a prefix of the reference."""
     for path in sorted(answer.output.keys() | reference.output.keys()):

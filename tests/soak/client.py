@@ -12,11 +12,11 @@ from typing import Any
 import aiohttp
 
 from infctl.sdk.events import Reader
-from tests.soak.answers import Answer, find_difference, read_answer, walk
+from tests.soak.answers import Answer, find_difference, read_answer, select_event, walk
 from tests.soak.cluster import WAIT_SECONDS, SoakCluster
 from tests.soak.report import Report
 from tests.soak.schedule import LONGEST_SECONDS
-from tests.soak.verdict import AFTERMATH_SECONDS, DISCONNECTED, Exchange, is_error_allowed
+from tests.soak.verdict import AFTERMATH_SECONDS, DISCONNECTED, EVENTS_GONE, Exchange, is_error_allowed
 from tests.soak.workload import CHAT, COMPLETIONS, GENERATE, MESSAGES, RESPONSES, Case, Mode
 
 TOOL_LEDGER = "tool-ledger"
@@ -66,6 +66,8 @@ class Client:
         await self._send(exchange, "POST" if body else "GET", case.path, body, headers, mode)
         if mode is Mode.RESUME and exchange.request_id and exchange.error in ("", DISCONNECTED):
             await self._resume(exchange, case)
+        if exchange.message.endswith(EVENTS_GONE):
+            await self._check_stored_response(exchange, case)
         if not self._judge_answer(exchange, case, mode):
             return
         if mode is Mode.IDEMPOTENT:
@@ -183,6 +185,19 @@ class Client:
             if exchange.error != DISCONNECTED and not must_wait:
                 return
             await asyncio.sleep(0.5)
+
+    async def _check_stored_response(self, stream: Exchange, case: Case) -> None:
+        """Follow the error's advice. The response must equal the last event of an uninterrupted stream."""
+        exchange = Exchange(self._report.now(), earlier=stream)
+        await self._send(exchange, "GET", f"{RESPONSES}/{stream.bodies[0]['response']['id']}")
+        difference = ""
+        if exchange.is_complete:
+            (response,) = exchange.bodies
+            event_type = f"response.{response['status']}"
+            answer = read_answer([{"type": event_type, "response": response}])
+            reference = select_event(self._references[case.name, True], event_type)
+            difference = find_difference(answer, reference, is_complete=True)
+        self._judge(exchange, "stored-response", difference)
 
     async def _run_tool(self, answer: Exchange) -> None:
         """Claim the answer's tool call and record a result. A second claim must get that result."""

@@ -6,7 +6,7 @@ from tests.soak.answers import find_difference, read_answer
 from tests.soak.leaks import measure_growth
 from tests.soak.report import Injection
 from tests.soak.schedule import Kind, make_schedule
-from tests.soak.verdict import Exchange, is_error_allowed
+from tests.soak.verdict import EVENTS_GONE, Exchange, is_error_allowed
 
 
 @pytest.mark.parametrize(
@@ -34,6 +34,17 @@ def test_a_cancel_may_time_out_only_if_its_own_gateway_or_the_owner_froze():
     cancel = Exchange(1.0, earlier=stream, gateways=["entry"], error="unavailable")
     freezes = [Injection(Kind.FREEZE_GATEWAY, name, 2.0) for name in ("owner", "entry", "other")]
     assert [freeze.target for freeze in freezes if is_error_allowed(cancel, [freeze])] == ["owner", "entry"]
+
+
+def test_events_may_be_gone_only_if_their_gateway_died_without_a_journal():
+    exchange = Exchange(0.0, is_resumable=True, gateways=["owner"], error="invalid_request", message=EVENTS_GONE)
+    kill = Injection(Kind.KILL_GATEWAY, "owner", 60.0)
+    outage = Injection(Kind.FREEZE_ETCD, "etcd", 0.0)
+    assert is_error_allowed(exchange, [kill, outage])
+    assert not is_error_allowed(exchange, [kill])
+    assert not is_error_allowed(exchange, [outage])
+    exchange.message = "another mistake"
+    assert not is_error_allowed(exchange, [kill, outage])
 
 
 def test_only_the_framing_of_an_answer_may_differ():

@@ -11,6 +11,7 @@ from tests.soak.report import Injection
 from tests.soak.schedule import Kind
 
 DISCONNECTED = "disconnected"  # the client's own code for a connection that broke
+EVENTS_GONE = "retrieve it without stream"  # ends the error for a stored response that has no journal
 AFTERMATH_SECONDS = 5.0  # for processes to notice a kill, or to reconnect to etcd
 MIGRATION_LIMIT = 3
 POISON_CRASHES = 3
@@ -75,6 +76,8 @@ def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> boo
             return cannot_resume or (exchange.contract.startswith("none") and worker_faults > 0)
         case "not_found" | "previous_response_not_found":
             return cannot_resume or is_earlier_unreachable
+        case "invalid_request" if exchange.message.endswith(EVENTS_GONE):
+            return cannot_resume  # the client then checks the stored response
         case "cancelled":
             return has_expired
         case "unavailable":
