@@ -273,6 +273,8 @@ async def test_the_client_resumes_at_another_gateway(cluster, ai, other):
             (e.sequence_number, e.type) for e in events[after + 1 :]
         ]
     assert (await wait_until_ended(other, polled.id)).output_text == LONG
+    with pytest.raises(openai.BadRequestError, match="retrieve it without stream"):  # it has no journal
+        await other.retrieve(stored.id, stream=True)
     assert await other.retrieve(stored.id) == stored
     following = await other.create(previous_response_id=response_id, **request_for("Done."))
     assert following.output_text == "Done." and following.usage.input_tokens > len(LONG) // 2
