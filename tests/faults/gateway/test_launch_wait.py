@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import signal
 
 import openai
 import psutil
 import pytest
 
-from infctl.store.records import Drain
+from infctl.store.records import Drain, Restart
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.cluster import BIN, running
 from tests.support.clusters.one_replica import (
@@ -110,6 +111,38 @@ async def test_failed_group_fails_requests(tmp_path):
         assert "no launch is on its way: group/a has failed" in (await streams)[0].error["message"]
         refused = await watch(cluster.url, body())
     assert refused.status == 503 and "group/a has failed" in refused.error["message"]
+
+
+async def test_requests_wait_for_the_replacement_after_a_node_drain(tmp_path):
+    """A group that is down is drained at once, before the controller has placed another."""
+    async with templated(tmp_path, nodes=2) as cluster:
+
+        async def run_command(*arguments):
+            code, _, errors = await cluster.cli(*arguments, timeout=120)
+            assert code == 0, errors
+
+        leader = await cluster.leader()
+        await run_command("cordon", f"node/{leader}")
+        template = cluster.template(restart=Restart(first_delay=300, max_delay=300))
+        await cluster.apply_pool(1, template, min_ready=0, launch_wait=300)
+        (group,) = (await cluster.settled()).values()
+        await run_command("uncordon", f"node/{leader}")
+        endpoint = await cluster.endpoint(group.name)
+        psutil.Process(cluster.daemons[group.node].pid(group.name, "main")).kill()
+        await until(lambda: cluster.store.get(cluster.keys.fault(group.name, endpoint.launch)), 60, "it is down")
+
+        cluster.daemons[leader].signal(signal.SIGSTOP)
+        try:
+            await run_command("drain", f"node/{group.node}", "--yes")
+            request = asyncio.create_task(watch(cluster.url, body(tokens=5)))
+            await count_waiting(cluster, 1)
+        finally:
+            cluster.daemons[leader].signal(signal.SIGCONT)
+        assert_whole([await request], await watch(cluster.url, body(tokens=5)))
+
+        await run_command("drain", f"node/{leader}", "--yes")  # now no node has room
+        refused = await watch(cluster.url, body())
+    assert refused.status == 503 and "no launch is on its way" in refused.error["message"]
 
 
 @pytest.mark.long
