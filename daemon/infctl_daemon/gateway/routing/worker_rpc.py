@@ -81,13 +81,18 @@ class WorkerRpc:
         """
         data = b"" if body is None else _encode(body)
         tried_launches: set[str] = set()
+        failed_node = ""
         lost_requests = 0
         why = "none is ready"
         disconnected: EndpointRecord | None = None
         for _ in range(MAX_TRIES):
             revision = self.table.revisions.resolve(like.revision, like.tokenizer)
             requirements = Requirements(
-                like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(tried_launches)
+                like.model,
+                revision,
+                like.tokenizer_digest,
+                exclude_launches=frozenset(tried_launches),
+                avoid_node=failed_node,
             )
             if (record := self.pick(requirements, pin) or disconnected) is None:
                 break
@@ -101,6 +106,7 @@ class WorkerRpc:
                 raise WorkerTimeout(f"{record.group} did not answer within {_timeout_for(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
+                failed_node = record.node  # if all of it is dead, its workers could use up the tries
                 if isinstance(error, aiohttp.ClientConnectorError):  # it never received the request
                     self.on_failure(record.launch, Break.REFUSED, str(error))
                     continue

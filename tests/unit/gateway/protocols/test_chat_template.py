@@ -37,13 +37,14 @@ class Workers:
             record=lambda launch: launch,
         )
         self.workers = [
-            SimpleNamespace(launch=f"l{i}", group=f"g{i}", url=url, model="m", state="ready")
+            SimpleNamespace(launch=f"l{i}", group=f"g{i}", node="n1", url=url, model="m", state="ready")
             for i, url in enumerate(urls)
         ]
         self.rpc = module.WorkerRpc(self.table, http, self.any_worker, self.worker_suspect)
 
     def any_worker(self, wanted: Any, pin: str) -> Any:
-        return next((w for w in self.workers if w.launch not in wanted.exclude_launches), None)
+        untried = [worker for worker in self.workers if worker.launch not in wanted.exclude_launches]
+        return min(untried, key=lambda worker: worker.node == wanted.avoid_node, default=None)
 
     def worker_suspect(self, launch: str, kind: Any, why: str) -> None:
         self.suspects.append(launch)
@@ -119,6 +120,12 @@ async def test_render_timeout_limits_retries(
             await render(pool.rpc, LIKE, {"messages": "x" * size})
         done.set()
     assert len(blocked) == workers_tried and caught.value.error is ErrorType.DEADLINE
+
+
+async def test_failover_leaves_a_dead_node():
+    async with workers(None, None, None, GOOD) as pool:
+        pool.workers[3].node = "n2"
+        assert await render(pool.rpc, LIKE, CHAT) == [1, 2, 3]
 
 
 async def test_the_error_is_retryable_when_all_workers_fail() -> None:
