@@ -26,6 +26,7 @@ from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.fakes.hub import hub_serving
 from tests.support.network.certs import Authority
 from tests.support.processes.command import DEFAULT_SIGINT
+from tests.support.processes.wait import wait_for
 from tests.support.store.etcd import store_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
@@ -65,8 +66,8 @@ def test_the_readme_and_chat_stream_over_a_killed_scheduler(home):
         before = home.groups()["smollm2-0"]["launch"]
         done = subprocess.run([sys.executable, "-c", script], env=env, capture_output=True, text=True, timeout=200)
         assert done.stdout.endswith("finish: length\n"), done.stderr
-        while home.wait_ready()["smollm2-0"]["launch"] == before:
-            assert "kill:" not in done.stderr
+        assert "kill:" not in done.stderr
+        wait_for(lambda: home.wait_ready()["smollm2-0"]["launch"] != before)
 
         refused = home.run("serve", "--engine", "sim", "--port", "0")
         assert refused.returncode == 6 and "already running" in refused.stderr
@@ -141,8 +142,7 @@ def test_serving_continues_while_the_port_of_etcd_is_taken(home):
             serve.suspend()  # so that we get the port first
             try:
                 os.kill(etcd.pid, signal.SIGKILL)
-                while etcd.alive:
-                    time.sleep(0.01)
+                wait_for(lambda: not etcd.alive)
                 other_program = socket.create_server(("127.0.0.1", etcd.client_port))
             finally:
                 serve.resume()
@@ -153,8 +153,7 @@ def test_serving_continues_while_the_port_of_etcd_is_taken(home):
             wait_for_etcd(home)
             first_launch = home.wait_ready()["demo-0"]["launch"]
             home.scheduler("demo-0").kill()
-            while home.wait_ready()["demo-0"]["launch"] == first_launch:
-                time.sleep(0.1)
+            wait_for(lambda: home.wait_ready()["demo-0"]["launch"] != first_launch)
             assert complete().status_code == 200
         finally:
             process.terminate()

@@ -20,6 +20,7 @@ from infctl.config.context import cache_home, load_contexts
 from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.needs import need
 from tests.support.processes.podman import CHECKOUT, private_podman
+from tests.support.processes.wait import wait_for
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")
@@ -50,14 +51,6 @@ def running(argv, home):
             yield process, process.stdout.readline().split()[-1]
         finally:
             process.terminate()
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + 200
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
-    return result
 
 
 def get_ready_status(url):
