@@ -131,7 +131,7 @@ class AttemptFinished:
 
 @value
 class AttemptBroken:
-    """`spends`: it counts against the migration limit, unless the gateway's own network failed (R6).
+    """`spends`: it counts against the migration limit, unless the gateway could not connect or its network failed (R6).
 
     `try_peer`: the worker called the request invalid, and another should confirm that.
     """

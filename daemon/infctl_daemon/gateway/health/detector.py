@@ -36,6 +36,7 @@ log = structlog.get_logger()
 # How an engine's exit looks. These go through the replay queue, which assigns the blame for a crash.
 _EXIT_BREAKS = (Break.REFUSED, Break.EOF, Break.RESET)
 _CONNECTION_BREAKS = (*_EXIT_BREAKS, Break.UNAUTHORIZED)
+MAX_FREE_ATTEMPTS = 16  # after this many attempts, a failure to connect counts as a migration too
 
 
 @dataclass(eq=False)
@@ -74,7 +75,10 @@ class FailureDetector(StreamObserver):
         """Quarantine the worker before the stream is told, so that the stream does not choose it again."""
         self.context.metrics.count(BROKEN, str(kind))
         is_local_fault = kind in _CONNECTION_BREAKS and self.quarantine.on_failure(launch, kind, why)
-        event = ev.AttemptBroken(attempt.epoch, launch, kind, why, spends=not is_local_fault)
+        # A dead node may have more workers than a request has migrations, and trying them costs no prefill.
+        is_unreachable = kind is Break.REFUSED and not attempt.has_connected(launch)
+        is_free = is_local_fault or (is_unreachable and attempt.epoch.attempt <= MAX_FREE_ATTEMPTS)
+        event = ev.AttemptBroken(attempt.epoch, launch, kind, why, spends=not is_free)
         if not is_local_fault:
             self.breakers.on_failure(launch, kind, why)
         if kind is Break.ABORTED:  # we did not send the abort, so another gateway may own the stream (R3)

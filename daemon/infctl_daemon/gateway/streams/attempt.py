@@ -96,6 +96,12 @@ class Attempt:
         """The number of tokens that the engine has sent."""
         return self.upstream.frames.count
 
+    def has_connected(self, launch: str) -> bool:
+        """Check whether the connection to this launch was ever open, so that it may have received the request."""
+        if self.prefill is not None and self.prefill.launch == launch:
+            return self.prefill.upstream.has_connected
+        return self.upstream.has_connected
+
     def expect_receipts(self, carried: int, launches: set[str]) -> None:
         """Require each launch to confirm that it has restored the state of `carried` tokens."""
         self._carried = carried

@@ -79,6 +79,7 @@ class EngineConnection(asyncio.Protocol):
         self._fd: int | None = None
         self._skip_until = 0.0
         self.frames = frames
+        self.has_connected = False
 
     def start(
         self,
@@ -166,6 +167,7 @@ class EngineConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         self._transport = transport
+        self.has_connected = True
         if self._timer is not None:
             self._timer.cancel()
         if self._listener is None:

@@ -105,6 +105,15 @@ def test_connection_ends_are_classified(attempt, received, end, kind, suspect):
     assert suspected(attempt) == ([kind] if suspect else [])
 
 
+@pytest.mark.parametrize(("opened", "number", "spends"), [(False, 16, False), (False, 17, True), (True, 1, True)])
+def test_only_early_failures_to_connect_spend_no_migration(attempt, received, opened, number, spends):
+    attempt.epoch = Epoch(1, number)
+    if opened:  # and closed before any response, as when the request crashes the engine
+        attempt.upstream.connection_made(Mock())
+    attempt.on_end(ConnectionEnd(False, 0, False, "refused"))
+    assert received[1].spends is spends
+
+
 def test_finished_attempt_sends_no_more_events(attempt, received):
     send_frame(attempt, [7], {"type": "length", "length": 1})
     before = list(received)
