@@ -18,7 +18,7 @@ from infctl.store.records import GroupStatus, PoolSpec
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.processes.containers import remove_cgroups
 
@@ -34,12 +34,6 @@ class TwoHosts:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-
-    def start_member(self) -> None:
-        folder = self.cluster.folder
-        command = [str(BIN / "infctl-noded"), "--node", "n2", "--state-dir", str(folder / "node2")]
-        command += ["--run-dir", str(folder / "run2"), "--read-api", "127.0.0.1:0", "--stop-groups-on-exit"]
-        self.cluster.spawn("noded2", [*command, *self.cluster.daemon_flags])
 
     async def apply(self, name: str = "g") -> None:
         spec = {
@@ -120,7 +114,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[TwoH
     folder = tmp_path_factory.mktemp("cluster")
     async with running(folder, [], **lenient_timers(folder)) as cluster:
         hosts = TwoHosts(cluster)
-        hosts.start_member()
+        hosts.cluster.start_other_daemon(2)
         try:
             yield hosts
         finally:

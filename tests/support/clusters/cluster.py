@@ -73,6 +73,7 @@ class Cluster:
         self.host = "127.0.0.1"  # of the gateways
         self.url = ""
         self.admin = ""
+        self._state_dirs = {folder / "node"}
 
     def spawn(self, name: str, command: Sequence[str]) -> None:
         with open(self.folder / f"{name}.log", "ab") as log:
@@ -85,6 +86,14 @@ class Cluster:
         command += ["--stop-groups-on-exit"] if self.stops_groups else []
         command += ["--run-dir", str(self.folder / "run"), "--read-api", "127.0.0.1:0"]
         self.spawn("noded", [*command, *self.daemon_flags])
+
+    def start_other_daemon(self, number: int) -> None:
+        """Start the node `n<number>`, as the process `noded<number>`."""
+        state_dir = self.folder / f"node{number}"
+        self._state_dirs.add(state_dir)
+        command = [str(BIN / "infctl-noded"), "--node", f"n{number}", "--state-dir", str(state_dir)]
+        command += ["--run-dir", str(self.folder / f"run{number}"), "--read-api", "127.0.0.1:0"]
+        self.spawn(f"noded{number}", [*command, "--stop-groups-on-exit", *self.daemon_flags])
 
     async def start_gateway(self, command: Sequence[str] = ()) -> None:
         self.url, self.admin = await self.spawn_gateway("gateway", "gw1", command)
@@ -290,12 +299,13 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait(5)
-        state = StateFile(self.folder / "node")
-        for group in state.groups():
-            if processes := state.leftovers(group):
-                kill.kill_recorded(processes[0].ident, frozenset(p.ident for p in processes))
-        remove_cgroups(self.folder / "node")
-        sweep(self.folder / "node")
+        for state_dir in self._state_dirs:
+            state = StateFile(state_dir)
+            for group in state.groups():
+                if processes := state.leftovers(group):
+                    kill.kill_recorded(processes[0].ident, frozenset(p.ident for p in processes))
+            remove_cgroups(state_dir)
+            sweep(state_dir)
 
 
 @contextlib.asynccontextmanager
