@@ -1,4 +1,4 @@
-"""A whole node dies, and its workers stay in etcd until its lease ends."""
+"""Whole nodes die, and their workers stay in etcd until their leases end."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from tests.support.clients.stream_client import Seen, body, until, watch
-from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -16,21 +16,23 @@ CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "ma
 TOKENS = 60
 
 
-async def start_second_node(cluster, group, slots):
-    command = [str(BIN / "infctl-noded"), "--node", "n2", "--state-dir", str(cluster.folder / "node2")]
-    command += ["--run-dir", str(cluster.folder / "run2"), "--read-api", "127.0.0.1:0", "--stop-groups-on-exit"]
-    cluster.spawn("noded2", command)
-    await cluster.apply_groups([group], tp=1, sim=SIM, node="n2", maxRunning=slots, maxQueued=0)
-    await cluster.ready(group)
+async def start_node(cluster, number, groups, **spec):
+    cluster.start_other_daemon(number)
+    await cluster.apply_groups(groups, tp=1, sim=SIM, node=f"n{number}", **spec)
+    await cluster.ready(*groups)
 
 
-@pytest.mark.parametrize("slots", [8, 1], ids=["has-room", "full"])
-async def test_a_stream_and_a_new_chat_reach_the_survivor(tmp_path, slots):
+@pytest.mark.parametrize(("dead_nodes", "slots"), [(1, 1), (2, 8)], ids=["survivor-is-full", "two-nodes-die"])
+async def test_a_stream_and_a_new_chat_reach_the_survivor(tmp_path, dead_nodes, slots):
     async with (
-        running(tmp_path, DOOMED_GROUPS, tp=1, sim=SIM) as cluster,
+        running(tmp_path, ["survivor"], tp=1, sim=SIM, maxRunning=slots, maxQueued=0) as cluster,
         httpx.AsyncClient(base_url=cluster.url, timeout=60, trust_env=False) as client,
     ):
-        await start_second_node(cluster, "survivor", slots)
+        daemons = []
+        for index in range(dead_nodes):
+            number = index + 2
+            await start_node(cluster, number, DOOMED_GROUPS[index::dead_nodes])
+            daemons.append(cluster.processes[f"noded{number}"])
         engines = [process for group in DOOMED_GROUPS for process in await cluster.tree(group)]
 
         # Two streams give the survivor the most load, so the dead workers look better.
@@ -42,8 +44,7 @@ async def test_a_stream_and_a_new_chat_reach_the_survivor(tmp_path, slots):
             watch(cluster.url, request, interrupted, group="a"),
         )
         await until(lambda: len(interrupted.ids) >= 10, 20, "ten tokens")
-        cluster.processes["noded"].kill()
-        for process in engines:
+        for process in (*daemons, *engines):
             process.kill()
         response = await client.post("/v1/chat/completions", json=CHAT)
         uninterrupted, _, _ = await streams

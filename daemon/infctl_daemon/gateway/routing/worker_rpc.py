@@ -20,12 +20,14 @@ import structlog
 from infctl.domain.model import EndpointState
 from infctl.domain.request.events import Break
 from infctl.domain.routing.selection import Requirements
+from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
 MAX_TRIES = 3
+MAX_WORKERS = 16  # also counts those that refuse the connection, which costs no try
 TIMEOUT = 60.0
 BYTES_PER_SECOND = 50_000  # the minimum rate at which an overloaded worker renders and encodes
 POLL_INTERVAL = 0.25
@@ -81,20 +83,14 @@ class WorkerRpc:
         """
         data = b"" if body is None else _encode(body)
         tried_launches: set[str] = set()
-        failed_node = ""
+        failed_nodes: set[str] = set()
+        tries = 0
         lost_requests = 0
         why = "none is ready"
         disconnected: EndpointRecord | None = None
-        for _ in range(MAX_TRIES):
-            revision = self.table.revisions.resolve(like.revision, like.tokenizer)
-            requirements = Requirements(
-                like.model,
-                revision,
-                like.tokenizer_digest,
-                exclude_launches=frozenset(tried_launches),
-                avoid_node=failed_node,
-            )
-            if (record := self.pick(requirements, pin) or disconnected) is None:
+        while tries < MAX_TRIES and len(tried_launches) < MAX_WORKERS:
+            record = self._choose(like, pin, tried_launches, failed_nodes) or disconnected
+            if record is None:
                 break
             disconnected = None
             tried_launches.add(record.launch)
@@ -106,10 +102,11 @@ class WorkerRpc:
                 raise WorkerTimeout(f"{record.group} did not answer within {_timeout_for(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
-                failed_node = record.node  # if all of it is dead, its workers could use up the tries
+                failed_nodes.add(record.node)
                 if isinstance(error, aiohttp.ClientConnectorError):  # it never received the request
                     self.on_failure(record.launch, Break.REFUSED, str(error))
                     continue
+                tries += 1
                 lost_requests += 1
                 if once or lost_requests > 1:
                     break
@@ -118,11 +115,25 @@ class WorkerRpc:
                 continue
             if status == 200 or status in refusals:
                 return WorkerResponse(record.group, status, content)
+            tries += 1
             if status in (401, 403):
                 self.on_failure(record.launch, Break.UNAUTHORIZED, f"{path}: {status}")
             why = f"{record.group} answered {status}"
             log.warning("worker.no_answer", **record_fields(record), path=path, status=status)
         raise NoWorkerResponse(why)
+
+    def _choose(
+        self, like: EndpointRecord, pin: str, tried_launches: set[str], failed_nodes: set[str]
+    ) -> EndpointRecord | None:
+        """Return an untried worker. Those on failed nodes come last, because a whole node may be dead."""
+        revision = self.table.revisions.resolve(like.revision, like.tokenizer)
+        untried = Requirements(like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(tried_launches))
+        if failed_nodes:
+            neighbours = {endpoint.launch for endpoint in self.table.endpoints() if endpoint.node in failed_nodes}
+            elsewhere = replace(untried, exclude_launches=untried.exclude_launches | neighbours)
+            if record := self.pick(elsewhere, pin):
+                return record
+        return self.pick(untried, pin)
 
     async def _wait_for_response(
         self, record: EndpointRecord, path: str, data: bytes, pin: str, *, may_leave: bool

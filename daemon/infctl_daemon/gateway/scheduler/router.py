@@ -285,10 +285,7 @@ class Router:
         A draining one is the last resort: the output of the last group of a revision may still have to be parsed.
         """
         endpoints = [endpoint for endpoint in self._table.endpoints() if not pin or endpoint.group == pin]
-        # It takes no slot, so no worker counts as full: one that is may be the only one off a dead node.
-        worker = pick(
-            endpoints, requirements, {}, soon=self._table.cluster_load.soon, ignore_caps=True, last_resort=True
-        )
+        worker = pick(endpoints, requirements, self._table.cluster_load.soon, ignore_caps=True, last_resort=True)
         if not isinstance(worker, NoRoute):
             return self._table.record(worker.launch)
         draining = (

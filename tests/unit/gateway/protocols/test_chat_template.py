@@ -43,8 +43,7 @@ class Workers:
         self.rpc = module.WorkerRpc(self.table, http, self.any_worker, self.worker_suspect)
 
     def any_worker(self, wanted: Any, pin: str) -> Any:
-        untried = [worker for worker in self.workers if worker.launch not in wanted.exclude_launches]
-        return min(untried, key=lambda worker: worker.node == wanted.avoid_node, default=None)
+        return next((worker for worker in self.workers if worker.launch not in wanted.exclude_launches), None)
 
     def worker_suspect(self, launch: str, kind: Any, why: str) -> None:
         self.suspects.append(launch)
@@ -122,14 +121,23 @@ async def test_render_timeout_limits_retries(
     assert len(blocked) == workers_tried and caught.value.error is ErrorType.DEADLINE
 
 
-async def test_failover_leaves_a_dead_node():
-    async with workers(None, None, None, GOOD) as pool:
-        pool.workers[3].node = "n2"
+async def test_failover_tries_one_worker_of_each_dead_node():
+    async with workers(*[None] * 32, GOOD) as pool:
+        for index, worker in enumerate(pool.workers):
+            worker.node = f"n{index // 8}"
         assert await render(pool.rpc, LIKE, CHAT) == [1, 2, 3]
+    assert pool.suspects == ["l0", "l8", "l16", "l24"]
+
+
+async def test_refused_connections_are_bounded():
+    async with workers(*[None] * 20) as pool:
+        with pytest.raises(ClientError):
+            await render(pool.rpc, LIKE, CHAT)
+    assert len(pool.suspects) == 16
 
 
 async def test_the_error_is_retryable_when_all_workers_fail() -> None:
-    async with workers(responds(500, b""), None, responds(500, b""), GOOD) as pool:
+    async with workers(*[responds(500, b"")] * 3, GOOD) as pool:
         with pytest.raises(ClientError) as caught:
             await render(pool.rpc, LIKE, CHAT)
     assert caught.value.error is ErrorType.UNAVAILABLE and caught.value.body["error"]["retryable"]
