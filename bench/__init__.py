@@ -13,6 +13,7 @@ MODULES = {
     "kv_read": "bench.engine.kv_read",
     "kv_store": "bench.engine.kv_store",
     "metrics": "bench.gateway.metrics",
+    "moves": "bench.recovery.moves",
     "noded": "bench.node.noded",
     "oversized": "bench.gateway.oversized",
     "planner": "bench.cluster.planner",

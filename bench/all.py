@@ -36,6 +36,7 @@ BENCHMARKS = (
     "gpu",
     "recovery --only ranks",
     "recovery --only crowd",
+    "moves",
     "targets",
     "routing",
     "oversized",
