@@ -106,6 +106,14 @@ class Options:
         return max(self.speculative_eagle_topk * self.speculative_num_steps, self.speculative_num_draft_tokens)
 
     @property
+    def running_per_rank(self) -> int:
+        return max(1, min(self.max_running_requests // self.attn_dp_size, self.max_total_tokens // 2))  # as in SGLang
+
+    @property
+    def chunk_per_rank(self) -> int:
+        return self.chunked_prefill_size // self.attn_dp_size
+
+    @property
     def drafts(self) -> int:
         """The most tokens that one decode step can give a request."""
         return max(1, self.speculative_num_draft_tokens) if self.speculative_algorithm else 1
@@ -132,7 +140,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--port", type=int, default=30000)
     engine.add_argument("--tp", "--tp-size", "--tensor-parallel-size", dest="tp", type=int, default=1)
     engine.add_argument("--pp", "--pp-size", "--pipeline-parallel-size", dest="pp", type=int, default=1)
-    engine.add_argument("--attn-dp-size", type=int, default=1, help="ranks to route to; they share one scheduler")
+    engine.add_argument("--attn-dp-size", type=int, default=1, help="ranks with their own queue and cache")
     engine.add_argument("--nnodes", type=int, default=1)
     engine.add_argument("--node-rank", type=int, default=0)
     engine.add_argument("--dist-init-addr", "--nccl-init-addr")
@@ -277,7 +285,7 @@ def parse(argv: Sequence[str]) -> Options:
         weight_version=args.weight_version,
         random_seed=args.random_seed if args.sim_seed is None else args.sim_seed,
         context_length=args.context_length,
-        max_running_requests=min(args.max_running_requests, args.max_total_tokens // 2),  # as SGLang does
+        max_running_requests=args.max_running_requests,
         max_queued_requests=args.max_queued_requests,
         max_total_tokens=args.max_total_tokens,
         chunked_prefill_size=args.chunked_prefill_size,

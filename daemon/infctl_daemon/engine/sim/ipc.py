@@ -12,14 +12,25 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Callable
+from array import array
+from collections.abc import Callable, Sequence
 from typing import Any
 
 _LENGTH = struct.Struct("!I")
+ID_BYTES = 8
 
 
 class PeerGone(Exception):
     """The other end of a socket is closed: that process is dead or has left."""
+
+
+def pack_ids(ids: Sequence[int]) -> bytes:
+    """Pack token ids, so that the scheduler can receive and compare a long prompt without an object for each."""
+    return array("q", ids).tobytes()
+
+
+def unpack_ids(packed: bytes) -> Sequence[int]:
+    return memoryview(packed).cast("q")
 
 
 def dump(message: Any) -> bytes:

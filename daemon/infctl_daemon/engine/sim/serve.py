@@ -37,7 +37,7 @@ class Main:
         self.options = tree.options
         self.status = Status()
         self.listener = Listener(self.options)
-        self.engine = Engine(self.options.weight_version, self._on_tokens)
+        self.engine = Engine(self.options.weight_version, self._on_tokens, self.options.attn_dp_size)
         pids = {**tree.children, "main": os.getpid()}
         self.faults = Faults(pids, self.engine.send, self.listener.listen)
         self._leaving = False
@@ -145,7 +145,7 @@ class Main:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(min(1.0, limit / 4))
-            loads = self.tree.load_snapshot.read()
+            loads = max(self.tree.load_snapshot.read(), key=lambda rank: rank.running + rank.waiting)
             if loads.steps != last_steps or not (self.tree.load_snapshot.in_step or loads.running or loads.waiting):
                 last_steps = loads.steps
                 progress_at = loop.time()

@@ -62,7 +62,7 @@ class Tree:
 
     def __init__(self, options: Options) -> None:
         self.options = options
-        self.load_snapshot = LoadSnapshot(options.named_memory)
+        self.load_snapshot = LoadSnapshot(options.attn_dp_size, options.named_memory)
         self.children: dict[str, int] = {}
         self._sockets: list[socket.socket] = []
         self.control, self._control_far = self._pair()

@@ -5,6 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from infctl_daemon.engine.sim.api.logprobs import LogprobLists, LogprobOptions
+from infctl_daemon.engine.sim.ipc import pack_ids
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.logits import Distribution, LogitAdjustments, LogprobRequest
@@ -26,7 +27,7 @@ def request(vocab: Vocabulary, ids: list[int], n: int, *, adjust: tuple = (0.0, 
         "skip_special": True, "every": 1, "salt": 0, "adjust": adjust, "logs": logs, "space": 0, "adapter": None,
         "features": [],
     }  # fmt: skip
-    new_request = Request("r", ids, params, vocab, lambda _: "", 0)
+    new_request = Request("r", pack_ids(ids), params, vocab, lambda _: "", 0)
     state = origin(0, "a")
     for token in ids:
         state = fold(state, token)

@@ -9,6 +9,7 @@ from tokenizers import Tokenizer
 
 from infctl.domain.parsing.tool_choice import schema_of_calls
 from infctl_daemon.engine.sim.api.validation import Limits, admit
+from infctl_daemon.engine.sim.ipc import pack_ids
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.sim.ranks.decode import decode_step
 from infctl_daemon.engine.sim.ranks.request import Request
@@ -46,7 +47,7 @@ class Model:
         body |= {"return_prompt_token_ids": False, "max_thinking_tokens": params.pop("max_thinking_tokens", None)}
         limits = Limits(4096, self.vocab.size, list, False, 1, None, 4096, strict_thinking=True, plugin=lambda: plugin)
         admitted = admit(body, limits)
-        request = Request("r", admitted.ids, admitted.params, self.vocab, self.text, 0)
+        request = Request("r", pack_ids(admitted.ids), admitted.params, self.vocab, self.text, 0)
         request.state = reduce(fold, admitted.ids, 0)
         return request
 

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import cycle
 from typing import Any, Protocol
 
 from infctl_daemon.engine.sim.api.frames import Answer
 from infctl_daemon.engine.sim.api.logprobs import LogprobLists
 from infctl_daemon.engine.sim.api.validation import Generate, Refused
-from infctl_daemon.engine.sim.ipc import Messages, PeerGone, dump, read
+from infctl_daemon.engine.sim.ipc import Messages, PeerGone, dump, pack_ids, read
 
 
 class Sink(Protocol):
@@ -49,7 +51,7 @@ class Live:
 class Engine:
     """`on_tokens` is told the longest output of each batch (a fault may wait for it)."""
 
-    def __init__(self, weight_version: str, on_tokens: Callable[[int], None]) -> None:
+    def __init__(self, weight_version: str, on_tokens: Callable[[int], None], dp_ranks: int) -> None:
         self.version = weight_version
         self.decode: Callable[[int], str] = str
         self.on_abort: Callable[[str], None] = lambda prefix: None  # of what the scheduler does not have
@@ -58,7 +60,8 @@ class Engine:
         self._writer: asyncio.StreamWriter | None = None
         self._queries: dict[int, asyncio.Future[Any]] = {}
         self._last_query_id = 0
-        self.sent = 0  # requests handed to the scheduler since the start
+        self._rank_turns = cycle(range(dp_ranks))  # for requests that name no attention rank
+        self.sent: Counter[int] = Counter()  # requests handed to each attention rank since the start
         self.last_output = 0.0
         self.ready = asyncio.Event()
 
@@ -165,9 +168,15 @@ class Engine:
         accepted = [live for live in lives if live.request.too_long is None]
         for live in lives:
             live.dispatched = True
+        for live in accepted:
+            params = live.request.params
+            if params.get("dp_rank") is None:
+                params["dp_rank"] = next(self._rank_turns)
+            self.sent[params["dp_rank"]] += 1
         if accepted:
-            self.sent += len(accepted)
-            self.send(*(("add", live.request.rid, live.request.ids, live.request.params) for live in accepted))
+            self.send(
+                *(("add", live.request.rid, pack_ids(live.request.ids), live.request.params) for live in accepted)
+            )
         for live in lives:
             if live.request.too_long is not None:
                 self.fail(live, live.request.too_long, 400)

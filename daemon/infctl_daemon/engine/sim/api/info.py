@@ -6,6 +6,7 @@ Keys and their order match SGLang's. Values that have no meaning in a simulation
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -20,31 +21,50 @@ VERSION = "1.0.1"
 _STARTED = round(time.time(), 2)
 
 
-def loads(
-    options: Options, snapshot: Loads, sent: int, unscheduled: int = 0, unfetched: int = 0, unplaced: int = 0
-) -> dict[str, Any]:
-    """GET /v1/loads. The outer time is that of the call, the inner one that of the scheduler's last turn.
+def loads(options: Options, ranks: list[Loads], sent: Mapping[int, int], *pair_queues: int) -> dict[str, Any]:
+    """GET /v1/loads. The outer time is that of the call, the inner ones that of the scheduler's last turn."""
+    entries = [_rank_load(options, 0, ranks[0], sent[0], *pair_queues)]
+    entries += [_rank_load(options, number, ranks[number], sent[number]) for number in range(1, len(ranks))]
+    return {
+        "timestamp": datetime.now(UTC).isoformat(timespec="microseconds"),
+        "version": VERSION,
+        "accelerator": None,
+        "num_accelerators": options.world_size,
+        "process_start_time": _STARTED,
+        "loads": entries if ranks[0].timestamp else [],
+    }
 
-    `sent` requests were handed to the scheduler since the start.
+
+def _rank_load(
+    options: Options,
+    dp_rank: int,
+    snapshot: Loads,
+    sent: int,
+    unscheduled: int = 0,
+    unfetched: int = 0,
+    unplaced: int = 0,
+) -> dict[str, Any]:
+    """Describe one attention rank, to which `sent` requests were handed since the start.
+
     `unscheduled` requests of a pair have not reached the scheduler, `unfetched` ones wait for their other half, and
     `unplaced` tokens of prompts find no memory.
     """
     prefill = options.mode == "prefill"
     decode = options.mode == "decode"
     total = options.max_total_tokens
-    load = {
+    return {
         "timestamp": snapshot.timestamp,
-        "dp_rank": 0,
+        "dp_rank": dp_rank,
         "num_running_reqs": snapshot.running,
         "num_waiting_reqs": snapshot.waiting + unscheduled,
-        "num_waiting_uncached_tokens": 0 if decode else snapshot.pending_tokens,
+        "num_waiting_uncached_tokens": 0 if decode else snapshot.uncached_tokens,
         "num_unreceived_reqs": max(0, sent - snapshot.received),
         "num_used_tokens": snapshot.used_tokens,
         "num_total_tokens": snapshot.used_tokens + snapshot.pending_tokens,
         "num_active_tokens": snapshot.used_tokens + snapshot.pending_tokens,
         "num_prealloc_ready_tokens": unplaced,
         "max_total_num_tokens": total,
-        "max_running_requests": options.max_running_requests,
+        "max_running_requests": options.running_per_rank,
         "token_usage": round(snapshot.used_tokens / total, 4),
         "gen_throughput": 0.0,
         "cache_hit_rate": 0.0,
@@ -66,17 +86,6 @@ def loads(
             "kv_transfer_latency_ms": 0.0,
         },
         "queues": {"waiting": snapshot.waiting, "grammar": 0, "paused": 0, "retracted": 0, "prealloc_ready": 0},
-    }
-    # rank 0 reports all the work
-    idle = load | {name: 0 for name in load if name.startswith(("num_", "total_"))} | {"decode_moments": None}
-    other_ranks = [idle | {"dp_rank": rank} for rank in range(1, options.attn_dp_size)]
-    return {
-        "timestamp": datetime.now(UTC).isoformat(timespec="microseconds"),
-        "version": VERSION,
-        "accelerator": None,
-        "num_accelerators": options.world_size,
-        "process_start_time": _STARTED,
-        "loads": [load, *other_ranks] if snapshot.timestamp else [],
     }
 
 
@@ -107,7 +116,7 @@ def _resolve_parser(parser: str | None, suggested: str) -> str | None:
 
 def server_info(options: Options, name: str, limits: Limits, state: dict[str, Any]) -> dict[str, Any]:
     """GET /server_info; `state` came from the scheduler. The weight version stays the one of the start."""
-    running = options.max_running_requests
+    running = options.running_per_rank
     return {
         "model_path": options.model_path,
         "tokenizer_path": options.model_path,
@@ -121,14 +130,14 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "dist_init_addr": options.dist_init_addr,
         "random_seed": options.random_seed,
         "context_length": options.context_length,
-        "max_running_requests": running,
+        "max_running_requests": options.max_running_requests,
         "max_queued_requests": options.max_queued_requests,
         "max_total_tokens": options.max_total_tokens,
         "stream_interval": options.stream_interval,
         "watchdog_timeout": options.watchdog_timeout,
         "enable_deterministic_inference": options.deterministic,
         "incremental_streaming_output": False,
-        "chunked_prefill_size": options.chunked_prefill_size,
+        "chunked_prefill_size": options.chunk_per_rank,
         "page_size": 1,
         "dtype": options.dtype,
         "kv_cache_dtype": options.kv_cache_dtype,
@@ -140,7 +149,8 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "max_total_num_tokens": options.max_total_tokens,
         "max_req_len": limits.room,
         "max_req_input_len": limits.longest_prompt,
-        "internal_states": [{"effective_max_running_requests_per_dp": running, "last_gen_throughput": 0.0} | state],
+        "internal_states": [{"effective_max_running_requests_per_dp": running, "last_gen_throughput": 0.0} | state]
+        * options.attn_dp_size,
         "version": VERSION,
         "frontend": "sim",
     }

@@ -7,7 +7,9 @@ gives HTTP 400, even for a stream.
 from __future__ import annotations
 
 import json
-from typing import Any, NoReturn
+from typing import Annotated, Any, NoReturn
+
+import msgspec
 
 _FIELD_NAMES = (
     "max_new_tokens stop stop_token_ids stop_regex temperature top_p top_k min_p frequency_penalty presence_penalty "
@@ -30,6 +32,8 @@ _VALUE_OR_LIST_FIELDS = {
     "bootstrap_room": ("int", "list[nullable[int]]", "OptionalInt64OrList"),
     "lora_path": ("str", "list[nullable[str]]", "OptionalStringOrList"),
 }
+_MAX_ID = 2**63 - 1
+_Id = Annotated[int, msgspec.Meta(ge=-_MAX_ID, le=_MAX_ID)]
 
 
 class Malformed(Exception):
@@ -156,9 +160,12 @@ def read_body(raw: bytes) -> dict[str, Any]:
         wrong("rid", "string_type", "a valid string", rid)
     prompts: list[Any] = ids or []
     for prompt in prompts if prompts and isinstance(prompts[0], list) else [prompts]:
-        for token in prompt if isinstance(prompt, list) else [prompt]:
-            if not isinstance(token, int) or isinstance(token, bool):
-                wrong("input_ids", "int_type", "a valid integer", token)
+        tokens = prompt if isinstance(prompt, list) else [prompt]
+        try:
+            msgspec.convert(tokens, list[_Id])  # a loop in Python would hold up every stream during a long prompt
+        except msgspec.ValidationError:
+            token = next(token for token in tokens if type(token) is not int or abs(token) > _MAX_ID)
+            wrong("input_ids", "int_type", "a valid integer", token)
     body["stream"] = flag("stream", body.get("stream", False))
     for name in ("return_text_in_logprobs", "return_prompt_token_ids"):
         body[name] = flag(name, body.get(name, False))

@@ -115,9 +115,10 @@ def admit(body: dict[str, Any], limits: Limits) -> Generate:
     request.params["adapter"] = adapter or None
     request.params["cache_salt"] = body.get("cache_salt")
     request.params["cacheable"] = body.get("bootstrap_host") != FAKE_HOST
-    request.params["dp_rank"] = dp_rank = body.get("routed_dp_rank") or 0
-    if dp_rank not in range(limits.dp_ranks):
-        raise Refused(f"routed_dp_rank={dp_rank} out of range [0, {limits.dp_ranks})")
+    if (dp_rank := body.get("routed_dp_rank")) is not None:
+        if dp_rank not in range(limits.dp_ranks):
+            raise Refused(f"routed_dp_rank={dp_rank} out of range [0, {limits.dp_ranks})")
+        request.params["dp_rank"] = int(dp_rank)
     space = [body.get("extra_key"), body.get("cache_salt")]
     request.params["space"] = zlib.crc32(repr(space).encode()) if any(space) else 0
     request.params["budget"] = budget = body.get("max_thinking_tokens")

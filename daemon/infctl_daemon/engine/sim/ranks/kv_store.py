@@ -16,33 +16,33 @@ _MIN_LOAD_TOKENS = 256  # tokens; SGLang computes a shorter prefix
 
 
 class SharedKv:
-    """`keys` always name a prefix's positions, one per token."""
+    """A prefix is given as the `states` after each of its tokens, and the `space` of its cache key."""
 
     def __init__(self, config: str, prefill_rate: float) -> None:
         self._tier = Tier(Settings(**json.loads(config)["infctl"]), lambda: prefill_rate)
         self._writer = ThreadPoolExecutor(1)
         self._protect_at = 0.0
 
-    def protect(self, prompts: Iterable[Sequence[int]]) -> None:
-        """Have the prompts with these keys evicted last. They are read in the background, and only now and then."""
+    def protect(self, prompts: Iterable[tuple[Sequence[int], int]]) -> None:
+        """Have these prompts evicted last. They are read in the background, and only now and then."""
         if time.monotonic() >= self._protect_at:
             self._protect_at = time.monotonic() + PROTECT_EVERY
-            self._tier.protect(reversed(_pages(keys)) for keys in prompts)
+            self._tier.protect(reversed(_pages(states, space)) for states, space in prompts)
 
-    def load(self, keys: Sequence[int], cached: int) -> tuple[int, int] | None:
+    def load(self, states: Sequence[int], space: int, cached: int) -> tuple[int, int] | None:
         """Return the length and state of a prefix longer than `cached`, if the store has one."""
         first = cached // PAGE_TOKENS
-        pages = _pages(keys)[first:]
+        pages = _pages(states, space)[first:]
         pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS else []
-        states: list[int] = []
+        loaded: list[int] = []
         if len(pages) * PAGE_TOKENS >= _MIN_LOAD_TOKENS:
-            self._tier.load(pages, _BLOCK_BYTES, PAGE_TOKENS, lambda _, data: states.append(int.from_bytes(data[-8:])))
-        return ((first + len(states)) * PAGE_TOKENS, states[-1]) if states else None
+            self._tier.load(pages, _BLOCK_BYTES, PAGE_TOKENS, lambda _, data: loaded.append(int.from_bytes(data[-8:])))
+        return ((first + len(loaded)) * PAGE_TOKENS, loaded[-1]) if loaded else None
 
-    def save(self, keys: Sequence[int], space: int, known: int, rid: str) -> None:
+    def save(self, states: Sequence[int], space: int, known: int, rid: str) -> None:
         """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
         first = known // PAGE_TOKENS
-        pages = _pages(keys)
+        pages = _pages(states, space)
         new_pages = pages[first:]
         parent = pages[first - 1] if first else None
         if new_pages:
@@ -57,5 +57,5 @@ class SharedKv:
             )
 
 
-def _pages(keys: Sequence[int]) -> list[str]:
-    return [str(key) for key in keys[PAGE_TOKENS - 1 :: PAGE_TOKENS]]
+def _pages(states: Sequence[int], space: int) -> list[str]:
+    return [str(state ^ space) for state in states[PAGE_TOKENS - 1 :: PAGE_TOKENS]]

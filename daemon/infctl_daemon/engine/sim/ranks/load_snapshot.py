@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 _SHM = Path("/dev/shm")
 
-_FORMAT = struct.Struct("=d8q6d")
-_IN_STEP = _FORMAT.size
+_FORMAT = struct.Struct("=d9q6d")
+_IN_STEP = -1  # the byte after the loads of all attention ranks
 
 
 class Loads(NamedTuple):
@@ -28,6 +28,7 @@ class Loads(NamedTuple):
     waiting: int
     used_tokens: int
     pending_tokens: int
+    uncached_tokens: int
     steps: int
     prefill_steps: int
     prefilled: int
@@ -38,15 +39,16 @@ class Loads(NamedTuple):
 class LoadSnapshot:
     """Made before the processes are forked, so that all of them map the same page."""
 
-    def __init__(self, named: bool = False) -> None:
+    def __init__(self, ranks: int, named: bool = False) -> None:
+        size = ranks * _FORMAT.size + 1
         self._path: Path | None = None
         if not named:
-            self._page = mmap.mmap(-1, mmap.PAGESIZE)
+            self._page = mmap.mmap(-1, size)
             return
         self._path = _SHM / f"sglang_loads_sim_{secrets.token_hex(4)}.shm"
         with open(self._path, "xb+") as file:
-            file.truncate(mmap.PAGESIZE)
-            self._page = mmap.mmap(file.fileno(), mmap.PAGESIZE)
+            file.truncate(size)
+            self._page = mmap.mmap(file.fileno(), size)
 
     def leave_segment(self, kind: str) -> None:
         """What a rank keeps there under its pid."""
@@ -61,8 +63,8 @@ class LoadSnapshot:
                 for path in _SHM.glob(f"sgl_shm_*_{pid}_0"):
                     path.unlink(missing_ok=True)
 
-    def publish(self, loads: Loads) -> None:
-        self._page[: _IN_STEP + 1] = _FORMAT.pack(*loads[:-1], *loads.decode_moments) + b"\0"
+    def publish(self, ranks: list[Loads]) -> None:
+        self._page[:] = b"".join(_FORMAT.pack(*loads[:-1], *loads.decode_moments) for loads in ranks) + b"\0"
 
     def begin_step(self) -> None:
         self._page[_IN_STEP] = 1
@@ -72,6 +74,5 @@ class LoadSnapshot:
         """Tell whether a step has begun since the last snapshot. Only the watchdog may know."""
         return bool(self._page[_IN_STEP])
 
-    def read(self) -> Loads:
-        values = _FORMAT.unpack(self._page[: _FORMAT.size])
-        return Loads._make((*values[:-6], values[-6:]))
+    def read(self) -> list[Loads]:
+        return [Loads._make((*values[:-6], values[-6:])) for values in _FORMAT.iter_unpack(self._page[:_IN_STEP])]

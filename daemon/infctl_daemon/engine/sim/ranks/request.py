@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from infctl_daemon.engine.sim.ipc import pack_ids, unpack_ids
 from infctl_daemon.engine.sim.sampling.constraint import Constraint
 from infctl_daemon.engine.sim.sampling.logits import Distribution, LogitAdjustments, LogprobRequest, best_of
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
@@ -44,6 +45,7 @@ class Request:
         "_max_new",
         "_min_new",
         "_missing_bytes",
+        "_prompt",
         "_salt",
         "_scripted_ids",
         "_stop_ids",
@@ -80,7 +82,7 @@ class Request:
     def __init__(
         self,
         rid: str,
-        ids: list[int],
+        prompt: bytes,
         params: Mapping[str, Any],
         vocab: Vocabulary,
         decode: Decode,
@@ -88,7 +90,8 @@ class Request:
         scripted_ids: list[int] | None = None,
     ) -> None:
         self.rid = rid
-        self.ids = ids
+        self._prompt = prompt
+        self.ids = ids = unpack_ids(prompt)
         self.out: list[int] = []
         self.sent = 0
         self.cached = 0
@@ -128,7 +131,7 @@ class Request:
             LogprobRequest(*params["logs"]) if params["logs"] is not None else None
         )
         self._stop_patterns: list[str] = params.get("stop_patterns", [])
-        self._carried = ids[len(ids) - params.get("carried", 0) :]
+        self._carried = list(ids[len(ids) - params.get("carried", 0) :])
         pattern = params.get("pattern")
         budget = params.get("budget")
         constrained = scripted_ids is None and (pattern or budget is not None)
@@ -157,6 +160,17 @@ class Request:
     def tokens_left(self) -> int:
         """How many tokens it may still say."""
         return self._max_new - len(self.out)
+
+    @property
+    def max_cached(self) -> int:
+        """How many of its tokens may come from a cache: not the last, nor those whose log probabilities it wants."""
+        if not self.out and self.logprob_request is not None and self.logprob_request.start >= 0:
+            return min(self.held_tokens - 1, self.logprob_request.start)
+        return self.held_tokens - 1
+
+    def pack(self) -> bytes:
+        """Return the packed ids of its prompt and output."""
+        return self._prompt + pack_ids(self.out)
 
     def restore(self) -> bool:
         """Feed the carried ids to the penalties and the grammar; return False if the grammar cannot go on."""

@@ -1,0 +1,145 @@
+"""One attention rank's queue, batch and KV memory. An engine without `--attn-dp-size` has one.
+
+As in SGLang, the ranks divide `--max-running-requests` and `--chunked-prefill-size`, while each has the whole of
+`--max-total-tokens` and `--max-queued-requests`. A request holds memory exactly while it is running or chunked.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+
+from infctl_daemon.engine.sim.argv import Options
+from infctl_daemon.engine.sim.ranks.kv import Memory
+from infctl_daemon.engine.sim.ranks.load_snapshot import Loads
+from infctl_daemon.engine.sim.ranks.request import Request
+
+_RESERVED_SHARE = 0.1
+"""Share of what a request may still say that must have room when it is taken in."""
+
+
+class AttentionRank:
+    def __init__(self, options: Options, memory: Memory) -> None:
+        self._options = options
+        self.memory = memory
+        self.waiting: deque[Request] = deque()
+        self.running: list[Request] = []
+        self.received = 0
+        self._chunked: Request | None = None  # between two chunks of its prefill: neither waiting nor running
+        self._decode_moments: tuple[float, ...] = (0.0,) * 6
+        self._prefill_steps = 0
+        self._prefilled = 0
+
+    @property
+    def busy(self) -> bool:
+        return bool(self.waiting or self.running or self._chunked)
+
+    def publish(self, steps: int) -> Loads:
+        """Evict what the last step displaced, send the KV events, and return the load."""
+        unfilled = self._chunked.to_prefill if self._chunked else 0
+        used = self.memory.used - unfilled
+        self.memory.trim(used)
+        self.memory.protect()
+        self.memory.events.publish()
+        return Loads(
+            timestamp=time.time(),
+            running=len(self.running),
+            waiting=len(self.waiting),
+            used_tokens=used,
+            pending_tokens=unfilled + sum(request.held_tokens for request in self.waiting),
+            uncached_tokens=unfilled + sum(map(self.memory.count_uncached, self.waiting)),
+            steps=steps,
+            prefill_steps=self._prefill_steps,
+            prefilled=self._prefilled,
+            received=self.received,
+            decode_moments=self._decode_moments,
+        )
+
+    def abort(self, prefix: str) -> list[Request]:
+        """Abort the requests whose ids start so. Return those that were not running; the others end with a step."""
+        dropped = [request for request in self.waiting if request.rid.startswith(prefix)]
+        self.waiting = deque(request for request in self.waiting if not request.rid.startswith(prefix))
+        if self._chunked is not None and self._chunked.rid.startswith(prefix):
+            self.memory.release(self._chunked)
+            dropped.append(self._chunked)
+            self._chunked = None
+        for request in self.running:
+            if request.rid.startswith(prefix):
+                request.aborted = True
+        return dropped
+
+    def begin_prefill(self) -> tuple[list[Request], int] | None:
+        """Return the requests whose prefill the next step completes and the tokens it computes; None without work."""
+        size = self._options.chunk_per_rank
+        batch = self._admit(size if size > 0 else math.inf)
+        if not batch:
+            return None
+        new_tokens = sum(request.to_prefill for request in batch)
+        excess = max(0, new_tokens - size) if size > 0 else 0
+        self._chunked = batch.pop() if excess else None
+        if self._chunked is not None:
+            self._chunked.to_prefill = excess
+        self.running += batch
+        return batch, new_tokens - excess
+
+    def end_prefill(self, batch: list[Request], new_tokens: int) -> None:
+        self._prefill_steps += 1
+        self._prefilled += new_tokens
+        for request in batch:
+            request.to_prefill = 0
+            self.memory.remember(request)
+        if self._chunked is not None:
+            self.memory.remember(self._chunked)
+
+    def _admit(self, budget: float) -> list[Request]:
+        """Return the requests of the next prefill step. Only the last one may exceed `budget` tokens."""
+        batch = [self._chunked] if self._chunked else []
+        budget -= sum(request.to_prefill for request in batch)
+        reserved = 0
+        while self.waiting and budget > 0 and len(batch) + len(self.running) < self._options.running_per_rank:
+            request = self.waiting[0]
+            self._check(request)
+            reserved += int(_RESERVED_SHARE * request.tokens_left)
+            if (batch or self.running) and not self.memory.fits(reserved + self.memory.count_needed(request)):
+                break
+            uncached = self.memory.enter(request)
+            request.to_prefill = 0 if self._options.mode == "decode" else uncached  # its partner has computed it
+            budget -= request.to_prefill
+            request.log_input(self.memory.start(request))
+            batch.append(self.waiting.popleft())
+        return batch
+
+    def _check(self, request: Request) -> None:
+        """What ends the real engine ends this one."""
+        if not request.ids:
+            raise RuntimeError("a prompt without tokens")
+        if self._options.poison_token is not None and self._options.poison_token in request.ids:
+            raise RuntimeError("a poisonous prompt")
+
+    def make_room(self, new_tokens: int) -> None:
+        """Retract the shortest outputs until `new_tokens` more of each request fit. The last one is ended instead."""
+        retracted = 0
+        while self.running and not self.memory.fits(new_tokens * len(self.running)):
+            if len(self.running) == 1:
+                self.running[0].out_of_memory = True
+                return
+            self.retract(min(reversed(self.running), key=lambda r: (len(r.out), -len(r.ids))), retracted)
+            retracted += 1
+
+    def retract(self, request: Request, position: int) -> None:
+        """Put a running request back into the queue. Penalties forget what was said, as in SGLang."""
+        request.retract()
+        self.memory.release(request)
+        self.running.remove(request)
+        self.waiting.insert(position, request)
+
+    def count_decode_step(self, size: int, seconds: float, tokens: int) -> None:
+        step_us = seconds * 1e6
+        moments = (1, size, step_us, size * size, size * step_us, tokens)
+        self._decode_moments = tuple(total + more for total, more in zip(self._decode_moments, moments, strict=True))
+
+    def finish(self, request: Request) -> None:
+        self.running.remove(request)
+        self.memory.remember(request)
+        self.memory.release(request)
