@@ -58,7 +58,15 @@ class Release:
         return True
 
 
-RELEASES = (Release("0.1.0", "b571641", agent_apis=False), Release("0.2.0", "3356d7b"))
+RELEASES = (
+    Release("0.1.0", "b571641", agent_apis=False),
+    Release("0.2.0", "3356d7b"),
+    Release("0.3.0", "938a2f2"),
+)
+
+
+def releases_before(version):
+    return RELEASES[: [release.version for release in RELEASES].index(version)]
 
 
 def environment(code, home):

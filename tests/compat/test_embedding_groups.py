@@ -1,15 +1,17 @@
-"""A release's gateway and daemon send no generation to an embedding engine, which it would kill."""
+"""A release that knows no embeddings sends no generation to an embedding engine, which it would kill."""
 
 import sys
 
 import httpx
 import pytest
 
+from tests.compat.release import releases_before
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", releases_before("0.3.0"), ids=lambda release: release.version)
 async def test_release_leaves_embedding_engine_alone(release, tmp_path):
     code = tmp_path / "release"
     if not release.export(code):

@@ -3,13 +3,17 @@
 import subprocess
 import sys
 
+import pytest
+
 from infctl.client.local.cluster import specs_of
 from infctl.store.codec import encode
+from tests.compat.release import releases_before
 from tests.support.needs import need
 
 DECODE = "import sys; from infctl.store import codec, records; codec.decode(records.GroupSpec, sys.stdin.buffer.read())"
 
 
+@pytest.mark.parametrize("release", releases_before("0.3.0"), ids=lambda release: release.version)
 def test_release_refuses_image_group(release, tmp_path):
     need("" if release.export(tmp_path) else "needs the git history")
 

@@ -35,14 +35,22 @@ SCRIPTS = {
 MODULES = (
     "infctl_daemon.engine.sim.__main__",
     "infctl_daemon.engine.sim.model",
+    "infctl_daemon.gateway.workers.worker",
     "infctl_daemon.gpu.nvml_child",
     "infctl_daemon.gpu.doctor",
+    "infctl_engine.kv_sweep",
     "infctl.client.local.relay",
     "infctl.client.drill.keeper",
     "infctl.client.drill.crowd",
     "infctl.client.demo.witness",
 )
-FILES = ("proc/enter.py", "gpu/checks/allreduce.py", "gpu/checks/gemm.py")
+FILES = (
+    "proc/enter.py",
+    "gpu/checks/allreduce.py",
+    "gpu/checks/gemm.py",
+    "engine/tokenizer_child.py",
+    "node/launch/hub_child.py",
+)
 
 
 @pytest.fixture(scope="module")

@@ -60,7 +60,8 @@ async def test_upgrade_keeps_launch_and_stream(release, released_code, stream, t
         await cluster.start_gateway()
         assert await cluster.launch("a") == launch
         _, report = await cluster.cli("doctor", "-o", "json")
-        assert re.search(r'"0\.1\.0: node/n1; [^"]*gateway/gw1', report), report  # 0.2.0 reports itself as 0.1.0
+        version = release.fixture("etcd.json")["nodes/n1/lease"]["version"]  # 0.2.0 reports itself as 0.1.0
+        assert re.search(rf'"{re.escape(version)}: node/n1; [^"]*gateway/gw1', report), report
         assert "gateways first, then node daemons" in report
         token_count = len(seen.ids)
         reading = asyncio.create_task(come_back(cluster.urls["gateway"], seen))
@@ -122,6 +123,8 @@ async def restored(release, tmp_path_factory):
         for record in records.values():
             if "expires_ms" in record:
                 record["expires_ms"] = (now + timedelta(hours=1)).timestamp() * 1000
+        for key in fnmatch.filter(records, "responses/@index.*"):
+            records[key]["expires_at"] = int((now + timedelta(hours=1)).timestamp())
         async with running(folder, TODAY) as cluster:
             for key, record in records.items():
                 if not LEASED.match(key):
