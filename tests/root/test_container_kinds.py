@@ -86,6 +86,8 @@ async def test_memory_limit_is_enforced_or_refused(cgroups: Path, tmp_path: Path
             await driver.start(limited)
         assert await driver.names() == []
         return
+    if "memory" not in (cgroups / "cgroup.subtree_control").read_text().split():
+        pytest.skip(f"the driver would enable the memory controller in the host's {cgroups}")
     container = await driver.start(limited)
     assert await cases.ended(container) == "signal 9"
     assert container.oom_kills() > 0

@@ -155,6 +155,7 @@ class Hosts:
 
 def _forward() -> None:
     """/proc/sys/net is that of the thread that opens it. Whoever connects over a cut is told each time."""
+    assert not os.path.samefile("/proc/thread-self/ns/net", "/proc/self/ns/net"), "this is the host's network"
     for name, value in (("ip_forward", "1"), ("icmp_ratelimit", "0")):
         with open(f"/proc/sys/net/ipv4/{name}", "w") as file:
             file.write(value)
