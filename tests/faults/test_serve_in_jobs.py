@@ -19,6 +19,7 @@ from infctl.adapters.etcd_binary import find_etcd
 from infctl.config.context import cache_home, load_contexts
 from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.needs import need
+from tests.support.processes.host_settings import drop_capabilities, find_host_access
 from tests.support.processes.podman import CHECKOUT, private_podman
 from tests.support.processes.wait import wait_for
 
@@ -152,11 +153,13 @@ def slurm(tmp_path):
     home = Home(tmp_path, SLURM_CONF=str(tmp_path / "slurm.conf"), PATH=f"{BIN}:{os.environ['PATH']}")
     namespaces = ("--net", "--mount", "--pid", "--uts", "--ipc")
     script = CHECKOUT / "tests/support/processes/boot_slurm.sh"
-    argv = ["unshare", *namespaces, "--kill-child", "--mount-proc", script, packages, tmp_path]
+    setpriv = drop_capabilities(has_own_network=True)
+    argv = [*setpriv, "unshare", *namespaces, "--kill-child", "--mount-proc", script, packages, tmp_path]
     with subprocess.Popen(argv, env=home.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
         assert node.stdout.readline() == "ready\n"
         (init,) = psutil.Process(node.pid).children()
-        home.launcher = ("nsenter", f"--target={init.pid}", "--wd", *namespaces)
+        assert find_host_access(init.pid) == []
+        home.launcher = (*setpriv, "nsenter", f"--target={init.pid}", "--wd", *namespaces)
         yield home
 
 

@@ -2,6 +2,7 @@
 # Runs a Slurm of one node, as pid 1 of new namespaces: boot_slurm.sh UNPACKED_PACKAGES FOLDER. It ends with its stdin.
 set -euo pipefail
 [ $$ = 1 ]
+"$(dirname "$0")/protect_host.sh"
 cd "$2"
 mount -t overlay overlay -o "lowerdir=$1/usr:/usr" /usr
 mount -t tmpfs -o mode=755 tmpfs /run

@@ -5,6 +5,7 @@
 #
 # ROOT stays as it is: an overlay in memory takes what is written. WORK is an empty folder, used as a mount point.
 # Folders are found inside where they are outside; SHARED, which both sides may write, is /srv/shared inside.
+# It creates /run/infctl-prepared, and starts systemd only after a line on stdin, so that the caller can check it first.
 set -eu
 lower=$1 work=$2 shared=$3
 shift 3
@@ -30,8 +31,7 @@ ln -s /proc/self/fd dev/fd
 for fd in 0 1 2; do ln -s "/proc/self/fd/$fd" "dev/$(echo stdin stdout stderr | cut -d ' ' -f $((fd + 1)))"; done
 for node in null zero full random urandom tty kmsg; do
   if [ -e "/dev/$node" ]; then
-    : >"dev/$node"
-    mount --bind "/dev/$node" "dev/$node"
+    cp -a "/dev/$node" dev/ # through a bind mount, chmod and chown would reach the host's node
   fi
 done
 
@@ -45,18 +45,24 @@ for folder in "$@"; do
   while folder=$(dirname "$folder") && [ "$folder" != / ]; do chmod a+x ".$folder" 2>/dev/null || :; done
 done
 
-hostname booted-by-tests
+echo booted-by-tests >etc/hostname
 : >etc/machine-id
 mkdir -p etc/systemd/journald.conf.d
 printf '[Journal]\nStorage=volatile\nReadKMsg=no\nForwardToWall=no\nRateLimitIntervalSec=0\n' >etc/systemd/journald.conf.d/tests.conf
 for unit in getty.target systemd-logind.service apt-daily.timer apt-daily-upgrade.timer e2scrub_all.timer \
-  dpkg-db-backup.timer systemd-update-utmp.service systemd-update-utmp-runlevel.service; do
+  dpkg-db-backup.timer systemd-update-utmp.service systemd-update-utmp-runlevel.service \
+  systemd-sysctl.service systemd-binfmt.service proc-sys-fs-binfmt_misc.automount systemd-pstore.service \
+  sys-kernel-config.mount sys-kernel-debug.mount sys-kernel-tracing.mount sys-fs-fuse-connections.mount; do
   ln -sf /dev/null "etc/systemd/system/$unit"
 done
 
+cp "$(dirname "$0")/protect_host.sh" run/
 mkdir .outside
 pivot_root . .outside
 umount -l /.outside
 rmdir /.outside
 export container=other PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+/run/protect_host.sh
+: >/run/infctl-prepared
+read -r _
 exec /lib/systemd/systemd --unit=multi-user.target --log-target=journal </dev/null

@@ -2,7 +2,7 @@
 
 It runs in its own cgroup, so the kernel can kill all of it. Unless it is given a network namespace, it shares the
 machine's, so a test's etcd has the same address inside. The project and Python are mounted read-only at their usual
-paths, and `shared` at /srv/shared.
+paths, and `shared` at /srv/shared. systemd starts only once a check has found the host's settings out of its reach.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from infctl.config.context import cache_home
+from tests.support.processes.host_settings import drop_capabilities, find_host_access
 
 PROJECT = Path(__file__).parents[3]
 ROOT = cache_home() / "systemd-root"
@@ -61,6 +62,7 @@ class RealSystemd:
 
     def __init__(self, folder: Path, network: Path | None = None) -> None:
         self._network = ["nsenter", f"--net={network}"] if network else []
+        self._drop_capabilities = drop_capabilities(has_own_network=network is not None)
         self.folder = folder
         self.shared = folder / "shared"
         self.log = folder / "systemd.log"
@@ -78,20 +80,26 @@ class RealSystemd:
         self.cgroup.mkdir()
         join = f'echo $$ >"{self.cgroup}/cgroup.procs" && exec "$@"'
         # should this process be killed, unshare dies with it, then PID 1 of the namespace, then everything in there
-        argv = ["sh", "-c", join, "sh", *self._network, "setpriv", "--pdeathsig", "KILL"]
+        argv = ["sh", "-c", join, "sh", *self._network, *self._drop_capabilities, "setpriv", "--pdeathsig", "KILL"]
         argv += ["unshare", "--fork", "--kill-child", "--pid", "--mount", "--uts", "--ipc", "--cgroup"]
         argv += [str(BOOT), str(ROOT), str(self.folder / "work"), str(self.shared), *map(str, read_only_folders())]
         with open(self.log, "ab") as log:
-            self._process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self._wait(self._find, "PID 1 starts")
+            self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=log, stderr=log)
+        assert self._process.stdin is not None
+        with self._process.stdin as gate:
+            self._wait(self._find, "PID 1 prepares its root")
+            # Booting is enough to do harm: systemd raises fs.file-max and applies Debian's sysctl.d.
+            access = find_host_access(self._pid)
+            assert not access, f"systemd was not started, because it could change the host through {access}"
+            gate.write(b"start\n")
         self._wait(self._up, "systemd comes up")
         self._environment()
 
     def _find(self) -> bool:
-        """PID 1 of the namespace: the only child of `unshare`, once it is systemd."""
+        """PID 1 of the namespace: the only child of `unshare`, once it waits to become systemd."""
         assert self._process is not None
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
-        if not children or Path(f"/proc/{children[0]}/comm").read_text().strip() != "systemd":
+        if not children or not Path(f"/proc/{children[0]}/root/run/infctl-prepared").exists():
             return False
         self._pid = int(children[0])
         return True
@@ -123,7 +131,7 @@ class RealSystemd:
     def command(self, *argv: str) -> list[str]:
         """The words that run `argv` inside, for a Popen of one's own."""
         inside = ["nsenter", "--target", str(self._pid), "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--root"]
-        inside += self._network[1:]
+        inside = [*self._drop_capabilities, *inside, *self._network[1:]]
         return [*inside, "--wd=/", "env", "-i", f"PATH={Path(sys.prefix) / 'bin'}:/usr/sbin:/usr/bin:/sbin:/bin",
                 f"PYTHONPATH={PROJECT}:{PROJECT}/daemon", "PYTHONDONTWRITEBYTECODE=1", *argv]  # fmt: skip
 
