@@ -52,6 +52,7 @@ def _rank_load(
     prefill = options.mode == "prefill"
     decode = options.mode == "decode"
     total = options.max_total_tokens
+    prefill_seconds = snapshot.prefilled / options.prefill_rate + snapshot.prefill_steps * options.first_token_seconds
     return {
         "timestamp": snapshot.timestamp,
         "dp_rank": dp_rank,
@@ -70,7 +71,7 @@ def _rank_load(
         "cache_hit_rate": 0.0,
         "utilization": 0.0,
         "total_prefill_uncached_tokens": snapshot.prefilled,
-        "total_prefill_busy_us": int(snapshot.prefilled / options.prefill_rate * 1e6),
+        "total_prefill_busy_us": int(prefill_seconds * 1e6),
         "total_received_reqs": snapshot.received,
         "total_prefill_steps": snapshot.prefill_steps,
         "decode_moments": list(snapshot.decode_moments) if snapshot.decode_moments[0] else None,
@@ -138,6 +139,7 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
         "enable_deterministic_inference": options.deterministic,
         "incremental_streaming_output": False,
         "chunked_prefill_size": options.chunk_per_rank,
+        "disable_radix_cache": not options.radix_cache,
         "page_size": 1,
         "dtype": options.dtype,
         "kv_cache_dtype": options.kv_cache_dtype,
