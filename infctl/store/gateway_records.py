@@ -42,6 +42,8 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     served: int = 0
     probes: int = 0
     slowdown: float | None = None  # of a lasting straggler: how many times slower it decodes than its peers
+    preparing: int = 0  # streams that are moving here and hold a slot; not among `streams`
+    move_seconds: float = 0.0  # of a draining launch: the prefill that other groups would need for its streams
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):
@@ -55,6 +57,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     streams: int = 0
     queued: int = 0
     open_requests: int = 0  # HTTP requests, also those that are still being uploaded or prepared
+    open_migrations: int = 0  # `migrate` intents that it is working on
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     worker_of: str = ""  # the gateway, if this is the record of one of its several workers

@@ -16,6 +16,7 @@ from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.image_records import ImageSpec, PullStatus
 from infctl.store.kv_store import KvStore
+from infctl.store.preparation_record import PreparationRecord
 from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
 
@@ -426,6 +427,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
     kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
     silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
+    prefix_cache: bool = True  # False: the engine says that it keeps no prefix
 
 
 class Secret(Record, frozen=True, kw_only=True):
@@ -497,6 +499,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     cached_tokens: int = 0
     routing: RoutingChoice | None = None  # of its last attempt
     transfer: TransferRecord | None = None  # of its last attempt, if that ran on a pair
+    preparation: PreparationRecord | None = None  # as of its start
     # unexplained engine crashes while it ran, and its tokens on the last of those engines (R8)
     ends: int = 0
     said: int = 0

@@ -22,6 +22,8 @@ from infctl.store.stamp import intent_id, now_text
 from infctl.store.stream_lookup import read_patiently
 
 INTENT_TTL_SECONDS = 6 * 3600.0
+# A move that is not prepared by then is called off. It is the time for 20 million tokens on one GPU node.
+PREPARE_TIMEOUT_SECONDS = 600.0
 
 
 async def read_streams(store: RequestStore, keys: Keys, request: str) -> list[StreamRecord]:

@@ -14,7 +14,6 @@ import aiohttp
 import structlog
 
 from infctl.adapters.migrating_store import FIRST_VALKEY_REVISION
-from infctl.config.host_address import only_this_host
 from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
@@ -50,6 +49,7 @@ from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, JournalRenewal
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.valkey import ValkeyBackend
 from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.listening import log_listening
 from infctl_daemon.gateway.request.images import ImageLoader
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
@@ -73,8 +73,10 @@ from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
+from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.scheduler.slice_request import SliceSender
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 from infctl_daemon.gateway.scheduler.slots import Slots
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue
@@ -241,7 +243,7 @@ class Gateway:
         table = self.table
         registry = self.registry
         self.replays = ReplayQueue(context, table, registry, self.records)
-        slot_queue = SlotQueue(table, Slots(table, self.replays.count_delayed))
+        slot_queue = SlotQueue(table, Slots(table))
         self.admission = Admission(
             table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
         )
@@ -249,13 +251,15 @@ class Gateway:
         slot_queue.slots.on_reports_due = slot_queue.wake
         self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
         router = Router(table, self.replays, self.requests, slot_queue)
-        self.migrator = Migrator(table, registry, router, self.admission, self.replays)
+        sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
+        self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
+        self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(
             context=context, table=table, registry=registry, router=router, admission=self.admission,
             replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
-            ownership=self.ownership, last_seen=self.last_seen, pairs=pairs,
+            ownership=self.ownership, last_seen=self.last_seen, pairs=pairs, migrator=self.migrator,
         )  # fmt: skip
         self.rpc = WorkerRpc(
             table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
@@ -271,7 +275,7 @@ class Gateway:
             context=context, table=table, registry=registry, router=router, admission=self.admission,
             replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
             poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
-            trace_of=trace_of, launches=self._launches,
+            trace_of=trace_of, launches=self._launches, prefill_queue=self.prefill_queue,
         )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
@@ -290,7 +294,8 @@ class Gateway:
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
-        registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher, self._probes]
+        registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
+        registry.observers += [self.dispatcher, self._probes]
 
     def _make_tracer(self) -> Tracer | None:
         if (traces := self.settings.traces) is None:
@@ -395,7 +400,7 @@ class Gateway:
             context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
             breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
             clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
-            etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease,
+            etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
@@ -543,7 +548,7 @@ class Gateway:
             self._auth.api_keys, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
             *{self.budget, self._etcd_budget},
-            self.renewal, self.detector.pairs, self._stragglers, self._valkey,
+            self.renewal, self.detector.pairs, self._stragglers, self._valkey, self.migrator,
         )  # fmt: skip
         once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [
@@ -574,16 +579,6 @@ class Gateway:
         if self._valkey:
             await self._valkey.close()
         self.context.recorder.close()
-
-
-def log_listening(settings: GatewaySettings, url: str, admin: str) -> None:
-    if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
-        hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
-        log.warning("gateway.peer_is_local", peer=settings.peer[0], hint=hint)
-    if settings.media_hosts is None:
-        hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
-        log.warning("gateway.media_urls_open", hint=hint)
-    log.info("gateway.listening", gateway=settings.name, url=url, admin=admin, endpoints=list(settings.etcd.endpoints))
 
 
 def _retention(limits: Limits) -> float:

@@ -55,6 +55,7 @@ class GatewayContext:
         self.now = asyncio.get_running_loop().time
         self.call_soon = asyncio.get_running_loop().call_soon
         self.open_requests = 0  # HTTP requests that the client port is handling
+        self.open_migrations = 0  # `migrate` intents that wait for their streams
         self.stopping = False
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports

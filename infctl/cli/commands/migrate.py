@@ -133,7 +133,10 @@ async def _migrate(
         reason = confirm_change(
             f"Migrate {count}?", Risk.MEDIUM, confirmation_word(stream_filter), confirm_flags, cluster_target
         )
-        batch = BatchRequest(IntentKind.MIGRATE, max_concurrent, reason, {"to": to} if to else {})
+        parameters: dict[str, object] = {"to": to} if to else {}
+        if not stream_filter.names:
+            parameters["selected"] = True  # so a stream that will finish sooner stays
+        batch = BatchRequest(IntentKind.MIGRATE, max_concurrent, reason, parameters)
         await run_batch(store, keys, streams, batch, output, named=bool(stream_filter.names))
 
 

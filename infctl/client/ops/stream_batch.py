@@ -15,18 +15,20 @@ from typing import Any
 
 from infctl.client.connect import actor
 from infctl.client.state.store_liveness import StoreLiveness, discard
+from infctl.domain.errors import StoreError
 from infctl.domain.operations.bulk import Fate, Outcome
 from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.domain.request.phases import TERMINAL
 from infctl.ports.store import Events, Put, Relist, Store, WatchItem
 from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl.store.stream_intents import INTENT_TTL_SECONDS, build_stream_intent
+from infctl.store.stream_intents import INTENT_TTL_SECONDS, PREPARE_TIMEOUT_SECONDS, build_stream_intent
 
-OUTCOME_TIMEOUT_S = 60.0  # a gateway abandons a migration after 15 s and retries its status write
+OUTCOME_TIMEOUT_S = 60.0  # a gateway retries its status write; it gets longer while it prepares a move
 INTENTS_PER_LEASE = 64  # each also gets a status; with roles on, newer servers check all keys of a lease on a put
 _FATES = {
     "cancelled": Fate.DONE,
@@ -46,6 +48,13 @@ class BatchRequest:
     at_once: int
     reason: str = ""
     parameters: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _OpenIntent:
+    record: StreamRecord
+    deadline: float
+    written_at: float = field(default_factory=time.monotonic)
 
 
 def _owner_down(record: StreamRecord, kind: IntentKind) -> Outcome:
@@ -88,7 +97,7 @@ async def carry_out(
     if not waiting:
         return
     lease = intent_count = 0
-    in_flight: dict[str, tuple[str, float]] = {}  # (stream, deadline) by intent
+    in_flight: dict[str, _OpenIntent] = {}
     watch = store.watch(keys.intents, start_revision=listing.revision + 1)
     next_item: asyncio.Future[WatchItem] | None = None
     try:
@@ -103,28 +112,45 @@ async def carry_out(
                     batch.kind, record.stream, [record], by=actor(), reason=batch.reason, parameters=batch.parameters
                 )
                 puts.append(Put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease))
-                in_flight[intent.intent] = (record.stream, time.monotonic() + OUTCOME_TIMEOUT_S)
+                in_flight[intent.intent] = _OpenIntent(record, time.monotonic() + OUTCOME_TIMEOUT_S)
             if puts:
                 await store.txn([], puts)
             next_item = next_item or asyncio.ensure_future(anext(watch))
-            next_deadline = min(deadline for _, deadline in in_flight.values())
+            next_deadline = min(pending.deadline for pending in in_flight.values())
             await asyncio.wait({next_item}, timeout=max(0.0, next_deadline - time.monotonic()))
             if next_item.done():
                 liveness.take(next_item.result())
                 for status in _decode_statuses(keys, next_item.result()):
                     if status.state in CLOSED and status.intent in in_flight:
-                        yield outcome_of(in_flight.pop(status.intent)[0], status)
+                        yield outcome_of(in_flight.pop(status.intent).record.stream, status)
                 next_item = None
-            for name, (stream, deadline) in list(in_flight.items()):
-                if time.monotonic() >= deadline:
+            for name, pending in list(in_flight.items()):
+                if time.monotonic() < pending.deadline:
+                    continue
+                if batch.kind is IntentKind.MIGRATE and await _may_be_preparing(store, keys, pending):
+                    pending.deadline += OUTCOME_TIMEOUT_S
+                else:
                     del in_flight[name]
                     timed_out = f"no response from its gateway within {OUTCOME_TIMEOUT_S:.0f} s"
-                    yield Outcome(stream, Fate.OPEN, "etcd is unreachable" if liveness.away else timed_out)
+                    yield Outcome(
+                        pending.record.stream, Fate.OPEN, "etcd is unreachable" if liveness.away else timed_out
+                    )
     finally:
         if next_item is not None:
             next_item.cancel()
             await asyncio.gather(next_item, return_exceptions=True)
         await _close(watch)
+
+
+async def _may_be_preparing(store: Store, keys: Keys, pending: _OpenIntent) -> bool:
+    """Check whether the stream's gateway is alive and still works on migrations."""
+    if time.monotonic() - pending.written_at > PREPARE_TIMEOUT_SECONDS + OUTCOME_TIMEOUT_S:
+        return False
+    try:
+        kv = await store.get(keys.gateway(pending.record.owner))
+        return kv is not None and decode(GatewayRecord, kv.value).open_migrations > 0
+    except (StoreError, BadRecord):
+        return False
 
 
 def _decode_statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:

@@ -22,6 +22,9 @@ from infctl.domain.operations.drain_events import DrainEffect, DrainEvent, Gatew
 STORE_RETRY_SECONDS = 0.5
 RECOUNT_SECONDS = 1.0  # an idle scheduler rewrites its counts about once a second
 ASK_AGAIN_SECONDS = 5.0  # the rules' inputs are watched, except for an expired node lease
+# A move takes longer than its prefill: targets decode between slices, serve new requests, and may fail.
+MOVE_MARGIN = 3.0
+MIN_FINISH_SHARE = 0.1  # of the time to SIGTERM; most streams end within seconds, and then need no move
 
 
 class Stage(StrEnum):
@@ -133,7 +136,7 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.GatewaysTold(gateways):
             return _advance_if_seen(replace(drain, gateways=gateways), (), now)
         case ev.EngineCounted() if drain.stage in _COUNTING_STAGES:
-            return _on_engine_counted(drain, event, now)
+            return _hand_over_if_due(*_on_engine_counted(drain, event, now), now)
         case ev.StoreFailed(effect_name):
             return drain, (ev.SetTimer(effect_name, STORE_RETRY_SECONDS),)
         case ev.UndrainAsked(by) if drain.stage is Stage.ASKING:
@@ -196,6 +199,17 @@ def _on_engine_counted(drain: Drain, event: ev.EngineCounted, now: float) -> Ste
         # every scheduler reported idle at two different times
         return _stop(counted, now)
     return counted, recount
+
+
+def _hand_over_if_due(drain: Drain, effects: tuple[DrainEffect, ...], now: float) -> Step:
+    """Hand over ahead of the schedule if the streams could not move before SIGTERM otherwise."""
+    move_seconds = sum(gateway.move_seconds for gateway in drain.gateways or ())
+    if drain.handed_over or drain.stage not in _COUNTING_STAGES or not move_seconds:
+        return drain, effects
+    latest_start = drain.instants.stop - MOVE_MARGIN * move_seconds
+    if now - drain.began < max(latest_start, MIN_FINISH_SHARE * drain.instants.stop):
+        return drain, effects
+    return replace(drain, handed_over=True), (*effects, ev.HandOver(drain.launch))
 
 
 def _stop(drain: Drain, now: float) -> Step:

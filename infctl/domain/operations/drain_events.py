@@ -19,6 +19,7 @@ class GatewayLoad:
     streams: int = 0
     tokens: int = 0
     oldest_at: float = 0.0
+    move_seconds: float = 0.0  # the prefill that other groups would need for these streams
 
 
 @dataclass(frozen=True, slots=True)

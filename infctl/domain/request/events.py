@@ -75,9 +75,17 @@ class NothingLeft:
 
 @value
 class Dequeued:
-    """The attempt has waited for a slot, and should look for a worker again."""
+    """The attempt has waited for a slot or for its slices, and should look for a worker again."""
 
     epoch: Epoch
+
+
+@value
+class SliceLost:
+    """`launch` failed while it prefilled a slice for the attempt. The failure follows, as if it had been sent there."""
+
+    epoch: Epoch
+    launch: str
 
 
 @value
@@ -225,6 +233,7 @@ RequestEvent = (
     | WorkerChosen
     | NothingLeft
     | Dequeued
+    | SliceLost
     | NoWorker
     | LaunchAwaited
     | TransferDone

@@ -122,6 +122,8 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return replace(request, phase=Phase.PREFILLING, prefill=""), ()
         case ev.Dequeued(epoch) if _is_searching(request, epoch):
             return _dequeue(request, now)
+        case ev.SliceLost(epoch, launch) if _is_searching(request, epoch):
+            return replace(request, phase=Phase.PREFILLING, launch=launch, searching_since=now), ()
         case ev.NothingLeft(epoch, reason) if _is_searching(request, epoch):
             return _complete(request, reason)
         case ev.NoWorker(epoch, from_start=True) if _is_searching(request, epoch) and _may_restart(request):

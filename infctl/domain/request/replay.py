@@ -58,9 +58,10 @@ _BLOCKERS = {
     "return_sampling_mask": "sampling-mask",
     "watermark": "watermark",
 }
+GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 # features whose state a worker must restore, with the capability for that and the reason if a pool lacks it
 _STATEFUL = {
-    **dict.fromkeys(("json_schema", "regex", "ebnf", "structural_tag"), ("grammar", "grammar")),
+    **dict.fromkeys(GRAMMARS, ("grammar", "grammar")),
     "stop_regex": ("stop_regex", "stop-regex"),
     "max_thinking_tokens": ("thinking_budget", "thinking-budget"),
 }

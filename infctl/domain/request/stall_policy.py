@@ -1,8 +1,8 @@
 """Decides what becomes of a request on a stalled worker (R6, ADR 12). Pure.
 
 A frozen worker and one that is busy with a long step look the same from outside. So a stream that is getting tokens
-leaves early, because that is cheap. A request that may itself be the cause waits, because it would stall the next
-worker too. A request that cannot be moved stays: the worker may wake up.
+has its move prepared early, because that can be dropped. A request that may itself be the cause waits, because it would
+stall the next worker too. A request that cannot be moved stays: the worker may wake up.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ class Candidates:
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self.endpoints = endpoints
+        self.states = {e.launch: e.state for e in endpoints}
         self.whole = all(e.role is Role.UNIFIED for e in endpoints)
         self.shortest = min((e.context_length for e in endpoints), default=0)
         self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})

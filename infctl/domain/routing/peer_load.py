@@ -27,6 +27,7 @@ class PeerReport:
     trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
+    preparing: Mapping[str, int] = field(default_factory=dict)  # the part of `load` that is still being prepared
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,7 @@ class PeerLoad:
     trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
+    preparing: Mapping[str, Sequence[int]] = field(default_factory=dict)  # by launch, for each peer that has any
 
 
 ALONE = PeerLoad()
@@ -58,6 +60,7 @@ def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float
     queued: Counter[str] = Counter()
     trials: dict[str, list[int]] = defaultdict(list)
     demands: dict[str, list[Demand]] = defaultdict(list)
+    preparing: dict[str, list[int]] = defaultdict(list)
     for report in fresh.values():
         load.update({launch: count for launch, count in report.load.items() if count > 0})
         queued.update(report.queued)
@@ -65,8 +68,10 @@ def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float
             trials[launch] += marks
         for model, of_model in report.demands.items():
             demands[model] += of_model
+        for launch, count in report.preparing.items():
+            preparing[launch].append(count)
     busy = sum(any(report.load.values()) for report in fresh.values())
-    return PeerLoad(1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued)
+    return PeerLoad(1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing))
 
 
 def share(capacity: int, gateways: int) -> int:

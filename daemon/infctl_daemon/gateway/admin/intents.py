@@ -7,6 +7,7 @@ status is written only once. Both kinds are safe to repeat after a restart.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import structlog
 
@@ -21,6 +22,7 @@ from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import start_deadline_ms
 from infctl.store.records import StreamRecord
 from infctl.store.stamp import now_ms, now_text
+from infctl.store.stream_intents import PREPARE_TIMEOUT_SECONDS
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -36,7 +38,7 @@ MAX_CONCURRENT = 64
 MAX_OPEN = 4096
 MAX_TRIES = 8
 CANCEL_WAIT = 4.0  # seconds; an abort takes at most 2
-MOVE_WAIT = 15.0
+MOVE_WAIT = 15.0  # seconds from a switch to the first token
 FLUSH_WAIT = 1.0
 FORGET_WAIT = 10.0
 POLL_INTERVAL = 0.05
@@ -71,7 +73,8 @@ class StreamIntentRunner:
         self._canceller = canceller
         self._open_intents: dict[str, Intent] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._slots = asyncio.Semaphore(MAX_CONCURRENT)
+        # by kind, so that no cancel waits for slow moves
+        self._slots = {str(kind): asyncio.Semaphore(MAX_CONCURRENT) for kind in FOR_GATEWAYS}
 
     async def run(self) -> None:
         await follow(self._store, self._keys.intents, self._replace, self._on_events)
@@ -122,7 +125,7 @@ class StreamIntentRunner:
         return self._context.name in intent.executors or (kind == "stream" and bool(self._registry.find(target)))
 
     async def _run_with_retries(self, name: str, intent: Intent) -> None:
-        async with self._slots:
+        async with self._slots[intent.kind]:
             delay = FIRST_RETRY_SECONDS
             begun = False
             outcome: IntentOutcome | None = None
@@ -235,20 +238,22 @@ class StreamIntentRunner:
         """Migrate the streams, and wait until each is decoding elsewhere or has ended."""
         if not streams:
             return State.DONE, "unchanged", "none of its streams runs on this gateway", 0
+        actor = intent.actor or "operator"
+        is_named = intent.target.startswith("stream/") and not intent.parameters.get("selected")
         moving: list[tuple[Stream, str]] = []
         refusals: list[NotMigrated] = []
         for stream in streams:
             old_launch = stream.state.launch
-            refusal = self._migrator.move(stream, intent.actor or "operator", target_group)
+            refusal = self._migrator.move(stream, actor, target_group, is_named=is_named)
             if refusal is None:
                 moving.append((stream, old_launch))
             else:
                 refusals.append(refusal)
-        deadline = self._context.now() + MOVE_WAIT
-        while self._context.now() < deadline:
-            if not any(stream.state.phase in RUNNING - {Phase.DECODING} for stream, _ in moving):
-                break
-            await asyncio.sleep(POLL_INTERVAL)
+        await self._await_moves([stream for stream, _ in moving], actor)
+        for stream, old_launch in list(moving):
+            if stream.placement.launch == old_launch and stream.state.phase not in RUNNING | {Phase.FAILED}:
+                moving.remove((stream, old_launch))
+                refusals.append(NotMigrated("ended", "it ended before its target was prepared"))
         moved = sum(
             1
             for stream, old_launch in moving
@@ -267,6 +272,22 @@ class StreamIntentRunner:
         if all(refusal.reason == "ended" for refusal in refusals) and not moving:
             return State.DONE, "unchanged", message, 0
         return State.FAILED, "failed" if moving else "refused", message, 0
+
+    async def _await_moves(self, streams: list[Stream], actor: str) -> None:
+        self._context.open_migrations += 1
+        try:
+            await self._wait_while(lambda: any(stream.preparation for stream in streams), PREPARE_TIMEOUT_SECONDS)
+            for stream in streams:
+                self._migrator.call_off(stream, actor)
+            paused = RUNNING - {Phase.DECODING}
+            await self._wait_while(lambda: any(stream.state.phase in paused for stream in streams), MOVE_WAIT)
+        finally:
+            self._context.open_migrations -= 1
+
+    async def _wait_while(self, condition: Callable[[], bool], timeout: float) -> None:
+        deadline = self._context.now() + timeout
+        while condition() and self._context.now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def _close(self, intent: Intent, state: State, outcome: str, message: str, moved: int) -> None:
         """Write the intent's status, after the stream's record that its sender may read next. Raises StoreError."""

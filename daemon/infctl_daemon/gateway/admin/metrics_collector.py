@@ -69,7 +69,7 @@ class GatewayMetricsCollector:
             of.WAITING_FOR_SLOT: admission["waiting_for_slot"],
             of.QUEUE_LIMIT: status.admission.bounds.queued,
             of.RETRY_BUDGET: admission["retries_left"],
-            of.REPLAYS_WAITING: status.replays.stats()["waiting"],
+            of.REPLAYS_WAITING: status.recovery_stats()["waiting"],
             of.ORPHANS: status.aborts.orphans,
             of.SURVIVES: int(largest_loss.survives),
             of.LOSS_TIME: round(largest_loss.seconds, 3),
@@ -104,7 +104,8 @@ class GatewayMetricsCollector:
         launches = {(record.pool, record.group): record.launch for record in records}.items()
         stragglers = table.speeds.stragglers()
         yield of.GROUP_SLOWDOWN, {labels: stragglers[launch] for labels, launch in launches if launch in stragglers}
-        yield of.GROUP_STREAMS, {labels: table.load.get(launch, 0) for labels, launch in launches}
+        reserved = self._status.registry.reserved
+        yield of.GROUP_STREAMS, {labels: table.load.get(launch, 0) - reserved[launch] for labels, launch in launches}
         yield of.GROUP_ATTEMPTS, {labels: table.dispatched.get(launch, (0, 0.0))[0] for labels, launch in launches}
 
 

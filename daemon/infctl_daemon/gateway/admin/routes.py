@@ -67,7 +67,11 @@ class AdminRoutes:
         table = self.status.table
         return json_response(
             {
-                launch: {"dispatched": count, "last_dispatch_at_ms": last_ms, "running": table.load.get(launch, 0)}
+                launch: {
+                    "dispatched": count,
+                    "last_dispatch_at_ms": last_ms,
+                    "running": len(self.status.registry.attempts_on(launch)),
+                }
                 for launch, (count, last_ms) in table.dispatched.items()
             }
         )

@@ -13,6 +13,7 @@ from infctl.domain.ids import base32
 from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.gateway_records import GatewayRecord
+from infctl.store.gateway_workers import merge_stats
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.compaction import Compactor
@@ -22,6 +23,7 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
+from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -43,6 +45,7 @@ class GatewayStatus:
     registry: StreamRegistry
     admission: Admission
     replays: ReplayQueue
+    prefill_queue: PrefillQueue
     breakers: CircuitBreakers
     journal: JournalWriter
     lease: HeldLease
@@ -76,11 +79,14 @@ class GatewayStatus:
             "snapshot_revision": table.revision,
         }
 
+    def recovery_stats(self) -> dict[str, Any]:
+        return merge_stats([self.replays.stats(), self.prefill_queue.stats()])
+
     def _stats(self) -> dict[str, Any]:
         return {
             "counters": dict(self.context.counters),
             "admission": self.admission.stats(),
-            "recovery": self.replays.stats(),
+            "recovery": self.recovery_stats(),
             "quarantined": self.table.quarantined(),
         }
 
@@ -114,6 +120,7 @@ class GatewayStatus:
             endpoints_revision=table.endpoints_revision,
             queued=self.admission.stats()["waiting"],
             open_requests=context.open_requests,
+            open_migrations=context.open_migrations,
             queued_by_model=self.admission.queued_by_model(),
             demands={model: list(rows) for model, rows in self.admission.slot_queue.slots.demands().items()},
             refused_per_s=self.admission.refused_per_s(),

@@ -8,6 +8,7 @@ import structlog
 
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
+from infctl.domain.routing.slices import Source
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.output_stall import OutputStallDetector
@@ -24,8 +25,11 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.preparation import Preparation
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.scheduler.slice_request import SliceFailure
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -55,20 +59,29 @@ class FailureDetector(StreamObserver):
     ownership: OwnershipCheck
     last_seen: LastSeen
     pairs: PairCanary
+    migrator: Migrator
 
     def __post_init__(self) -> None:
         context = self.context
         table = self.table
         self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
-        self.prefills = PendingPrefill(self.registry.pending_prefill)
+        self.migrator.queue.on_failure = self._on_slice_failed
+        self.prefills = PendingPrefill(self.migrator.queue.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._poll_heartbeat)
         self.stalls = StallDetector(
-            context, self._poll_heartbeat, self._on_stall, self.last_seen.frame_at, table.speeds.needs_sample
+            context,
+            self._poll_heartbeat,
+            self._on_stall,
+            self.last_seen.frame_at,
+            table.speeds.needs_sample,
+            self.migrator.on_woken,
         )
         self._handler = StallHandler(
-            context, table, self.registry, self.router, self.replays, self.prefills, self._unsent_tokens
+            context, table, self.registry, self.router, self.migrator, self.replays, self.prefills, self._unsent_tokens
         )
-        self._output = OutputStallDetector(context, table, self.last_seen, self._handler.handle)
+        self._output = OutputStallDetector(
+            context, table, self.last_seen, self._handler.handle, self.migrator.leave_stall
+        )
         self._transfers = TransferStallDetector(context, table, self.registry, self.router)
 
     def attempt_failed(self, attempt: Attempt, launch: str, kind: Break, why: str) -> None:
@@ -90,6 +103,27 @@ class FailureDetector(StreamObserver):
             attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, kind, why, try_peer=True))
         else:
             attempt.stream.feed(event)
+
+    def _on_slice_failed(self, preparation: Preparation, failure: SliceFailure) -> None:
+        """Blame the worker as for an attempt. The stream pays only if it has no other."""
+        launch, kind, why, spends = failure
+        stream = preparation.stream
+        log.info("slice.failed", stream=stream.id, launch=launch, failure_reason=str(kind))
+        if kind is Break.OVERLOADED:
+            self.queue_full(launch)
+        if kind in _CONNECTION_BREAKS and self.quarantine.on_failure(launch, kind, why):
+            spends = False  # our own network is at fault
+        elif not preparation.route.prefill:  # either half of a pair may be healthy
+            self.breakers.on_failure(launch, kind, why)
+        if preparation.move.source is not Source.LOST:
+            self.migrator.on_slice_failed(preparation, launch, may_be_cause=spends and kind is not Break.OVERLOADED)
+            return
+        stream.feed(ev.SliceLost(stream.state.epoch, launch))
+        event = ev.AttemptBroken(stream.state.epoch, launch, kind, why, spends)
+        if kind in _EXIT_BREAKS:
+            self.replays.on_failure(stream, event)
+        else:
+            stream.feed(event)
 
     def _may_try_peer(self, stream: Stream, launch: str) -> bool:
         """Check whether a second worker could tell a bad request from a worker that rejects good ones."""
@@ -124,6 +158,7 @@ class FailureDetector(StreamObserver):
     def fault(self, notice: FaultNotice) -> None:
         """Fail over the streams of a launch whose daemon has reported its end."""
         streams = [attempt.stream for attempt in self.registry.attempts_on(notice.launch)]
+        streams += self.migrator.on_launch_ended(notice.launch)
         fields = {**record_fields(self.table.record(notice.launch)), **record_fields(notice)}
         self.replays.on_launch_ended(notice, streams)
         self.breakers.succeeded(notice.launch)
@@ -152,7 +187,7 @@ class FailureDetector(StreamObserver):
     async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the launch's newest scheduler timestamp (by its own clock), or None on a timeout."""
         loads = await self.engines.loads(launch, timeout)
-        if self.registry.attempts_on(launch):  # else nothing would forget it
+        if launch in self.table.load:  # else nothing would forget it
             self.prefills.observe_load(launch, loads)
         self.table.prefixes.observe(launch, loads, self.context.now())
         if loads:

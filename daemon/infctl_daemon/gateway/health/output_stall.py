@@ -12,14 +12,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from infctl.domain.model import EndpointState
-from infctl.domain.request import events as ev
-from infctl.domain.request.events import Break
 from infctl.domain.request.stall import FrameGap, OutputStall, StreamStall
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
 QUARANTINE_SECONDS = 40.0  # seconds; longer than the interval of the daemons' canary requests
@@ -55,11 +53,13 @@ class OutputStallDetector:
         table: RoutingTable,
         last_seen: LastSeen,
         on_stall: Callable[[str, str, float, float], None],
+        on_stream_stall: Callable[[Stream, str, str, float], None],
     ) -> None:
         self._context = context
         self._table = table
         self._last_seen = last_seen
         self._on_stall = on_stall
+        self._on_stream_stall = on_stream_stall
         self._workers: dict[str, _WorkerProgress] = {}
 
     def observe_load(self, launch: str, loads: Sequence[EngineLoad], attempts: Sequence[Attempt]) -> None:
@@ -127,8 +127,7 @@ class OutputStallDetector:
                 continue
             why = f"no token for {now - progress.since:.1f} s, while other streams on its worker make progress"
             self._context.counters["streams_stalled"] += 1
-            self._context.metrics.count(BROKEN, Break.FROZEN)
-            attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, Break.FROZEN, why))
+            self._on_stream_stall(attempt.stream, launch, why, now - progress.since)
 
     def _on_output_lost(self, launch: str, why: str, seconds: float) -> None:
         if self._table.quarantine(launch, why, silent=True):

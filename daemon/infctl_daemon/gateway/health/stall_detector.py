@@ -20,6 +20,7 @@ class StallDetector:
     """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `frame_at` is
     when each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after
     each probe while a stall lasts, with its duration and the time since the last answer to a probe.
+    `on_woken(launch)` is called when it ends.
     """
 
     def __init__(
@@ -29,11 +30,14 @@ class StallDetector:
         on_stall: Callable[[str, str, float, float], None],
         last: dict[str, float],
         needs_poll: Callable[[str], bool] = lambda launch: False,
+        on_woken: Callable[[str], None] = lambda launch: None,
     ) -> None:
         self._context = context
         self._probe = probe
         self._needs_poll = needs_poll  # at each tick
         self._on_stall = on_stall
+        self._on_woken = on_woken
+        self._stalled: set[str] = set()
         self._activity: dict[str, WorkerActivity] = {}
         self.frame_at = last
         self._probes: dict[str, asyncio.Task[None]] = {}
@@ -45,6 +49,7 @@ class StallDetector:
             self._activity.pop(launch, None)
             self.frame_at.pop(launch, None)
             self._polled_at.pop(launch, None)
+            self._stalled.discard(launch)
         elif launch not in self._activity:  # only zero or non-zero matters
             self.frame_at[launch] = now = asyncio.get_running_loop().time()
             self._activity[launch] = WorkerActivity(last_token=now).streams_now(count, now)
@@ -84,7 +89,11 @@ class StallDetector:
         activity, verdict = activity.finish_probe(timestamp, now, self._context.limits.stall)
         self._activity[launch] = activity
         if verdict is StallVerdict.FROZEN:
+            self._stalled.add(launch)
             heartbeat = "did not answer" if timestamp is None else "did not move"
             why = f"no token for {now - activity.last_token:.1f} s and its heartbeat {heartbeat}"
             seconds = now - max(activity.last_token, activity.heartbeat_at)
             self._on_stall(launch, why, seconds, now - max(activity.last_token, activity.answered_at))
+        elif launch in self._stalled:
+            self._stalled.remove(launch)
+            self._on_woken(launch)

@@ -1,7 +1,7 @@
 """Moves, keeps or fails the requests on a stalled worker, as `domain.request.stall_policy` decides.
 
-Invariant: a request leaves a stalled worker only when another group is ready for it. Until the hang deadline a stall
-fails no request, since the worker may only be slow.
+Invariant: a request leaves a stalled worker only when another group is prepared for it. Until the hang deadline a
+stall fails no request, since the worker may only be slow.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.attempt import Attempt
@@ -35,6 +36,7 @@ class StallHandler:
         table: RoutingTable,
         registry: StreamRegistry,
         router: Router,
+        migrator: Migrator,
         replays: ReplayQueue,
         prefills: PendingPrefill,
         unsent_tokens: Callable[[Attempt], int],
@@ -43,6 +45,7 @@ class StallHandler:
         self._table = table
         self._registry = registry
         self._router = router
+        self._migrator = migrator
         self._replays = replays
         self._prefills = prefills
         self._unsent_tokens = unsent_tokens
@@ -74,10 +77,11 @@ class StallHandler:
                 stream.feed(
                     ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang_seconds:g} s")
                 )
-            elif seconds >= hang_seconds or self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
-                stream.moved_as_suspect |= action in (Action.MOVE_SUSPECT, Action.MOVE_UNUSUAL)
+            elif seconds >= hang_seconds:
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(ev.LaunchLost(launch, Break.FROZEN, why))
+            elif not stream.preparation and self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
+                self._migrator.leave_stall(stream, launch, why, seconds, is_suspect=action is not Action.MOVE)
 
     def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
         """Return whether the pool has the ready groups that the action needs."""

@@ -25,7 +25,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 TICK_SECONDS = 0.5
 MAX_POLLS = 4  # in one tick
 MAX_MOVES = 8  # streams considered in one tick
-MAX_QUEUED_SECONDS = 0.5  # of prefill on a target, so that its own streams get tokens between replays
+MAX_QUEUED_SECONDS = 0.5  # of prefill on a target, so that few moves are under way if the straggler recovers
 
 
 @dataclass(eq=False, kw_only=True)
@@ -55,7 +55,7 @@ class StragglerMonitor:
             for launch in stragglers
             if launch in speeds.slowdown and not self.table.is_on_trial(launch)
             for stream in self.registry.streams_on(launch)
-            if stream.decoding and stream.contract in CONTINUED
+            if stream.decoding and stream.contract in CONTINUED and not stream.preparation
             if not stream.caller.pin and stream.id not in self._moved_ids
         ]
         for stream in random.sample(streams, min(len(streams), MAX_MOVES)):
@@ -75,7 +75,8 @@ class StragglerMonitor:
 
         prefill_launch = (route.prefill or target).launch
         prefill_rate = self.table.prefixes[prefill_launch][0].rate or 1 / PrefillRate().seconds_per_token
-        queued_seconds = self.registry.pending_prefill(prefill_launch) / prefill_rate
+        backlog = min(replica.backlog for replica in self.table.prefixes[prefill_launch])
+        queued_seconds = (self.registry.pending_prefill(prefill_launch) + backlog) / prefill_rate
         if queued_seconds > MAX_QUEUED_SECONDS:
             return ""
 

@@ -67,7 +67,7 @@ class RecordPublisher(StreamObserver):
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
         key = stream.fence.key
-        soon = stream.needs_prompt_write
+        soon = stream.needs_prompt_write or stream.preparation is not None
         is_needed = (
             stream.fence.sent
             or stream.fence.revision
@@ -123,6 +123,7 @@ class RecordPublisher(StreamObserver):
             cached_tokens=stream.job.cached,
             routing=stream.placement.routing,
             transfer=stream.placement.transfer,
+            preparation=stream.preparation.to_record() if stream.preparation else None,
             ends=marks,
             said=tokens_at_crash,
             finish_reason=stream.finish_reason,

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.request.logprobs import Logprobs
+from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD, Logprobs
 from infctl_daemon.gateway.request.response_options import ResponseOptions
 from infctl_engine.protocol import Delta, TokenDeltas, streamed_deltas
 
@@ -90,6 +90,11 @@ class GenerationJob:
     def prompt_tokens(self) -> int:
         """The length of the prompt as the engine counts it."""
         return len(self.prompt_ids) + self.image_tokens
+
+    @property
+    def wants_prompt_logprobs(self) -> bool:
+        extra = self.request.extra
+        return bool(extra.get("return_logprob")) and extra.get(PROMPT_LOGPROBS_FIELD, -1) >= 0
 
     @property
     def adapter(self) -> str:

@@ -34,6 +34,7 @@ class Replica:
     waiting: int = 0
     pending: int = 0
     reserved: int = 0
+    backlog: int = 0  # tokens that moving streams need; new requests go between their slices
     kv_tokens: int = 0
     rate: float | None = None
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)

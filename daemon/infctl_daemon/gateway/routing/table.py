@@ -75,7 +75,7 @@ class RoutingTable:
         self._pairs: dict[str, dict[str, PairState]] = {}  # by decode launch, then by prefill launch
         self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
         self.unverified = UnverifiedLaunches()
-        self.load: dict[str, int] = {}  # our own requests
+        self.load: dict[str, int] = {}  # our own requests, and the slots that we hold for moving streams
         self.cluster_load = ClusterLoad()  # including other gateways
         self.silent: dict[str, int] = defaultdict(int)  # queued on the engine, ours and foreign
         self._foreign: dict[str, int] = {}
@@ -181,7 +181,7 @@ class RoutingTable:
         return bool(adapter) and any(view.model == model and adapter in view.adapters for view in self._views.values())
 
     def recovery_tokens(self, model: str) -> int:
-        """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
+        """Return the pool's replay budget in tokens; 0 if it has none."""
         return max((pool.recovery_tokens for pool in self.pools_of(model)), default=0)
 
     def longest_launch_wait(self) -> float:
@@ -242,7 +242,7 @@ class RoutingTable:
         self.cluster_load.set_own_count(launch, count)
 
     def add_foreign(self, launch: str, change: int) -> None:
-        """Adjust the number of slots in the launch's queue that are taken by unknown requests."""
+        """Adjust the number of slots in the launch's queue that are taken by slices or unknown requests."""
         self.silent[launch] += change
         if foreign := self._foreign.pop(launch, 0) + change:
             self._foreign[launch] = foreign

@@ -10,16 +10,19 @@ import msgspec
 
 from infctl.domain.engine.embedding import TASK_PATHS, can_serve
 from infctl.domain.ids import FIRST, Epoch, engine_rid
-from infctl.domain.model import CONTINUED, FRAMES, Variant
+from infctl.domain.model import CONTINUED, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.poison import MARKS_FOR_SOLO_TRIAL, MARKS_FOR_TRIAL, MAX_RUN_TOKENS
-from infctl.domain.request.replay import FinishHere, plan_replay, required
+from infctl.domain.request.replay import Continue, FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
+from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.selection import NoRoute, why_not
+from infctl.domain.routing.slices import Source
 from infctl.store import stamp
 from infctl.store.records import EndpointRecord
+from infctl.store.routing_choice import RoutingChoice
 from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
 from infctl_daemon.gateway.metrics import ATTEMPTS
 from infctl_daemon.gateway.request.context import RequestContext
@@ -34,22 +37,25 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.crash_history import KNOWN_POISON, CrashHistory, is_copy
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.prefix_lookup import Booking
+from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.prefix_lookup import Booking, PrefixLookup
+from infctl_daemon.gateway.scheduler.preparation import Move
 from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.scheduler.slot_queue import is_replay
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.embedding_attempt import EmbeddingAttempt, EmbeddingReader
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import bind
-from infctl_daemon.gateway.upstream.frames import CumulativeReader, FrameReader, IncrementalReader
+from infctl_daemon.gateway.upstream.frames import FrameReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
-from infctl_daemon.gateway.upstream.request import address, bootstrap_fields, http_request, request_body
-from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options, checksum, steps_of
+from infctl_daemon.gateway.upstream.request import EngineRequest, address, bootstrap_fields, http_request
+from infctl_engine.protocol import Options, checksum, steps_of
 
 NO_PROMPT_LOGPROBS_ON_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
 
@@ -73,6 +79,7 @@ class Dispatcher(StreamObserver):
     engine_tls: ssl.SSLContext | None
     trace_of: Callable[[Stream, Epoch], TraceParent | None]
     launches: LaunchWatch
+    prefill_queue: PrefillQueue
     _crashes: CrashHistory = field(default_factory=CrashHistory)
     _bookings: dict[LiveAttempt | None, Booking] = field(default_factory=dict)
 
@@ -125,7 +132,7 @@ class Dispatcher(StreamObserver):
     def dispatch(
         self, stream: Stream, effect: ev.Dispatch
     ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
-        """Find a worker and send it what is left of the request. Return None if the stream waits for a slot."""
+        """Find a worker and send it what is left of the request. Return None if the stream has to wait."""
         if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
             marks = self._crashes.find_marks(stream)
             if marks > MARKS_FOR_SOLO_TRIAL:
@@ -145,15 +152,13 @@ class Dispatcher(StreamObserver):
         job = stream.job
         epoch = effect.epoch
         table = self.table
-        cost = job.prompt_tokens + len(stream.tokens)
-        if (blocker := self.replays.find_blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
-            return blocker
-        extra = job.request.extra
-        if stream.tokens and PROMPT_LOGPROBS_FIELD in extra:
-            extra = {**extra, PROMPT_LOGPROBS_FIELD: -1}  # already known, and the input now includes output tokens
-        about_prompt = bool(extra.get("return_logprob")) and extra.get(PROMPT_LOGPROBS_FIELD, -1) >= 0
         prompt = self.router.lookup(stream)
-        route = self.router.route(stream, effect, prompt, about_prompt=about_prompt)
+        if (prepared := self.prefill_queue.switching) is not None and prepared.stream is stream:
+            prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
+            return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
+        if (blocker := self.replays.find_blocker(stream, epoch)) is not None:
+            return blocker
+        route = self.router.route(stream, effect, prompt)
         if route is None:
             return None
         if isinstance(route, NoRoute):
@@ -169,33 +174,60 @@ class Dispatcher(StreamObserver):
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, f"group/{worker.group} does not serve this route")
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
-        record = table.record(worker.launch)
-        prefill = table.record(route.prefill.launch) if route.prefill is not None else None
+        if stream.tokens and isinstance(plan := self._plan(stream, route), FinishHere):
+            return plan
+        if route.prefill and job.wants_prompt_logprobs and not stream.tokens:
+            return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NO_PROMPT_LOGPROBS_ON_PAIRS)
+        choice = prompt.choice(prompt_worker)
+        if not stream.state.no_progress:  # its deadline is fixed
+            uncached_tokens, prefill_rate = prompt.least_work(prompt_worker)
+            if too_late := self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate):
+                return too_late
+        self.admission.slot_queue.sent(stream, choice.cached)
+        # Slots pace new and refused requests, and an embedding engine has no streams to protect.
+        if not is_replay(stream) or job.sampling.task:
+            return self._send(stream, epoch, route, prompt, choice)
+        move = Move(Source.LOST, ev.Dequeued(epoch), stream.placement.launch, stream.state.lost, len(stream.tokens))
+        self.replays.start_trial(stream, self.prefill_queue.add(stream, move, route, prompt).launches)
+        return None
+
+    def _plan(self, stream: Stream, route: Route) -> Continue | FinishHere:
+        worker = route.decoder
+        prompt_worker = route.prefill or worker
+        record = self.table.record(worker.launch)
         assert record is not None
-        plan = plan_replay(
-            job.sampling,
-            prompt_tokens=job.prompt_tokens,
+        return plan_replay(
+            stream.job.sampling,
+            prompt_tokens=stream.job.prompt_tokens,
             committed=tuple(stream.tokens),
             eos_ids=frozenset(record.eos_ids),
             context_length=min(worker.context_length, prompt_worker.context_length),
             capabilities=worker.capabilities & prompt_worker.capabilities,
         )
+
+    def _send(
+        self, stream: Stream, epoch: Epoch, route: Route, prompt: PrefixLookup, choice: RoutingChoice
+    ) -> Attempt | FinishHere:
+        """Start an attempt on `route`."""
+        plan = self._plan(stream, route)
         if isinstance(plan, FinishHere):
             return plan
+        job = stream.job
+        table = self.table
+        worker = route.decoder
+        record = table.record(worker.launch)
+        prefill = table.record(route.prefill.launch) if route.prefill is not None else None
+        assert record is not None
+        extra = job.request.extra
+        if stream.tokens and PROMPT_LOGPROBS_FIELD in extra:
+            extra = {**extra, PROMPT_LOGPROBS_FIELD: -1}  # already known, and the input now includes output tokens
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
-        choice = prompt.choice(prompt_worker)
         transfer = None
         if prefill is not None:
-            if about_prompt:
-                return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NO_PROMPT_LOGPROBS_ON_PAIRS)
-            transfer = bind(rid, prefill, record, cost if prompt.only_ids else 0, choice.replica)
+            transfer = bind(rid, prefill, record, prompt.tokens if prompt.only_ids else 0, choice.replica)
             extra = {**extra, **bootstrap_fields(prefill, transfer.room)}
         elif choice.replica is not None:
             extra = {**extra, "routed_dp_rank": choice.replica}
-        if not stream.state.no_progress:  # its deadline is fixed
-            uncached_tokens, prefill_rate = prompt.least_work(prompt_worker)
-            if too_late := self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate):
-                return too_late
         job.tokenizer_path = record.tokenizer
         ids = job.prompt_ids + stream.tokens if stream.tokens else job.prompt_ids  # a long prompt is slow to copy
         trace = self.trace_of(stream, epoch)
@@ -207,17 +239,8 @@ class Dispatcher(StreamObserver):
                 path = TASK_PATHS[job.sampling.task]
                 reader = EmbeddingReader(target.vocab_size)
                 return http_request(target.url, table.api_key(target.launch), body, trace, path), reader
-            frames: FrameReader
-            if FRAMES in target.capabilities:
-                path = GENERATE_PATH
-                fields = {**extra, OPTIONS_FIELD: options}
-                frames = IncrementalReader(target.vocab_size, rid, parsed=bool(options.parser_state))
-            else:
-                path = "/generate"
-                fields = extra
-                frames = CumulativeReader(target.vocab_size, keep_meta=options.always_meta)
-            body = request_body(rid, ids, job.request.sampling, plan, fields, target.cache_salt)
-            return http_request(target.url, table.api_key(target.launch), body, trace, path), frames
+            request = EngineRequest(rid, ids, job.request.sampling, plan, extra, trace)
+            return request.encode(target, table.api_key(target.launch), options)
 
         options = _plugin_options(stream)
         payload, frames = build_request(record, options)
@@ -237,19 +260,17 @@ class Dispatcher(StreamObserver):
         if plan.carried:
             attempt.expect_receipts(plan.carried, {record.launch, (prefill or record).launch})
         attempt.upstream.start(*address(record.url), self._tls_for(record), self.poller, self.pool)
-        self.replays.record_sent(
-            stream, record.launch, cost, recovering=effect.recovering, prefill=prefill.launch if prefill else ""
-        )
-        self.admission.slot_queue.sent(stream, choice.cached)
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
-        if (booking := prompt.record_sent(prompt_worker)) is not None:
+        if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
         if prefill is not None:
             unparsed = Options(steps=options.steps, rendered=options.rendered)
             attempt.prefill = PrefillAttempt(attempt, prefill.launch, *build_request(prefill, unparsed))
             self.registry.join(prefill.launch, attempt)
             attempt.prefill.upstream.start(*address(prefill.url), self._tls_for(prefill))
+        self.replays.remove_waiting(stream)
+        self.replays.start_trial(stream, attempt.launches)
         for launch in attempt.launches:
             self.breakers.sent(launch)
             count, _ = table.dispatched.get(launch, (0, 0.0))
@@ -272,7 +293,6 @@ class Dispatcher(StreamObserver):
     def attempt_ended(self, attempt: Attempt) -> None:
         if (booking := self._bookings.pop(attempt, None)) is not None:
             booking.end(attempt.stream, self.context.now(), has_output=attempt.prefill is None)
-        self.replays.release_budget(attempt.stream)
 
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
         if freed:

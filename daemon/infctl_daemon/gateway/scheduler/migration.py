@@ -1,28 +1,37 @@
-"""Planned migration of streams away from a healthy worker, for an operator or a drain.
+"""Moves streams away from a worker that may still produce tokens: for an operator, a drain, a straggler or a stall.
 
-A stream moves only if it can be continued and another worker can take it. It moves between frames and spends none of
-its migration budget. Streams that could not move are retried whenever routing changes. Each move is counted before the
-next is routed, which spreads the load.
+Invariants: the source keeps a stream until its target is prepared (ADR 27), so a target that fails costs the stream
+nothing. A preparation is dropped when its reason has gone. Each move is counted before the next is routed, which
+spreads the load.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+from dataclasses import dataclass, field, replace
+from weakref import WeakKeyDictionary
 
 import structlog
 
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
 from infctl.domain.request.machine import RUNNING, is_movable
+from infctl.domain.routing.slices import Source
 from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
+from infctl_daemon.gateway.scheduler.preparation import Move, Preparation
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
+TICK_SECONDS = 0.25  # that of the stall detector, whose findings it acts on
+MAX_FAILED_SLICES = 3  # of one stream, as for its migrations: it may be what crashes the targets
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,65 +42,26 @@ class NotMigrated:
     message: str
 
 
+@dataclass(eq=False)
 class Migrator:
     """`draining` maps the launches whose streams should move to their groups."""
 
-    def __init__(
-        self,
-        table: RoutingWatcher,
-        registry: StreamRegistry,
-        router: Router,
-        admission: Admission,
-        replays: ReplayQueue,
-    ) -> None:
-        self._table = table
-        self._registry = registry
-        self._router = router
-        self._admission = admission
-        self._replays = replays
-        self.draining: dict[str, str] = {}
-        self._table.on_endpoint = self.endpoint_changed
-        self._table.on_capacity = self.wake
+    table: RoutingWatcher
+    registry: StreamRegistry
+    router: Router
+    admission: Admission
+    replays: ReplayQueue
+    queue: PrefillQueue
+    draining: dict[str, str] = field(default_factory=dict)
+    _failed_slices: WeakKeyDictionary[Stream, int] = field(default_factory=WeakKeyDictionary)
+    _known_launches: set[str] = field(default_factory=set)
 
-    def move(self, stream: Stream, by: str, to: str = "") -> NotMigrated | None:
-        """Migrate one stream, to the group `to` if given. Return None if the migration has started."""
-        if (obstacle := self._find_obstacle(stream, to)) is not None:
-            return obstacle
-        stream.feed(ev.MigrateRequested(by, to))
-        return None
+    def __post_init__(self) -> None:
+        self.table.on_endpoint = self.endpoint_changed
+        self.table.on_capacity = self.wake
 
-    def move_all_from(self, launch: str, by: str) -> tuple[int, int]:
-        """Migrate the launch's streams, the nearest to its end first. Return (moved, left)."""
-        moved = remaining = 0
-        for stream in self._registry.streams_on(launch):
-            if self.move(stream, by) is None:
-                moved += 1
-            else:
-                remaining += 1
-        return moved, remaining
-
-    def endpoint_changed(self, record: EndpointRecord) -> None:
-        """Track hand-overs for drains, and retry what the changed endpoint may now take."""
-        if record.hand_over_at:
-            self.draining[record.launch] = record.group
-        elif record.state != EndpointState.DRAINING:
-            # a draining launch that registers again has no hand-over time
-            self.draining.pop(record.launch, None)
-        self.wake()
-
-    def wake(self) -> None:
-        """Retry queued requests, replays and hand-overs, because a worker may have become routable."""
-        self._replays.wake()
-        self._admission.wake()
-        for launch, group in list(self.draining.items()):
-            if self._table.record(launch) is None:
-                del self.draining[launch]
-                continue
-            moved, remaining = self.move_all_from(launch, f"the drain of {group}")
-            if moved:
-                log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=remaining)
-
-    def _find_obstacle(self, stream: Stream, to: str) -> NotMigrated | None:
+    def move(self, stream: Stream, by: str, to: str = "", *, is_named: bool = False) -> NotMigrated | None:
+        """Start a planned move, to the group `to` if given. Return None if it is being prepared."""
         state = stream.state
         if state.phase not in RUNNING:
             return NotMigrated("ended", f"it is {state.phase.value}")
@@ -99,6 +69,150 @@ class Migrator:
             return NotMigrated("searching", "it is waiting for a worker")
         if not is_movable(state):
             return NotMigrated("not-recoverable", f"it cannot be continued elsewhere: {stream.contract_reason}")
-        if not self._router.can_migrate(stream, to):
+        if self._has_failed_often(stream) and not is_named:
+            return NotMigrated("no-other-worker", f"{MAX_FAILED_SLICES} workers have failed to prefill it")
+        switch = ev.MigrateRequested(by, to)
+        move = Move(Source.HEALTHY, switch, state.launch, f"moved by {by}", state.committed, to=to, is_named=is_named)
+        if not self.router.can_migrate(stream, to) or not self._prepare(stream, move):
             return NotMigrated("no-other-worker", f"no other ready group{f' {to}' if to else ''} can take it")
         return None
+
+    def leave_stall(self, stream: Stream, launch: str, why: str, seconds: float, *, is_suspect: bool = False) -> None:
+        """Move a stream off a launch that has stalled for `seconds`, unless that wakes first.
+
+        One that `is_suspect` of the stall has waited long, and must not hold two workers at once (R6).
+        """
+        if stream.preparation is not None:
+            return
+        switch = ev.LaunchLost(launch, Break.FROZEN, why)
+        move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), stream.context.now() - seconds)
+        stream.moved_as_suspect |= is_suspect
+        if is_suspect or self._has_failed_often(stream) or not self._prepare(stream, move):
+            stream.context.metrics.count(BROKEN, Break.FROZEN)
+            stream.feed(switch)
+
+    def on_woken(self, launch: str) -> None:
+        """Drop what was prepared for a stall that has ended."""
+        for preparation in list(self.queue.preparations.values()):
+            if preparation.move.source is Source.STALLED and preparation.move.origin == launch:
+                self.queue.drop(preparation)
+
+    def call_off(self, stream: Stream, by: str) -> None:
+        """Drop the stream's planned move, if `by` has asked for it."""
+        preparation = self.queue.preparations.get(stream)
+        if preparation is not None and preparation.move.switch == ev.MigrateRequested(by, preparation.move.to):
+            self.queue.drop(preparation)
+
+    def _prepare(self, stream: Stream, move: Move) -> bool:
+        """Return whether the move has a target. It then replaces the stream's earlier one."""
+        prompt = self.router.lookup(stream)
+        route = self.router.find_target(stream, prompt, (move.origin, *move.avoid), move.to)
+        if route is not None:
+            stream.drop_preparation()
+            self.queue.add(stream, move, route, prompt)
+        return route is not None
+
+    def _has_failed_often(self, stream: Stream) -> bool:
+        return self._failed_slices.get(stream, 0) >= MAX_FAILED_SLICES
+
+    # targets
+    def on_slice_failed(self, preparation: Preparation, launch: str, *, may_be_cause: bool) -> None:
+        """Look for another target for a stream that its source still has."""
+        stream = preparation.stream
+        self._failed_slices[stream] = self._failed_slices.get(stream, 0) + may_be_cause
+        if not self._has_failed_often(stream):
+            self._route_again(preparation, (launch,))
+
+    def on_launch_ended(self, launch: str) -> list[Stream]:
+        """Close the slices on the launch. Return the streams that must fail over as if they had run there."""
+        interrupted = []
+        for stream, preparation in list(self.queue.preparations.items()):
+            if launch not in preparation.launches or not self.queue.has_slice(preparation):
+                continue
+            self.queue.drop(preparation)
+            if preparation.move.source is Source.LOST:
+                stream.feed(ev.SliceLost(stream.state.epoch, launch))
+                interrupted.append(stream)
+            else:
+                self.on_slice_failed(preparation, launch, may_be_cause=True)
+        return interrupted
+
+    def _route_again(self, preparation: Preparation, avoid: tuple[str, ...] = ()) -> None:
+        """Find a target for the stream of a closed preparation."""
+        move = preparation.move
+        if move.source is Source.LOST:
+            preparation.stream.feed(move.switch)
+        else:
+            self._prepare(preparation.stream, replace(move, avoid=move.avoid + avoid))
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            self.queue.check()
+            self._check_targets()
+            self._hand_over()
+
+    def _check_targets(self) -> None:
+        """Route again the streams whose target has gone or stalled, and those that a new launch could take sooner."""
+        grown_models = self._find_grown_models()
+        for stream, preparation in list(self.queue.preparations.items()):
+            if stream.preparation is not preparation:
+                continue
+            has_slice = self.queue.has_slice(preparation)
+            is_unstarted = not (has_slice or preparation.confirmed)
+            if preparation.has_woken:
+                self.queue.drop(preparation)
+            elif self.queue.is_target_gone(preparation) or (is_unstarted and stream.job.request.model in grown_models):
+                self.queue.drop(preparation)
+                self._route_again(preparation)
+            elif self.queue.is_target_stalled(preparation) and self._has_alternative(preparation):
+                stream.moved_as_suspect |= has_slice and not stream.tokens
+                self.queue.drop(preparation)
+                self._route_again(preparation)
+
+    def _find_grown_models(self) -> set[str]:
+        """Return the models that have got a new launch since the last call, while there were preparations."""
+        known = self._known_launches
+        if not self.queue.preparations:
+            known.clear()
+            return set()
+        new = [endpoint for endpoint in self.table.endpoints() if endpoint.launch not in known]
+        models = {endpoint.model for endpoint in new} if known else set()
+        known.update(endpoint.launch for endpoint in new)
+        return models
+
+    def _has_alternative(self, preparation: Preparation) -> bool:
+        move = preparation.move
+        exclude = () if move.source is Source.LOST else (move.origin, *move.avoid)
+        return not move.to and self.router.alternative(preparation.stream, exclude, urgent=True) is not None
+
+    # drains
+    def endpoint_changed(self, record: EndpointRecord) -> None:
+        """Track hand-overs for drains, and retry what the changed endpoint may now take."""
+        if record.hand_over_at:
+            self.draining[record.launch] = record.group
+        # a draining launch that registers again has no hand-over time
+        elif record.state != EndpointState.DRAINING and record.launch in self.draining:
+            del self.draining[record.launch]
+            for stream in self.registry.streams_on(record.launch):
+                self.call_off(stream, _name_drain(record.group))
+        self.wake()
+
+    def wake(self) -> None:
+        """Retry queued requests, replays and hand-overs, because a worker may have become routable."""
+        self.replays.wake()
+        self.admission.wake()
+        self._hand_over()
+
+    def _hand_over(self) -> None:
+        for launch, group in list(self.draining.items()):
+            if self.table.record(launch) is None:
+                del self.draining[launch]
+                continue
+            streams = [stream for stream in self.registry.streams_on(launch) if stream.preparation is None]
+            if moved := sum(self.move(stream, _name_drain(group)) is None for stream in streams):
+                log.info("drain.handed_over", group=group, launch=launch, moved=moved, left=len(streams) - moved)
+
+
+def _name_drain(group: str) -> str:
+    return f"the drain of {group}"

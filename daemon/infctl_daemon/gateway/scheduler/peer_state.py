@@ -72,6 +72,9 @@ class PeerState:
                 return
             if record.worker_of and record.worker_of == self._context.worker_of and name != self._context.name:
                 self._context.sibling_peers[name] = record.peer
-            load = {launch: status.streams for launch, status in record.launches.items()}
+            load = {launch: status.streams + status.preparing for launch, status in record.launches.items()}
+            preparing = {launch: status.preparing for launch, status in record.launches.items() if status.preparing}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
-            self._reports[name] = PeerReport(self._context.now(), load, record.trials, demands, record.queued_by_model)
+            self._reports[name] = PeerReport(
+                self._context.now(), load, record.trials, demands, record.queued_by_model, preparing
+            )

@@ -211,6 +211,14 @@ class PrefixLookup:
             },
         )
 
+    def blocks_on(self, replica: Replica) -> tuple[list[int], int]:
+        """Return the prompt's block hashes, and their namespace on the replica."""
+        return self._blocks, self._make_namespace(replica.salt)
+
+    def use_replica(self, endpoint: Endpoint, replica: Replica) -> None:
+        """Keep to the replica that has been prepared."""
+        self._best_replicas[endpoint.launch] = replica, self.state_on(replica)
+
     def least_work(self, endpoint: Endpoint) -> tuple[int, float]:
         """Return the tokens that no cache is known to hold, and the endpoint's own prefill rate (0.0: unknown).
 

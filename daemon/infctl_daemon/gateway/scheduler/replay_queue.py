@@ -1,39 +1,27 @@
-"""Failover of streams that lost their worker: replay order, the replay budget, and isolation of poison requests.
+"""Failover of streams that lost their worker: their order, their deadlines, and isolation of poison requests.
 
-Replays that fit the budget start as soon as the fault is seen; the rest are woken when capacity may be free. A stream
-on an engine that exits for no known reason gets one mark, whether the broken connection or the notice comes first. The
-rules are in `domain.routing.replay_budget` and `domain.request.poison`.
+Streams that find no worker are woken when one may be free. A stream on an engine that exits for no known reason gets
+one mark, whether the broken connection or the notice comes first. The rules are in `domain.routing.replay_budget` and
+`domain.request.poison`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import structlog
 
 from infctl.domain.causes import traits
-from infctl.domain.ids import FIRST, Epoch
+from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
-from infctl.domain.request.machine import MAX_RETRY_SECONDS, Phase
+from infctl.domain.request.machine import Phase
 from infctl.domain.request.poison import MARKS_FOR_TRIAL, Blame, blame, is_cleared, may_join, trial_delay
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
-from infctl.domain.routing.replay_budget import (
-    MIN_SAMPLE_TOKENS,
-    BestRate,
-    Wave,
-    budget,
-    can_start_soon,
-    fits,
-    in_time,
-    max_waiting_replays,
-    urgency,
-)
+from infctl.domain.routing.replay_budget import MIN_SAMPLE_TOKENS, BestRate, in_time, urgency
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -48,15 +36,6 @@ PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of t
 TRIAL_CHECK_INTERVAL = 0.05
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
-
-
-class _Prefill(NamedTuple):
-    """An attempt that has no first token yet."""
-
-    model: str
-    tokens: int
-    sent_at: float
-    is_replay: bool
 
 
 def _urgency_of(stream: Stream) -> tuple[int, int]:
@@ -82,14 +61,8 @@ class ReplayQueue:
         self._trials: dict[str, set[str]] = {}
         self._broken_at: dict[str, dict[str, float]] = {}  # by launch and stream, the oldest first
         self._awaiting_notice: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
-        self._prefills: dict[str, _Prefill] = {}  # by stream
-        self._tokens_in_flight: dict[str, int] = defaultdict(int)
-        self._replays_in_flight: dict[str, int] = defaultdict(int)
-        self._budgets: dict[str, tuple[float, int, int]] = {}
-        self._waves: dict[str, Wave] = defaultdict(Wave)
-        self._delayed_at: dict[str, float] = {}  # by model: when a replay was last delayed
         self._prefill_rates: dict[str, BestRate] = {}
-        self._waiting: dict[str, tuple[Stream, Epoch, int]] = {}  # with its cost, if the budget delayed it
+        self._waiting: dict[str, tuple[Stream, Epoch]] = {}
         self._is_wake_scheduled = False
         self._is_trial_check_scheduled = False
 
@@ -139,7 +112,7 @@ class ReplayQueue:
         }
         on_trial = self._trials.pop(launch, set())
         for stream in on_launch:
-            self._tokens_at_crash[stream.id] = stream.state.committed - (stream.attempt.base if stream.attempt else 0)
+            self._tokens_at_crash[stream.id] = stream.state.committed - stream.attempt.base if stream.attempt else 0
         if on_trial:
             self._ended_trials[launch] = now, [self.marks.get(stream_id, 0) for stream_id in on_trial]
         suspects = departed | {stream.id for stream in on_launch}
@@ -209,10 +182,8 @@ class ReplayQueue:
         )
 
     # starting a replay
-    def find_blocker(self, stream: Stream, epoch: Epoch, cost: int, *, recovering: bool) -> ev.NoWorker | None:
-        """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
-        model = stream.job.request.model
-        state = stream.state
+    def find_blocker(self, stream: Stream, epoch: Epoch) -> ev.NoWorker | None:
+        """Return why the attempt must not be sent now, if anything."""
         is_suspect = self.marks.get(stream.id, 0) >= MARKS_FOR_TRIAL
         pause = trial_delay(time.time(), self._peers.number, self._peers.gateways) if is_suspect else 0.0
         if pause:
@@ -221,15 +192,6 @@ class ReplayQueue:
             return ev.NoWorker(
                 epoch, ErrorType.UNAVAILABLE, "waiting for other gateways to test their suspect requests"
             )
-        # exclusions expire after some seconds, hence also `retries`
-        has_lost_worker = recovering and epoch > FIRST and (state.excluded or state.retries)
-        # the budget may use only half of the search time, leaving the rest to find a worker
-        is_early = self._context.now() - state.searching_since < state.patience / 2
-        # a refused request is no replay: slots pace it, and a delay here would fail it
-        if has_lost_worker and is_early and not state.shed and not self._has_room(model, cost):
-            self._context.counters["recoveries_held"] += 1
-            self.add_waiting(stream, epoch, cost)
-            return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "waiting for other replays to be prefilled")
         return None
 
     def check_deadline(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
@@ -277,48 +239,29 @@ class ReplayQueue:
     def _marks_on(self, launch: str) -> list[int]:
         return [self.marks.get(stream_id, 0) for stream_id in self._trials.get(launch, ())]
 
-    def add_waiting(self, stream: Stream, epoch: Epoch, cost: int = 0) -> None:
+    def add_waiting(self, stream: Stream, epoch: Epoch) -> None:
         """Queue a stream that found no worker, to be woken before its retry timer if capacity frees up."""
-        self._waiting[stream.id] = (stream, epoch, cost)
-
-    def count_delayed(self, model: str) -> int:
-        """Count the model's replays that wait for the budget."""
-        return sum(bool(cost) and stream.job.request.model == model for stream, _, cost in self._waiting.values())
+        self._waiting[stream.id] = (stream, epoch)
 
     def remove_waiting(self, stream: Stream) -> None:
-        """Record that the stream waits only for a slot."""
+        """Record that the stream has found a worker, or waits only for a slot."""
         self._waiting.pop(stream.id, None)
 
-    def record_sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
-        model = stream.job.request.model
-        self._waiting.pop(stream.id, None)
-        self._prefills[stream.id] = _Prefill(model, cost, self._context.now(), is_replay=recovering)
-        if recovering:
-            self._tokens_in_flight[model] += cost
-            self._replays_in_flight[model] += 1
-            self._waves[model].sent(stream.id)
+    def start_trial(self, stream: Stream, launches: Iterable[str]) -> None:
+        """Put a suspect on trial on the launches that get its context."""
         if self.marks.get(stream.id, 0) >= MARKS_FOR_TRIAL:
-            for trial_launch in filter(None, (launch, prefill)):
-                self._trials.setdefault(trial_launch, set()).add(stream.id)
+            for launch in launches:
+                self._trials.setdefault(launch, set()).add(stream.id)
             self.on_trial()
             self._schedule_trial_check()
 
-    # replays in flight
     def first_token(self, stream: Stream) -> None:
-        """Update the prefill rate and release the stream's budget."""
-        if (prefill := self._prefills.get(stream.id)) is not None:
-            rate = self._prefill_rates.get(prefill.model, BestRate())
-            self._prefill_rates[prefill.model] = rate.measured(prefill.tokens, prefill.sent_at, self._context.now())
-            self.release_budget(stream)
-
-    def release_budget(self, stream: Stream) -> None:
-        """Release the stream's budget, because it is no longer being prefilled."""
-        prefill = self._prefills.pop(stream.id, None)
-        if prefill is not None and prefill.is_replay:
-            self._tokens_in_flight[prefill.model] -= prefill.tokens
-            self._replays_in_flight[prefill.model] -= 1
-            self._waves[prefill.model].landed(stream.id)
-            self.wake()
+        """Update the model's prefill rate."""
+        model = stream.job.request.model
+        now = self._context.now()
+        tokens = stream.job.prompt_tokens + (stream.attempt.base if stream.attempt else 0)
+        rate = self._prefill_rates.get(model, BestRate())
+        self._prefill_rates[model] = rate.measured(tokens, now - stream.seconds_since_dispatch(), now)
 
     def forget(self, stream: Stream) -> None:
         self._waiting.pop(stream.id, None)
@@ -338,36 +281,9 @@ class ReplayQueue:
         waiting = self._waiting
         self._waiting = {}
         for stream in self.in_order(stream for stream, *_ in waiting.values()):
-            _, epoch, cost = waiting[stream.id]
-            if stream.state.epoch != epoch or not stream.state.waiting:
-                continue
-            if cost and not self._has_room(stream.job.request.model, cost):
-                self._waiting[stream.id] = waiting[stream.id]  # cheaper than letting its dispatch fail
-                continue
-            stream.feed(ev.TimerFired("retry", epoch))
-
-    def _has_room(self, model: str, cost: int) -> bool:
-        """Return whether a replay fits the budget, which is recomputed each second from the largest group's load."""
-        now = self._context.now()
-        computed_at, allowed, max_replays = self._budgets.get(model, (-math.inf, 0, 0))
-        if now - computed_at > 1.0:
-            pool_budget = self._table.recovery_tokens(model)
-            new_budget = budget(self._registry.largest_load(model), pool_budget)
-            # do not shrink during a recovery: the lost group's load falls as its streams leave
-            is_recovering = (
-                self._tokens_in_flight[model] or now - self._delayed_at.get(model, -math.inf) <= MAX_RETRY_SECONDS
-            )
-            allowed = max(allowed, new_budget) if is_recovering and not pool_budget else new_budget
-            max_replays = max_waiting_replays(sum(endpoint.model == model for endpoint in self._table.endpoints()))
-            self._budgets[model] = (now, allowed, max_replays)
-        in_flight = self._tokens_in_flight[model]
-        room = fits(cost, in_flight, allowed) and can_start_soon(
-            cost, in_flight, self._replays_in_flight[model], max_replays
-        )
-        if self._waves[model].admits(now, room=room):
-            return True
-        self._delayed_at[model] = now
-        return False
+            _, epoch = waiting[stream.id]
+            if stream.state.epoch == epoch and stream.state.waiting:
+                stream.feed(ev.TimerFired("retry", epoch))
 
     # trials
     def _schedule_trial_check(self) -> None:
@@ -384,11 +300,9 @@ class ReplayQueue:
             held = {stream.id for stream, _ in self._awaiting_notice.get(launch, ())}  # still awaiting the fault notice
             for stream_id in list(on_trial):
                 stream = streams.get(stream_id)
-                if (
-                    stream is None
-                    or stream.attempt is None
-                    or (launch not in stream.attempt.launches and stream_id not in held)
-                ):
+                if stream_id in held or (stream and stream.preparation and launch in stream.preparation.launches):
+                    continue
+                if stream is None or stream.attempt is None or launch not in stream.attempt.launches:
                     on_trial.discard(stream_id)
                 elif is_cleared(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(stream_id, 0)):
                     on_trial.discard(stream_id)
@@ -431,7 +345,6 @@ class ReplayQueue:
     def stats(self) -> dict[str, Any]:
         return {
             "waiting": len(self._waiting),
-            "tokens_in_flight": sum(self._tokens_in_flight.values()),
             "suspects": sum(count >= MARKS_FOR_TRIAL for count in self.marks.values()),
             "trials": {launch: len(on_trial) for launch, on_trial in self._trials.items()},
         }

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from infctl.domain.ids import FIRST
+from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
@@ -43,15 +43,13 @@ class Router:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""
         return PrefixLookup(self._table, self._recent, stream)
 
-    def route(
-        self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup, *, about_prompt: bool
-    ) -> Route | NoRoute | None:
+    def route(self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup) -> Route | NoRoute | None:
         """Return the workers for an attempt, or None if the stream now waits in the slot queue.
 
-        `about_prompt`: it wants the prompt's logprobs, which pairs cannot give. If only another variant has a worker or
-        a slot for a request without tokens, start preparing the request for that one.
+        If only another variant has a worker or a slot for a request without tokens, start preparing the request for
+        that one.
         """
-        # a planned move has been given its target, and the takeover of a running stream frees its own slot
+        # the takeover of a running stream frees its own slot, and a stream that is routed again has had one
         is_unstarted = effect.epoch.attempt == 1 and not stream.tokens
         may_wait = is_unstarted or bool(stream.state.excluded or stream.state.retries)
         if may_wait and not self._queue.has_turn(stream):
@@ -65,7 +63,7 @@ class Router:
                 passed_over[endpoint.launch] = endpoint
             return endpoint.launch in passed_over
 
-        route = self._route(stream, effect, prompt.policy, note_if_busy, about_prompt=about_prompt)
+        route = self._route(stream, effect, prompt.policy, note_if_busy)
         if isinstance(route, NoRoute):
             return self._find_fallback(stream, effect) or route
         if not (may_wait and passed_over):
@@ -161,9 +159,15 @@ class Router:
             self._table.candidates().route(requirements, self._table.load, pin=group, ignore_caps=True), Route
         )
 
-    def _route(
-        self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy, *, about_prompt: bool
-    ) -> Route | NoRoute:
+    def find_target(self, stream: Stream, prompt: PrefixLookup, exclude: tuple[str, ...], group: str) -> Route | None:
+        """Return the ready workers to prepare for a stream that still has its source, full or not."""
+        epoch = stream.state.epoch
+        effect = ev.Dispatch(Epoch(epoch.term, epoch.attempt + 1), len(stream.tokens), exclude, recovering=True)
+        stream.target_group = group
+        route = self._route(stream, effect, prompt.policy, self._queue.busy_check(stream))
+        return route if isinstance(route, Route) else None
+
+    def _route(self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy) -> Route | NoRoute:
         epoch = effect.epoch
         exclude = effect.exclude
         recovering = effect.recovering
@@ -172,11 +176,13 @@ class Router:
         if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.find_barred_launches(stream)):
             requirements = self._retry_requirements(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
-        is_overdue = recovering and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2
+        is_searching = recovering and not stream.state.launch
+        is_overdue = is_searching and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2
         pin = stream.target_group if recovering else stream.caller.pin
         workers = self._table.candidates()
         if self._table.trials and not recovering:
             policy = partial(self._share_with_new_groups, stream, policy)
+        about_prompt = stream.job.wants_prompt_logprobs and not stream.tokens  # pairs cannot give them
         eligible = workers.undivided(requirements.model) if about_prompt and not pin else workers
         find_route = partial(
             eligible.route,

@@ -210,11 +210,11 @@ class SlotQueue:
         if previous is not None:
             entry.waiter = replace(previous, destination=destination)
         else:
-            is_replay = destination.rank == REPLAY_RANK  # they come from the replay queue, most urgent first
+            has_replay_rank = destination.rank == REPLAY_RANK  # they come from the replay queue, most urgent first
             entry.waiter = Waiter(
                 self._tenant(stream),
                 cost=expected_cost(job.prompt_tokens, job.sampling.max_new),
-                arrived_at=0.0 if is_replay else stream.started_ms,
+                arrived_at=0.0 if has_replay_rank else stream.started_ms,
                 destination=destination,
             )
         if job.request.model not in self._queues:
@@ -248,10 +248,7 @@ class SlotQueue:
 
     def _tenant(self, stream: Stream) -> Tenant:
         tenant = self._entry(stream).tenant
-        # a worker that answers with errors always has a free slot, and would turn the whole queue into replays
-        was_refused = stream.state.shed or stream.state.lost.startswith(ev.Break.ENGINE_FAILED)
-        has_lost_worker = bool(stream.placement.launch) and not was_refused
-        return Tenant(REPLAY_RANK) if stream.tokens or has_lost_worker else tenant
+        return Tenant(REPLAY_RANK) if is_replay(stream) else tenant
 
     def _queue_key(self, stream: Stream) -> QueueKey:
         job = stream.job
@@ -267,3 +264,10 @@ class SlotQueue:
         adapter = job.adapter if self._table.has_adapter(model, job.adapter) else ""
         pin = "" if stream.state.lost else stream.caller.pin
         return QueueKey(model, pin, adapter, frozenset(unfit))
+
+
+def is_replay(stream: Stream) -> bool:
+    """Check whether the stream has had a worker, other than one that refused it."""
+    # a worker that answers with errors always has a free slot, and would turn the whole queue into replays
+    was_refused = stream.state.shed or stream.state.lost.startswith(ev.Break.ENGINE_FAILED)
+    return bool(stream.tokens) or (bool(stream.placement.launch) and not was_refused)

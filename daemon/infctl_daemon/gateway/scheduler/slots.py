@@ -20,11 +20,8 @@ BURST_GAP_SECONDS = 5.0  # within its even share for this long, a gateway's burs
 
 
 class Slots:
-    """`delayed_replays(model)` counts the replays that wait for their budget; each has a slot reserved."""
-
-    def __init__(self, table: RoutingWatcher, delayed_replays: Callable[[str], int]) -> None:
+    def __init__(self, table: RoutingWatcher) -> None:
         self._table = table
-        self._delayed_replays = delayed_replays
         self._streams: dict[str, Counter[Tenant]] = defaultdict(Counter)  # by model
         self._awaiting_reports: set[str] = set()  # models
         self._beyond_share_at: dict[str, float] = {}  # by model
@@ -58,20 +55,15 @@ class Slots:
         own_share: int | None = None
         may_delay = peers.gateways > 1 and rank > RANK[Priority.INTERACTIVE]
 
-        if rank != REPLAY_RANK and (replays := self._delayed_replays(model)):
-            slots, in_use = self._count_pool(model)
-            if in_use + replays >= slots:
-                return lambda endpoint: True
-
         def is_busy(endpoint: Endpoint) -> bool:
             nonlocal counts, own_share
             launch = endpoint.launch
             own_load = table.load.get(launch, 0)
             free = count_slots(endpoint, mean) - own_load
+            if rank == REPLAY_RANK:  # the prefill queue paces them
+                return free <= 0
             if free <= 0 or table.silent.get(launch, 0) >= endpoint.queue:
                 return True
-            if rank == REPLAY_RANK:  # the replay budget paces their prefill
-                return False
             if all(replica.is_backlogged(1 + peers.busy) for replica in table.prefixes[launch]):
                 return True
             looks_free = peers.load.get(launch, 0) < free

@@ -233,7 +233,7 @@ class Attempt:
         if end.bug:
             self.stream.feed(ev.GatewayFailed(end.why))
         elif not (self._held_frames and _is_last(self._held_frames[-1])):
-            self._fail(*_classify_end(end))
+            self._fail(*classify_end(end))
 
     def close(self) -> None:
         """Close the connection; nothing from this attempt reaches the stream afterwards."""
@@ -290,10 +290,8 @@ class PrefillAttempt:
         attempt = self._attempt
         attempt.last_seen.frame(self.launch)
         reason = frame.meta.finish_reason if frame.meta is not None else None
-        if frame.error is not None:
-            self._fail(*_classify_error(frame.error))
-        elif reason is not None and reason.get("type") == "abort":
-            self._fail(*_classify_abort(reason))
+        if (failure := find_failure(frame)) is not None:
+            self._fail(*failure)
         elif reason is not None and not attempt.fits_transfer(frame):
             self._release()
         elif reason is not None and (why := attempt.check_receipt(self.launch, frame)):
@@ -315,7 +313,7 @@ class PrefillAttempt:
         if end.bug:
             self._attempt.stream.feed(ev.GatewayFailed(end.why))
         else:
-            self._fail(*_classify_end(end))
+            self._fail(*classify_end(end))
 
     def close(self) -> None:
         self.upstream.close(gently=not self._release())
@@ -347,6 +345,14 @@ def _is_last(frame: Frame) -> bool:
     return frame.meta is not None and frame.meta.finish_reason is not None
 
 
+def find_failure(frame: Frame) -> tuple[Break, str] | None:
+    """Classify the frame's error or abort, if it has one."""
+    if frame.error is not None:
+        return _classify_error(frame.error)
+    reason = frame.meta.finish_reason if frame.meta is not None else None
+    return _classify_abort(reason) if reason is not None and reason.get("type") == "abort" else None
+
+
 def _classify_error(error: dict[str, Any]) -> tuple[Break, str]:
     return Break.ERROR_FRAME, first_line(str(error.get("message", error)))
 
@@ -362,7 +368,7 @@ def _classify_abort(reason: dict[str, Any]) -> tuple[Break, str]:
     return (Break.ABORTED if status is None else Break.ENGINE_FAILED), message
 
 
-def _classify_end(end: ConnectionEnd) -> tuple[Break, str]:
+def classify_end(end: ConnectionEnd) -> tuple[Break, str]:
     """Classify a connection that ended before its request did."""
     if not end.connected:
         kind = Break.REFUSED

@@ -11,6 +11,7 @@ from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import FinishHere
+from infctl.store.preparation_record import PreparationRecord
 from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
 from infctl_daemon.gateway.request.generation import GenerationJob
@@ -54,13 +55,24 @@ class LiveAttempt(Protocol):
     def __hash__(self) -> int: ...
 
 
+class LivePreparation(Protocol):
+    """The preparation of the `launches` to which a stream is moving."""
+
+    @property
+    def launches(self) -> tuple[str, ...]: ...
+
+    def to_record(self) -> PreparationRecord: ...
+
+    def close(self) -> None: ...
+
+
 class Dispatch(Protocol[S]):
     """Starts and aborts attempts."""
 
     def dispatch(
         self, stream: S, effect: ev.Dispatch
     ) -> LiveAttempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
-        """Return None if the stream waits for a slot."""
+        """Return None if the stream waits for a slot, or for its target to be prepared."""
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Hashable
 
 from infctl.domain.ids import is_stream_id, request_of
@@ -26,7 +27,7 @@ class StreamObserver:
     def attempt_ended(self, attempt: Attempt) -> None: ...
 
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
-        """`count` attempts depend on the launch now; `freed`: one fewer than before."""
+        """`count` attempts and preparations depend on the launch now; `freed`: an attempt has left."""
 
     def closed(self, stream: Stream) -> None:
         """The stream has ended, or belongs to another gateway."""
@@ -38,6 +39,7 @@ class StreamRegistry:
     def __init__(self, table: RoutingTable) -> None:
         self.streams: dict[str, Stream] = {}
         self.observers: list[StreamObserver] = []
+        self.reserved: Counter[str] = Counter()  # by launch: the slots held for streams that are moving there
         self._table = table
         self._by_launch: dict[str, set[Attempt]] = {}
 
@@ -71,18 +73,10 @@ class StreamRegistry:
             for launch, attempts in self._by_launch.items()
         }
 
-    def context_tokens(self, launch: str, model: str = "") -> int:
-        """Return the prompt and output tokens of the streams on a launch, optionally of one model only."""
+    def context_tokens(self, launch: str) -> int:
+        """Return the prompt and output tokens of the streams on a launch."""
         streams = (attempt.stream for attempt in self.attempts_on(launch))
-        return sum(
-            stream.job.prompt_tokens + len(stream.tokens)
-            for stream in streams
-            if model in ("", stream.job.request.model)
-        )
-
-    def largest_load(self, model: str) -> int:
-        """Return the `context_tokens` of the model's fullest launch."""
-        return max((self.context_tokens(launch, model) for launch in self._by_launch), default=0)
+        return sum(stream.job.prompt_tokens + len(stream.tokens) for stream in streams)
 
     def pending_prefill(self, launch: str) -> int:
         """Return the tokens that the launch still has to prefill for us; the decode half of a pair has none."""
@@ -115,8 +109,14 @@ class StreamRegistry:
             self._by_launch.pop(launch, None)
         self._update_load(launch, freed=True)
 
+    def reserve(self, launch: str, change: int) -> None:
+        self.reserved[launch] += change
+        if not self.reserved[launch]:
+            del self.reserved[launch]
+        self._update_load(launch, freed=False)
+
     def _update_load(self, launch: str, *, freed: bool) -> None:
-        count = len(self.attempts_on(launch))
+        count = len(self.attempts_on(launch)) + self.reserved.get(launch, 0)
         self._table.set_load(launch, count)
         for observer in self.observers:
             observer.load_changed(launch, count, freed=freed)

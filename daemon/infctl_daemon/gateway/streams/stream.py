@@ -31,7 +31,14 @@ from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.streams.fence import Fence
 from infctl_daemon.gateway.streams.history import AttemptHistory, AttemptRecord
 from infctl_daemon.gateway.streams.output_buffer import OutputBuffer
-from infctl_daemon.gateway.streams.ports import Dispatch, LiveAttempt, Placement, StreamEvents, Subscriber
+from infctl_daemon.gateway.streams.ports import (
+    Dispatch,
+    LiveAttempt,
+    LivePreparation,
+    Placement,
+    StreamEvents,
+    Subscriber,
+)
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
@@ -89,6 +96,7 @@ class Stream:
         "moved_as_suspect",
         "note",
         "placement",
+        "preparation",
         "regenerated_from",
         "replayed",
         "shows_meta",
@@ -138,6 +146,7 @@ class Stream:
         self.tokens: list[int] = []
         self.crc = 0
         self.attempt: LiveAttempt | None = None
+        self.preparation: LivePreparation | None = None
         self.placement = Placement()
         self.finish_reason = ""
         self.error: tuple[ErrorType, str] | None = None
@@ -314,6 +323,8 @@ class Stream:
 
     def _record(self) -> None:
         phase = self._state.phase
+        if phase not in machine.RUNNING:
+            self.drop_preparation()
         if phase in machine.TERMINAL:
             self.context.call_soon(self._close_after_end)
             return
@@ -390,10 +401,15 @@ class Stream:
         self._final_text = self.detok.finish(matched)
 
     def pause(self) -> None:
-        """Close the current attempt without changing the state."""
+        """Close the current attempt, and the preparation of the next, without changing the state."""
+        self.drop_preparation()
         if self.attempt is not None:
             self.attempt.close()
             self.attempt = None
+
+    def drop_preparation(self) -> None:
+        if self.preparation is not None:
+            self.preparation.close()
 
     def disconnect_clients(self) -> None:
         """Close the clients' connections, because another gateway owns the stream."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
+from infctl.domain.routing.slices import ASSUMED_RATE
 from infctl.store.gateway_records import LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
@@ -114,7 +115,8 @@ class LoadReport(StreamObserver):
         probes = self.probes.totals(now)
         unpaired = self.unpaired()
         stragglers = self.table.speeds.stragglers()
-        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired, *stragglers))
+        reserved = self.registry.reserved
+        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired, *stragglers, *reserved))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             waits = [
@@ -147,8 +149,24 @@ class LoadReport(StreamObserver):
                 kv_usage=self.prefills.kv_usage.get(launch),
                 unpaired=int(launch in unpaired),
                 slowdown=stragglers.get(launch),
+                preparing=reserved[launch],
+                move_seconds=self._estimate_move(launch, rate or ASSUMED_RATE),
             )
         return loads
+
+    def _estimate_move(self, launch: str, own_rate: float) -> float:
+        """Return the seconds in which the ready groups would prefill our streams of a draining launch."""
+        record = self.table.record(launch)
+        if record is None or record.state != EndpointState.DRAINING:
+            return 0.0
+        total_rate = sum(
+            replica.rate or own_rate
+            for endpoint in self.table.endpoints()
+            if endpoint.model == record.model and endpoint.state is EndpointState.READY
+            if endpoint.role is not Role.DECODE
+            for replica in self.table.prefixes[endpoint.launch]
+        )
+        return round(self.registry.context_tokens(launch) / (total_rate or own_rate), 1)
 
     def usage(self) -> Iterator[GroupUsage]:
         """Yield the load of all gateways on each ready group, assuming that their streams are as long as ours."""

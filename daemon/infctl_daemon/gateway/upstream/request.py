@@ -4,18 +4,46 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
 
 from infctl.config.host_address import in_url
+from infctl.domain.model import FRAMES
 from infctl.domain.request.replay import Continue
 from infctl.domain.request.trace_context import TraceParent
 from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.upstream.frames import CumulativeReader, FrameReader, IncrementalReader
+from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options
 
 NO_TRANSFER = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}  # SGLang's marker, not an address that it contacts
 _encode = msgspec.json.Encoder().encode
+
+
+class EngineRequest(NamedTuple):
+    """A request to generate, with the arguments of `request_body`."""
+
+    rid: str
+    ids: list[int]
+    sampling: dict[str, Any]
+    plan: Continue
+    extra: dict[str, Any]
+    trace: TraceParent | None = None
+
+    def encode(self, worker: EndpointRecord, api_key: str, options: Options) -> tuple[bytes, FrameReader]:
+        """Return the HTTP request for one worker, and the reader of its response."""
+        frames: FrameReader
+        if FRAMES in worker.capabilities:
+            path = GENERATE_PATH
+            fields = {**self.extra, OPTIONS_FIELD: options}
+            frames = IncrementalReader(worker.vocab_size, self.rid, parsed=bool(options.parser_state))
+        else:
+            path = "/generate"
+            fields = self.extra
+            frames = CumulativeReader(worker.vocab_size, keep_meta=options.always_meta)
+        body = request_body(self.rid, self.ids, self.sampling, self.plan, fields, worker.cache_salt)
+        return http_request(worker.url, api_key, body, self.trace, path), frames
 
 
 @lru_cache(1024)

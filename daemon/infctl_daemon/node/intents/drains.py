@@ -167,7 +167,7 @@ class GroupDrain:
                 loads.append(ev.GatewayLoad(name, revision))
             else:
                 oldest = load.oldest_at_ms / 1000.0 + offset
-                loads.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest))
+                loads.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest, load.move_seconds))
         if tuple(loads) != self.state.gateways:
             self.feed(ev.GatewaysTold(tuple(loads)))
 

@@ -37,6 +37,7 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         max_running=min(spec.max_running, launch.running_limit or spec.max_running),
         max_queued=spec.max_queued,
         kv_tokens=launch.kv_tokens,
+        prefix_cache=launch.prefix_cache,
         role=launch.task or spec.role,
         bootstrap_port=launch.bootstrap_port,
         state=state,

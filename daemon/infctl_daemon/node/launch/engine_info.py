@@ -64,6 +64,7 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
         return False
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
     launch.kv_tokens = engine_settings.kv_tokens(settings)
+    launch.prefix_cache = not settings.get("disable_radix_cache")
     launch.engine_stages = _read_stages(settings)
     launch.token_limit = engine_settings.token_limit(settings)
     return True

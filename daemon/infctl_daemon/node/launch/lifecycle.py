@@ -132,6 +132,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
         answer=list(launch.canary.expected) if launch.canary else [],
         running_limit=launch.running_limit,
         kv_tokens=launch.kv_tokens,
+        prefix_cache=launch.prefix_cache,
         token_limit=launch.token_limit,
         cache_salt=launch.engine.cache_salt if launch.engine else "",
         kv_events=launch.kv_feed is not None,

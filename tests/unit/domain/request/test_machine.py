@@ -64,6 +64,7 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
     ev.NothingLeft(E2, "length"),
     ev.NoWorker(E1, ErrorType.OVERLOADED, "full"),
     ev.Dequeued(E1),
+    ev.SliceLost(E2, "b-1"),
     ev.LaunchAwaited(E1),
     ev.NoWorker(E2, ErrorType.OVERLOADED, "full"),
     ev.TransferDone(E1, "a-1"),

@@ -5,18 +5,13 @@ from __future__ import annotations
 from infctl.domain.model import Endpoint
 from infctl.domain.request.poison import blame, is_cleared
 from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.replay_budget import MIN_BUDGET_TOKENS, BestRate, budget, fits, in_time, update_rate, urgency
+from infctl.domain.routing.replay_budget import BestRate, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
 
 
-def test_budget_default_and_override() -> None:
-    assert budget(1_000_000, 0) > 1_000_000
-    assert budget(10, 0) == MIN_BUDGET_TOKENS
-    assert budget(1_000_000, 5000) == 5000
-
-
 def test_single_replay_always_fits() -> None:
-    assert fits(10**9, 0, MIN_BUDGET_TOKENS)
+    assert fits(10**9, 0, 1000)
+    assert fits(10**9, 10**9, 0), "the pool has no budget"
     assert fits(100, 900, 1000) and not fits(101, 900, 1000)
 
 

@@ -42,11 +42,12 @@ class Worker:
             self.table,
             self,
             lambda launch, why, seconds, unreachable: self.stalls.append(why),
+            lambda stream, launch, why, seconds: self.moved.append(stream.number),
         )
         self.attempts = [self.attempt(n) for n in range(3)]
 
     def attempt(self, number: int) -> Any:
-        stream = SimpleNamespace(decoding=True, tokens=[7], feed=lambda event: self.moved.append(number))
+        stream = SimpleNamespace(decoding=True, tokens=[7], number=number)
         return Attempt(stream=stream, epoch=Epoch(1, 1), launch="a-1")
 
     def run_second(self, *producing: int, waiting: int = 0, decodes: bool = True, prefilled: int = 0) -> None:

@@ -22,7 +22,7 @@ def make_migrator(launches: set[str]) -> Migrator:
     table = SimpleNamespace(
         record=lambda launch: ENDPOINT if launch in launches else None, on_endpoint=None, on_capacity=None
     )
-    migrator = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock())
+    migrator = Migrator(table, StreamRegistry(table), Mock(), Mock(), Mock(), Mock())
     assert (table.on_endpoint, table.on_capacity) == (migrator.endpoint_changed, migrator.wake)
     return migrator
 

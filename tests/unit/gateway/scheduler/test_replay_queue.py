@@ -1,4 +1,4 @@
-"""Failover order, the replay budget, and blame for engine crashes."""
+"""Failover order, and blame for engine crashes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
-from infctl.domain.routing.replay_budget import MIN_BUDGET_TOKENS, REPLAYS_PER_GROUP, WAVE_SECONDS, WAVE_TIMEOUT_SECONDS
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.scheduler import replay_queue as module
@@ -27,13 +26,13 @@ E2 = Epoch(1, 2)
 class Gateway:
     """A core with a clock that stands still, and streams that note what they are told."""
 
-    def __init__(self, tokens: int = 100) -> None:
-        table = SimpleNamespace(recovery_tokens=lambda model: tokens, endpoints=lambda: ())
+    def __init__(self) -> None:
+        table = SimpleNamespace(endpoints=lambda: ())
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
         self.recorded: list[str] = []
         records = SimpleNamespace(state_changed=lambda stream: self.recorded.append(stream.id))
-        registry = SimpleNamespace(streams=self.streams, largest_load=lambda model: 0)
+        registry = SimpleNamespace(streams=self.streams)
         self.replays = ReplayQueue(context(), table, registry, records)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
@@ -43,7 +42,7 @@ class Gateway:
         job = SimpleNamespace(request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left))
         caller = SimpleNamespace(options=SimpleNamespace(priority=priority))
         attempt = SimpleNamespace(base=0, launches=(launch,))
-        stream = SimpleNamespace(id=name, state=state, job=job, caller=caller, attempt=attempt)
+        stream = SimpleNamespace(id=name, state=state, job=job, caller=caller, attempt=attempt, preparation=None)
         stream.feed = lambda event: self.events.append((name, event))
         self.streams[name] = stream
         return stream
@@ -58,91 +57,20 @@ def eof(launch: str) -> ev.AttemptBroken:
 
 
 async def test_delayed_replays_wake_most_urgent_first() -> None:
-    gateway = Gateway(tokens=100)
+    gateway = Gateway()
     replays = gateway.replays
-    first = gateway.stream("first")
-    assert replays.find_blocker(first, E2, 90, recovering=True) is None
-    replays.record_sent(first, "b-1", 90, recovering=True)
     for name, left, priority in (
         ("long", 500, Priority.STANDARD),
         ("short", 5, Priority.STANDARD),
         ("person", 900, Priority.INTERACTIVE),
     ):
-        blocker = replays.find_blocker(gateway.stream(name, left=left, priority=priority), E2, 20, recovering=True)
-        assert blocker is not None and blocker.epoch == E2
+        replays.add_waiting(gateway.stream(name, left=left, priority=priority), E2)
     await asyncio.sleep(0)
     assert gateway.events == []
-    replays.first_token(first)
+    replays.wake()
     await asyncio.sleep(0)
     assert [name for name, _ in gateway.events] == ["person", "short", "long"]
     assert {event for _, event in gateway.events} == {ev.TimerFired("retry", E2)}
-
-
-async def test_budget_applies_after_exclusions_expire() -> None:
-    gateway = Gateway(tokens=100)
-    gateway.replays.record_sent(gateway.stream("first"), "b-1", 90, recovering=True)
-    patient, moved, late = (gateway.stream(name) for name in ("patient", "moved", "late"))
-    late.state.searching_since = -15.0
-    patient.state.excluded = ()
-    patient.state.retries = 7
-    moved.state.excluded = ()
-    moved.state.retries = 0
-    assert gateway.replays.find_blocker(patient, E2, 20, recovering=True) is not None
-    assert gateway.replays.find_blocker(moved, E2, 20, recovering=True) is None, "a planned move spends nothing"
-    assert gateway.replays.find_blocker(late, E2, 20, recovering=True) is None, "its search would end in vain"
-
-
-async def test_budget_does_not_shrink_during_recovery() -> None:
-    gateway = Gateway(tokens=0)
-    registry = gateway.replays._registry
-    now = [10.0]
-    gateway.replays._context.now = lambda: now[0]
-    registry.largest_load = lambda model: 1_000_000
-    first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
-    assert gateway.replays.find_blocker(first, E2, 600_000, recovering=True) is None
-    gateway.replays.record_sent(first, "b-1", 600_000, recovering=True)
-    now[0] = 12.0
-    registry.largest_load = lambda model: 400_000  # most of its streams have left it
-    assert gateway.replays.find_blocker(second, E2, 400_000, recovering=True) is None
-    gateway.replays.release_budget(first)
-    now[0] = 14.0
-    assert gateway.replays.find_blocker(second, E2, 400_000, recovering=True) is None
-    gateway.replays.record_sent(second, "b-1", 400_000, recovering=True)
-    assert gateway.replays.find_blocker(third, E2, 400_000, recovering=True) is not None, "the fault is over"
-
-
-async def test_concurrent_replays_are_limited() -> None:
-    gateway = Gateway(tokens=0)
-    replays = gateway.replays
-    replays._registry.largest_load = lambda model: 1_000_000
-    cost = MIN_BUDGET_TOKENS // REPLAYS_PER_GROUP
-    streams = [gateway.stream(f"s{number}") for number in range(REPLAYS_PER_GROUP + 2)]
-    for stream in streams[:REPLAYS_PER_GROUP]:
-        assert replays.find_blocker(stream, E2, cost, recovering=True) is None
-        replays.record_sent(stream, "b-1", cost, recovering=True)
-    for stream in streams[REPLAYS_PER_GROUP:]:
-        assert replays.find_blocker(stream, E2, cost, recovering=True) is not None
-    replays.wake()
-    await asyncio.sleep(0)
-    assert gateway.events == [], "there is no room: nobody is asked"
-    replays.first_token(streams[0])
-    await asyncio.sleep(0)
-    assert {name for name, _ in gateway.events} == {stream.id for stream in streams[REPLAYS_PER_GROUP:]}
-
-
-async def test_short_replays_all_go_at_once() -> None:
-    gateway = Gateway(tokens=0)
-    for number in range(REPLAYS_PER_GROUP * 2):
-        stream = gateway.stream(f"s{number}")
-        assert gateway.replays.find_blocker(stream, E2, 100, recovering=True) is None
-        gateway.replays.record_sent(stream, "b-1", 100, recovering=True)
-
-
-async def test_a_new_request_is_never_held_for_the_budget() -> None:
-    gateway = Gateway(tokens=10)
-    replays = gateway.replays
-    replays.record_sent(gateway.stream("first"), "b-1", 90, recovering=True)
-    assert replays.find_blocker(gateway.stream("new"), E2, 50, recovering=False) is None
 
 
 @pytest.mark.parametrize("notice_first", [True, False])
@@ -190,7 +118,7 @@ async def test_bystander_of_a_trial_spends_no_migration(kind: Break) -> None:
     suspect = gateway.stream("suspect")
     bystander = gateway.stream("bystander")
     gateway.replays.marks.update(suspect=2, bystander=1)
-    gateway.replays.record_sent(suspect, "a-1", 5, recovering=True)
+    gateway.replays.start_trial(suspect, ["a-1"])
     break_attempt(gateway, bystander, "a-1", kind)
     gateway.end_launch("a-1", suspect)
     assert sorted((name, event.spends) for name, event in gateway.events) == [("bystander", False), ("suspect", True)]
@@ -200,7 +128,7 @@ async def test_crash_before_the_response_is_blamed() -> None:
     gateway = Gateway()
     stream = gateway.stream("s")
     for launch in ("a-1", "b-1", "a-2", "b-2"):
-        gateway.replays.record_sent(stream, launch, 5, recovering=True)
+        gateway.replays.start_trial(stream, [launch])
         break_attempt(gateway, stream, launch, Break.REFUSED)
         gateway.end_launch(launch)
     assert [isinstance(event, ev.Condemned) for _, event in gateway.events] == [False, False, False, True]
@@ -211,7 +139,7 @@ async def test_sole_suspect_is_condemned() -> None:
     guilty = gateway.stream("guilty")
     other = gateway.stream("other")
     gateway.replays.marks["guilty"] = 3
-    gateway.replays.record_sent(guilty, "a-1", 5, recovering=True)
+    gateway.replays.start_trial(guilty, ["a-1"])
     suspect = gateway.stream("suspect")
     gateway.replays.marks["suspect"] = 2
     assert gateway.replays.find_barred_launches(suspect) == ["a-1"] and not gateway.replays.find_barred_launches(other)
@@ -229,7 +157,7 @@ async def test_prefill_crash_is_blamed_despite_a_late_notice() -> None:
     guilty = gateway.stream("guilty", launch="d-1")
     other = gateway.stream("other")
     gateway.replays.marks["guilty"] = 3
-    gateway.replays.record_sent(guilty, "d-1", 5, recovering=True, prefill="p-1")
+    gateway.replays.start_trial(guilty, ["d-1", "p-1"])
     gateway.replays.on_failure(guilty, eof("p-1"))
     gateway.replays._check_trials()
     gateway.end_launch("p-1", other)
@@ -252,7 +180,7 @@ async def test_ended_suspect_frees_the_launch() -> None:
     first = gateway.stream("first")
     second = gateway.stream("second")
     gateway.replays.marks.update(first=3, second=3)
-    gateway.replays.record_sent(first, "a-1", 5, recovering=True)
+    gateway.replays.start_trial(first, ["a-1"])
     assert gateway.replays.find_barred_launches(second) == ["a-1"]
     del gateway.streams["first"]
     gateway.replays.forget(first)
@@ -268,7 +196,7 @@ async def test_trial_shared_with_a_peer_condemns_nobody(
         suspect = gateway.stream("suspect")
         innocent = gateway.stream("innocent")
         gateway.replays.marks["suspect"] = 3
-        gateway.replays.record_sent(suspect, "a-1", 5, recovering=True)
+        gateway.replays.start_trial(suspect, ["a-1"])
         gateway.replays.update_peers(PeerLoad(2))
         gateway.end_launch("a-1", suspect, innocent)
         assert [name for name, _ in gateway.events] == ["innocent"], "who is not marked goes at once"
@@ -309,30 +237,3 @@ async def test_marks_survive_a_takeover() -> None:
     old.end_launch("a-1", stream)
     new.replays.take_over(new.stream("s"), *old.replays.get_crash_marks(stream))
     assert new.replays.marks == {"s": 1} and new.replays.get_crash_marks(stream) == (1, 40)
-
-
-@pytest.mark.parametrize("stuck", [False, True])
-async def test_replay_waves_leave_time_to_decode(stuck: bool) -> None:
-    gateway = Gateway(tokens=100)
-    replays = gateway.replays
-    now = [0.0]
-    replays._context.now = lambda: now[0]
-    first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
-    for stream in (first, second):
-        replays.record_sent(stream, "b-1", 50, recovering=True)
-    assert replays.find_blocker(third, E2, 50, recovering=True) is not None
-    now[0] = WAVE_SECONDS
-    replays.first_token(first)
-    assert replays.find_blocker(third, E2, 50, recovering=True) is not None, (
-        "it fits, and the engine would never decode"
-    )
-    if stuck:
-        now[0] += WAVE_TIMEOUT_SECONDS
-    else:
-        replays.first_token(second)
-    assert replays.find_blocker(third, E2, 50, recovering=True) is None
-    replays.record_sent(third, "b-1", 50, recovering=True)
-    assert replays.find_blocker(first, E2, 60, recovering=True) is not None
-    now[0] += WAVE_SECONDS
-    replays.first_token(third)
-    assert replays.find_blocker(first, E2, 50, recovering=True) is None, "nobody is waited for twice"

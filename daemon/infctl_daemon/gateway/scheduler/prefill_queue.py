@@ -1,0 +1,362 @@
+"""Sends the contexts of moving streams to their targets, round by round. The rules are in `domain.routing.slices`.
+
+Invariants: a preparation holds a slot on its target and has at most one slice in flight. Closing it aborts that slice
+and frees the slot. A stream's switch is an event of its own machine, so one attempt alone commits tokens (R3).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from infctl.domain.model import EndpointState
+from infctl.domain.request.events import Break
+from infctl.domain.routing.pairs import Route
+from infctl.domain.routing.prefix import BLOCK
+from infctl.domain.routing.replay_budget import fits, urgency
+from infctl.domain.routing.slices import MIN_SLICE_TOKENS, Caching, Round, Source, Step, decide, request_seconds
+from infctl.domain.routing.slots import count_slots
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.routing.prefix_index import Replica
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
+from infctl_daemon.gateway.scheduler.preparation import Move, Preparation, choose_caching
+from infctl_daemon.gateway.scheduler.slice_request import Slice, SliceFailure, SliceSender
+from infctl_daemon.gateway.scheduler.slots import REPORT_SECONDS
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.ports import LiveAttempt
+from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+SLICE_TIMEOUT_SECONDS = 60.0  # after its round is overdue; it may queue behind long prompts, or wait for KV memory
+
+
+@dataclass(eq=False)
+class _Round:
+    """The requests in flight on a target. `first_blocks` has the first uncached block of each."""
+
+    began_at: float = 0.0
+    seconds: float = 0.0
+    tokens: int = 0
+    computed: int = 0  # by its slices, as the engine reports
+    has_switch: bool = False
+    slices: dict[Preparation, Slice] = field(default_factory=dict)
+    attempts: set[LiveAttempt | None] = field(default_factory=set)
+    first_blocks: set[int] = field(default_factory=set)
+    moves: list[tuple[Stream, Move]] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class _Target:
+    """One scheduler of `launch`. `rate` and `round_seconds` are those of its last round with a slice."""
+
+    launch: str
+    replica: Replica
+    since: float
+    waiting: dict[Preparation, None] = field(default_factory=dict)  # in order of arrival
+    round: _Round = field(default_factory=_Round)
+    decode_step: Slice | None = None
+    rate: float = 0.0
+    round_seconds: float = 0.0
+
+
+@dataclass(eq=False)
+class PrefillQueue(StreamObserver):
+    """Call `check` a few times a second. `switching` is set while its stream is told to start its next attempt.
+
+    `on_freed` is called when new requests may fit, and `on_failure` with a preparation that has been closed.
+    """
+
+    context: GatewayContext
+    table: RoutingWatcher
+    registry: StreamRegistry
+    sender: SliceSender
+    on_freed: Callable[[], None]
+    on_failure: Callable[[Preparation, SliceFailure], None] = lambda preparation, failure: None
+    switching: Preparation | None = None
+    preparations: dict[Stream, Preparation] = field(default_factory=dict)
+    _targets: dict[Replica, _Target] = field(default_factory=dict)
+    _tokens_in_flight: Counter[str] = field(default_factory=Counter)  # by model
+    _due: set[_Target] = field(default_factory=set)
+
+    def add(self, stream: Stream, move: Move, route: Route, prompt: PrefixLookup) -> Preparation:
+        """Start preparing `route` for a stream that has no other preparation."""
+        worker = route.prefill or route.decoder
+        record = self.table.record(worker.launch)
+        assert record is not None
+        choice = prompt.choice(worker)
+        replica = self.table.prefixes[worker.launch][choice.replica or 0]
+        blocks, space = prompt.blocks_on(replica)
+        preparation = Preparation(
+            stream=stream, move=move, route=route, choice=choice, replica=replica, blocks=blocks, space=space,
+            caching=choose_caching(stream, route, record), on_close=self._remove,
+        )  # fmt: skip
+        if replica not in self._targets:
+            self._targets[replica] = _Target(worker.launch, replica, self.context.now())
+            self.table.endpoints_changed.set()  # publishes our record, so that peers shorten their rounds
+        stream.preparation = self.preparations[stream] = preparation
+        self._targets[replica].waiting[preparation] = None
+        self._reserve(preparation, 1)
+        _set_backlog(preparation, preparation.tokens - preparation.cached)
+        self.registry.state_changed(stream)
+        self._wake(self._targets[replica])
+        return preparation
+
+    def _remove(self, preparation: Preparation) -> None:
+        stream = preparation.stream
+        target = self._targets[preparation.replica]
+        stream.preparation = None
+        del self.preparations[stream]
+        del target.waiting[preparation]
+        self._close_slice(target, preparation)
+        self._reserve(preparation, -1)
+        _set_backlog(preparation, 0)
+
+    def _reserve(self, preparation: Preparation, change: int) -> None:
+        preparation.replica.running += change
+        for launch in preparation.launches:
+            self.registry.reserve(launch, change)
+
+    def drop(self, preparation: Preparation) -> None:
+        """Close the preparation of a stream that goes on."""
+        preparation.close()
+        self.registry.state_changed(preparation.stream)
+
+    # queries
+    def has_slice(self, preparation: Preparation) -> bool:
+        return preparation in self._targets[preparation.replica].round.slices
+
+    def is_target_stalled(self, preparation: Preparation) -> bool:
+        """A long slice makes a healthy worker suspect too, so its round must be overdue as well."""
+        is_suspect = EndpointState.SUSPECT in self._read_states(preparation)
+        return is_suspect and self._seconds_overdue(self._targets[preparation.replica]) > 0
+
+    def is_target_gone(self, preparation: Preparation) -> bool:
+        return not self._read_states(preparation) <= {EndpointState.READY, EndpointState.SUSPECT}
+
+    def _read_states(self, preparation: Preparation) -> set[EndpointState | None]:
+        return set(map(self.table.candidates().states.get, preparation.launches))
+
+    def _seconds_overdue(self, target: _Target) -> float:
+        expected = max(target.round.seconds, target.round_seconds)
+        return self.context.now() - target.round.began_at - 2 * expected - self.context.limits.stall
+
+    def pending_prefill(self, launch: str) -> int:
+        """Return the tokens that the launch has to prefill for our attempts and slices."""
+        rounds = (target.round for target in self._targets.values() if target.launch == launch)
+        return self.registry.pending_prefill(launch) + sum(current.tokens for current in rounds if current.slices)
+
+    def stats(self) -> dict[str, int]:
+        lost = sum(preparation.move.source is Source.LOST for preparation in self.preparations.values())
+        return {
+            "waiting": lost,
+            "preparing": len(self.preparations) - lost,
+            "tokens_in_flight": self._tokens_in_flight.total(),
+        }
+
+    # rounds
+    def check(self) -> None:
+        """Stop waiting for what is overdue, and look again at the streams that were skipped."""
+        for target in list(self._targets.values()):
+            overdue = self._seconds_overdue(target)
+            if overdue > 0:
+                target.round.attempts.clear()  # they wait for a grammar, a transfer or memory, which others need not
+                self._end_decode_step(target)
+            if overdue > SLICE_TIMEOUT_SECONDS:
+                for request in list(target.round.slices.values()):
+                    request.fail(SliceFailure(target.launch, Break.FROZEN, "a slice got no answer", spends=False))
+            self._wake(target)
+
+    def first_token(self, stream: Stream) -> None:
+        self._on_attempt_left_queue(stream.attempt)
+
+    def attempt_ended(self, attempt: Attempt) -> None:
+        self._on_attempt_left_queue(attempt)
+
+    def _on_attempt_left_queue(self, attempt: LiveAttempt | None) -> None:
+        for target in self._targets.values():
+            target.round.attempts.discard(attempt)
+            if not (target.round.attempts or target.round.slices):
+                self._wake(target)
+
+    def _wake(self, target: _Target) -> None:
+        """Advance the target once the streams of the same fault have arrived, and none is in the middle of a step."""
+        if target not in self._due:
+            self._due.add(target)
+            asyncio.get_running_loop().call_soon(self._advance, target)
+
+    def _advance(self, target: _Target) -> None:
+        self._due.discard(target)
+        if target.round.seconds and not (target.round.slices or target.round.attempts):
+            self._end_round(target)
+        if target.decode_step is None:
+            self._fill_round(target)
+        if not (target.waiting or target.round.seconds or target.decode_step or target in self._due):
+            del self._targets[target.replica]
+
+    def _end_round(self, target: _Target) -> None:
+        ended = target.round
+        now = self.context.now()
+        seconds = now - ended.began_at
+        target.round = _Round(began_at=now)
+        self._tokens_in_flight[target.replica.endpoint.model] -= ended.tokens
+        if ended.computed >= MIN_SLICE_TOKENS and seconds:
+            target.rate = ended.computed / seconds
+            target.round_seconds = seconds
+        if self.table.recovery_tokens(target.replica.endpoint.model):
+            for other in self._targets.values():
+                self._wake(other)
+        # An engine decodes while our next round is on its way, unless other rounds keep it prefilling.
+        following = next(iter(target.waiting), None)
+        if following is None or following.route.prefill or self.is_target_gone(following):
+            return
+        if self._count_gateways(target) > 1 or not self._knows_peers() or following.choice.replica is not None:
+            target.decode_step = self.sender.await_decode_step(following, lambda _: self._end_decode_step(target))
+            self.table.add_foreign(target.launch, 1)
+
+    def _end_decode_step(self, target: _Target) -> None:
+        if target.decode_step is not None:
+            self._close_request(target, target.decode_step)
+            target.decode_step = None
+
+    def _knows_peers(self) -> bool:
+        return self.table.cluster_load.peer_load.gateways > 0
+
+    def _count_gateways(self, target: _Target) -> int:
+        """Count those that send the target rounds. Until their reports have arrived, any that has streams may."""
+        peers = self.table.cluster_load.peer_load
+        if self.context.now() - target.since < 2 * REPORT_SECONDS:
+            return 1 + peers.busy
+        return 1 + len(peers.preparing.get(target.launch, ()))
+
+    def _fill_round(self, target: _Target) -> None:
+        for preparation in target.waiting:
+            _set_backlog(preparation, preparation.tokens - preparation.cached)
+        for preparation in sorted(target.waiting, key=_order_of):
+            if preparation not in target.waiting or not self._is_ready(target, preparation):
+                continue
+            try:
+                if self._take_step(target, preparation) is Step.END_ROUND:
+                    break
+            except Exception as error:
+                preparation.stream.on_internal_error(error)
+        for preparation in target.waiting:
+            if preparation.move.source is Source.LOST and not preparation.has_waited:
+                preparation.has_waited = True
+                self.context.counters["recoveries_held"] += 1
+
+    def _is_ready(self, target: _Target, preparation: Preparation) -> bool:
+        if preparation in target.round.slices or preparation.has_woken or self.is_target_gone(preparation):
+            return False
+        if _find_first_block(preparation) in target.round.first_blocks:
+            return False  # another stream computes the prefix that they share
+        if preparation.move.source is Source.LOST:
+            return True  # it has come through the slot queue
+        decoder = preparation.route.decoder
+        peers = self.table.cluster_load.peer_load
+        running = len(self.registry.attempts_on(decoder.launch))
+        running += peers.load.get(decoder.launch, 0) - sum(peers.preparing.get(decoder.launch, ()))
+        return running < count_slots(decoder, self.table.mean_streams[decoder.model])
+
+    def _take_step(self, target: _Target, preparation: Preparation) -> Step:
+        current = target.round
+        decoder = preparation.route.decoder
+        now = self.context.now()
+        context = preparation.to_context(now)
+        # Ours includes the request's way. The engine's needs 1,024 tokens, and its first may include a compile.
+        rate = max(target.rate, target.replica.rate or 0.0)
+        so_far = Round(rate, current.seconds, target.replica.backlog, self._count_gateways(target), current.has_switch)
+        step, end = decide(context, so_far)
+        if step in (Step.SKIP, Step.END_ROUND):
+            return step
+        new_tokens = end - context.cached
+        is_in_budget = fits(
+            new_tokens, self._tokens_in_flight[decoder.model], self.table.recovery_tokens(decoder.model)
+        )
+        if not is_in_budget or self._is_engine_queue_full(target, preparation):
+            return Step.END_ROUND
+
+        if not current.seconds:
+            current.began_at = now
+        current.seconds += request_seconds(end, context.cached, rate)
+        current.tokens += new_tokens
+        current.moves.append((preparation.stream, preparation.move))
+        self._tokens_in_flight[decoder.model] += new_tokens
+        if step is Step.SWITCH:
+            self._switch(current, preparation)
+        else:
+            self._send_slice(target, preparation, end)
+        return step
+
+    def _is_engine_queue_full(self, target: _Target, preparation: Preparation) -> bool:
+        """Check our share of the engine's queue, which each scheduler has a part of. New requests keep one place."""
+        decoder = preparation.route.decoder
+        requests = len(target.round.slices) + len(target.round.attempts)
+        places = decoder.queue // len(self.table.prefixes[target.launch])
+        return self.table.silent.get(decoder.launch, 0) >= decoder.queue or requests >= max(1, places - 1)
+
+    def _switch(self, current: _Round, preparation: Preparation) -> None:
+        stream = preparation.stream
+        source = preparation.move.source
+        if source is Source.STALLED:
+            self.context.metrics.count(BROKEN, Break.FROZEN)
+        preparation.close()
+        self.switching = preparation
+        stream.feed(preparation.move.switch)
+        self.switching = None
+        if stream.attempt is not None and stream.attempt.silent:
+            current.attempts.add(stream.attempt)
+            current.has_switch |= source is not Source.LOST
+
+    # slices
+    def _send_slice(self, target: _Target, preparation: Preparation, end: int) -> None:
+        on_end = partial(self._on_slice_end, target, preparation, was_whole=end == preparation.tokens)
+        target.round.slices[preparation] = self.sender.send(preparation, end, on_end)
+        self.table.add_foreign(target.launch, 1)
+        if (block := _find_first_block(preparation)) is not None:
+            target.round.first_blocks.add(block)
+
+    def _on_slice_end(self, target: _Target, preparation: Preparation, request: Slice, *, was_whole: bool) -> None:
+        self._close_slice(target, preparation)
+        if request.failure is None:
+            target.round.computed += request.end - request.found_cached
+            preparation.record_slice(request.end, request.found_cached, self.context.now(), was_whole=was_whole)
+        elif request.failure.kind is Break.ERROR_FRAME and preparation.move.source is not Source.HEALTHY:
+            preparation.give_up_caching()  # only its attempt can tell whether the worker refuses the request itself
+        else:
+            self.drop(preparation)
+            self.on_failure(preparation, request.failure)
+
+    def _close_slice(self, target: _Target, preparation: Preparation) -> None:
+        self._close_request(target, target.round.slices.pop(preparation, None))
+
+    def _close_request(self, target: _Target, request: Slice | None) -> None:
+        if request is not None:
+            self.sender.close(request)
+            self.table.add_foreign(target.launch, -1)
+        self.on_freed()  # first, so that new requests get in before the next round
+        self._wake(target)
+
+
+def _set_backlog(preparation: Preparation, tokens: int) -> None:
+    preparation.replica.backlog += tokens - preparation.backlog
+    preparation.backlog = tokens
+
+
+def _order_of(preparation: Preparation) -> tuple[int, ...]:
+    """Within a class the least work goes first, so that each context is finished before the next one begins."""
+    stream = preparation.stream
+    rank, tokens_left = urgency(stream.caller.options.priority, stream.job.sampling.max_new - len(stream.tokens))
+    return preparation.move.source, rank, preparation.backlog // MIN_SLICE_TOKENS, tokens_left
+
+
+def _find_first_block(preparation: Preparation) -> int | None:
+    """Return the first block that the target lacks, if others could share it."""
+    index = preparation.cached // BLOCK
+    if preparation.caching is Caching.NONE or index >= len(preparation.blocks):
+        return None
+    return preparation.blocks[index] ^ preparation.space

@@ -1,0 +1,146 @@
+"""A stream on its way to another worker: its target, and how much of its context is there already (ADR 27)."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from infctl.domain.request import events as ev
+from infctl.domain.routing.pairs import Route
+from infctl.domain.routing.prefix import BLOCK
+from infctl.domain.routing.slices import Caching, Context, Source
+from infctl.store.preparation_record import PreparationRecord
+from infctl.store.records import EndpointRecord
+from infctl.store.routing_choice import RoutingChoice
+from infctl_daemon.gateway.routing.prefix_index import Replica
+from infctl_daemon.gateway.streams.stream import Stream
+
+MAX_CACHE_MISSES = 2  # in a row; one may be an eviction, but two show that the target keeps no prefix
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """Why a stream leaves the launch `origin`, where it had `committed` tokens by then.
+
+    The event `switch` makes it start its next attempt. `avoid` are the targets that have failed this move.
+    `is_named`: an operator wants this very stream moved, even if it would finish sooner.
+    """
+
+    source: Source
+    switch: ev.RequestEvent
+    origin: str
+    why: str
+    committed: int
+    stalled_at: float = 0.0
+    to: str = ""
+    avoid: tuple[str, ...] = ()
+    is_named: bool = False
+
+
+@dataclass(eq=False, kw_only=True)
+class Preparation:
+    """`replica` is the cache that computes the context, which has these `blocks` in the namespace `space`.
+
+    `backlog` is its share of that replica's backlog.
+    """
+
+    stream: Stream
+    move: Move
+    route: Route
+    choice: RoutingChoice
+    replica: Replica
+    blocks: list[int]
+    space: int
+    caching: Caching
+    on_close: Callable[[Preparation], None]
+    backlog: int = 0
+    confirmed: int = 0
+    has_waited: bool = False
+    _catch_ups: int = field(default=0, init=False)
+    _cache_misses: int = field(default=0, init=False)
+
+    @property
+    def launches(self) -> tuple[str, ...]:
+        """The target's launches. The last one computes the context."""
+        return tuple(worker.launch for worker in (self.route.decoder, self.route.prefill) if worker)
+
+    @property
+    def tokens(self) -> int:
+        return self.stream.job.prompt_tokens + len(self.stream.tokens)
+
+    @property
+    def cached(self) -> int:
+        """The tokens that the target should have, also from other streams."""
+        if self.caching is Caching.NONE:
+            return 0
+        return max(self.confirmed, self.replica.cache.match(self.blocks, self.space) * BLOCK)
+
+    @property
+    def has_woken(self) -> bool:
+        """Whether its stalled source has sent tokens since."""
+        return self.move.source is Source.STALLED and len(self.stream.tokens) > self.move.committed
+
+    def close(self) -> None:
+        self.on_close(self)
+
+    def to_context(self, now: float) -> Context:
+        return Context(
+            source=self.move.source,
+            caching=self.caching,
+            tokens=self.tokens,
+            cached=self.cached,
+            confirmed=self.confirmed,
+            catch_ups=self._catch_ups,
+            seconds_left=self._estimate_seconds_left(),
+            stalled_seconds=now - self.move.stalled_at,
+        )
+
+    def _estimate_seconds_left(self) -> float:
+        """Return when it reaches its token limit, at its attempt's pace so far. A stall lengthens that."""
+        stream = self.stream
+        if self.move.is_named or stream.attempt is None or stream.attempt.received < 2:
+            return math.inf
+        decode_seconds = time.time() - stream.history.attempts[-1].first_token_ms / 1000.0
+        tokens_left = stream.job.sampling.max_new - len(stream.tokens)
+        return tokens_left * decode_seconds / (stream.attempt.received - 1)
+
+    def record_slice(self, end: int, found_cached: int, now: float, *, was_whole: bool) -> None:
+        """Record that the target has computed the first `end` tokens, of which it `found_cached` so many."""
+        has_missed = found_cached < self.confirmed / 2
+        self._cache_misses = self._cache_misses + 1 if has_missed else 0
+        self._catch_ups += was_whole
+        self.confirmed = end
+        if self._cache_misses >= MAX_CACHE_MISSES:
+            self.give_up_caching()
+        else:
+            self.replica.cache.add(self.blocks[: end // BLOCK], self.space, now)
+
+    def give_up_caching(self) -> None:
+        self.caching = Caching.NONE
+        self.confirmed = 0
+
+    def to_record(self) -> PreparationRecord:
+        return PreparationRecord(
+            group=self.route.decoder.group,
+            source=self.move.source.name.lower(),
+            why=self.move.why,
+            tokens=self.tokens,
+            prefilled=self.cached,
+        )
+
+
+def choose_caching(stream: Stream, route: Route, record: EndpointRecord) -> Caching:
+    """Return how the context can reach the cache of the worker that computes it, which has this `record`."""
+    request = stream.job.request
+    if not record.prefix_cache or not stream.state.replayable or stream.job.sampling.task:
+        return Caching.NONE
+    # SGLang computes a prompt again for its logprobs. One that may hang workers must be an attempt, to be judged (R6).
+    if not stream.tokens and (stream.job.wants_prompt_logprobs or stream.moved_as_suspect):
+        return Caching.NONE
+    # A prefill worker caches only what it transfers, so each slice would transfer the whole prefix again.
+    # A KV store loads a context while the engine decodes, and slices would only slow that down.
+    if route.prefill or record.kv_identity or any(not image.position for image in request.images):
+        return Caching.WHOLE
+    return Caching.SLICES

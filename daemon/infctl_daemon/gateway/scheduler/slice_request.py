@@ -1,0 +1,162 @@
+"""Requests that only make a worker compute and cache a prefix. Their output never reaches a stream (R3)."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from infctl.domain.request.events import Break
+from infctl.domain.request.replay import GRAMMARS, Continue
+from infctl.domain.routing.slices import Source
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.request.generation import PromptImage
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.preparation import Preparation
+from infctl_daemon.gateway.streams.attempt import classify_end, find_failure
+from infctl_daemon.gateway.streams.transfer import bind
+from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
+from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.pool import ConnectionPool
+from infctl_daemon.gateway.upstream.request import EngineRequest, address, bootstrap_fields
+from infctl_engine.protocol import Options
+
+MAX_PLACEHOLDER_IDS = 16  # templates mark an image with a few ids, and a slice must have all of them or none
+_CACHE_KEY_FIELDS = ("lora_path", "cache_salt", "extra_key")
+_GREEDY = {"temperature": 0, "ignore_eos": True}
+
+
+class SliceFailure(NamedTuple):
+    """`spends`: it counts as a migration of a stream that has lost its worker (R8)."""
+
+    launch: str
+    kind: Break
+    why: str
+    spends: bool = True
+
+
+class Slice:
+    """A request for the first `end` tokens. `on_end` is called once, and never after `close`."""
+
+    def __init__(self, rid: str, end: int, on_end: Callable[[Slice], None]) -> None:
+        self.rid = rid
+        self.end = end
+        self.found_cached = 0
+        self.failure: SliceFailure | None = None
+        self.connections: dict[str, EngineConnection] = {}  # by launch, while its answer is outstanding
+        self._on_end = on_end
+
+    def on_answer(self, launch: str, cached: int) -> None:
+        self.found_cached = max(self.found_cached, cached)
+        self.connections.pop(launch).close(gently=True)
+        if not self.connections:
+            self._on_end(self)
+
+    def fail(self, failure: SliceFailure) -> None:
+        self.failure = failure
+        self._on_end(self)
+
+
+@dataclass(slots=True)
+class _Listener:
+    request: Slice
+    launch: str
+
+    def on_frame(self, frame: Frame) -> None:
+        if (failure := find_failure(frame)) is not None:
+            self.request.fail(SliceFailure(self.launch, *failure))
+        elif frame.meta is not None and frame.meta.finish_reason is not None:
+            self.request.on_answer(self.launch, frame.meta.cached_tokens or 0)
+
+    def on_drained(self, fast_paths: object, fd: int) -> None:
+        """Do nothing: a slice has no fast path."""
+
+    def on_end(self, end: ConnectionEnd) -> None:
+        has_connected = self.request.connections[self.launch].has_connected
+        self.request.fail(SliceFailure(self.launch, *classify_end(end), spends=has_connected))
+
+
+@dataclass(eq=False)
+class SliceSender:
+    """Every slice that it returns must be closed. `engine_tls` is used for engines with https URLs."""
+
+    table: RoutingTable
+    engines: EngineClient
+    pool: ConnectionPool
+    engine_tls: ssl.SSLContext | None
+
+    def send(self, preparation: Preparation, end: int, on_end: Callable[[Slice], None]) -> Slice:
+        """Have the target compute the first `end` tokens of the context, or more if that would split an image."""
+        stream = preparation.stream
+        request = stream.job.request
+        id_count, image_count = find_cut(end, request.images)
+        ids = (stream.job.prompt_ids + stream.tokens)[:id_count]
+        end = len(ids) + sum(image.tokens for image in request.images[:image_count])
+        extra = {name: request.extra[name] for name in _CACHE_KEY_FIELDS if name in request.extra}
+        if image_count:
+            extra["image_data"] = request.extra["image_data"][:image_count]
+        sampling: dict[str, Any] = dict(_GREEDY)
+        if id_count >= len(stream.job.prompt_ids) + len(stream.tokens):
+            end = preparation.tokens  # the images' tokens are estimates
+            if preparation.move.source is not Source.LOST:  # the target compiles the grammar before the switch
+                sampling |= {name: request.sampling[name] for name in GRAMMARS if name in request.sampling}
+        return self._start(preparation, Slice(_make_rid(stream.id), end, on_end), ids, sampling, extra, max_new=1)
+
+    def await_decode_step(self, preparation: Preparation, on_end: Callable[[Slice], None]) -> Slice:
+        """Ask the target for two tokens. SGLang decodes the second one only when nobody's prefill is left."""
+        request = Slice(_make_rid(preparation.stream.id), 1, on_end)
+        return self._start(preparation, request, [0], _GREEDY, {}, max_new=2)
+
+    def close(self, request: Slice) -> None:
+        """Abort whatever is left of the slice."""
+        while request.connections:
+            launch, connection = request.connections.popitem()
+            connection.close()
+            self.engines.abort(launch, request.rid, lambda: None)
+
+    def _start(
+        self,
+        preparation: Preparation,
+        request: Slice,
+        ids: list[int],
+        sampling: dict[str, Any],
+        extra: dict[str, Any],
+        *,
+        max_new: int,
+    ) -> Slice:
+        workers = list(filter(None, map(self.table.record, preparation.launches)))
+        rank = preparation.choice.replica
+        if preparation.route.prefill is not None:
+            decode, prefill = workers
+            extra = extra | bootstrap_fields(prefill, bind(request.rid, prefill, decode, request.end, rank).room)
+        elif rank is not None:
+            extra = extra | {"routed_dp_rank": rank}
+        engine_request = EngineRequest(request.rid, ids, sampling, Continue(max_new, 0, ()), extra)
+        for worker in workers:
+            payload, frames = engine_request.encode(worker, self.table.api_key(worker.launch), Options(rendered=True))
+            self._connect(request, worker, payload, frames)
+        return request
+
+    def _connect(self, request: Slice, worker: EndpointRecord, payload: bytes, frames: FrameReader) -> None:
+        connection = EngineConnection(_Listener(request, worker.launch), payload, frames)
+        request.connections[worker.launch] = connection
+        tls = self.engine_tls if worker.url.startswith("https:") else None
+        connection.start(*address(worker.url), tls, pool=self.pool)
+
+
+def _make_rid(stream_id: str) -> str:
+    """Return an id of the length of an attempt's, which has a hex digit in place of the `s` (R3)."""
+    return f"{stream_id}-s{os.urandom(6).hex()[1:]}"
+
+
+def find_cut(tokens: int, images: Sequence[PromptImage]) -> tuple[int, int]:
+    """Return how many ids and images make a prefix of at least so many `tokens` that splits no image."""
+    id_count = tokens
+    for image_count, image in enumerate(images):
+        if id_count <= image.position:
+            return id_count, image_count
+        id_count = max(id_count - image.tokens, image.position + MAX_PLACEHOLDER_IDS)
+    return id_count, len(images)
