@@ -75,9 +75,17 @@ class NothingLeft:
 
 @value
 class Dequeued:
-    """The attempt has waited for a slot or for its slices, and should look for a worker again."""
+    """The attempt has waited for a slot, and should look for a worker again."""
 
     epoch: Epoch
+
+
+@value
+class PreparationEnded:
+    """The attempt's target is prepared, or is of no use any more. Either way it should be dispatched again."""
+
+    epoch: Epoch
+    prepared_since: float
 
 
 @value
@@ -86,6 +94,7 @@ class SliceLost:
 
     epoch: Epoch
     launch: str
+    prepared_since: float
 
 
 @value
@@ -233,6 +242,7 @@ RequestEvent = (
     | WorkerChosen
     | NothingLeft
     | Dequeued
+    | PreparationEnded
     | SliceLost
     | NoWorker
     | LaunchAwaited

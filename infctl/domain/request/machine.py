@@ -122,8 +122,11 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return replace(request, phase=Phase.PREFILLING, prefill=""), ()
         case ev.Dequeued(epoch) if _is_searching(request, epoch):
             return _dequeue(request, now)
-        case ev.SliceLost(epoch, launch) if _is_searching(request, epoch):
-            return replace(request, phase=Phase.PREFILLING, launch=launch, searching_since=now), ()
+        case ev.PreparationEnded(epoch, since) if _is_searching(request, epoch):
+            dispatch = ev.Dispatch(epoch, request.committed, request.excluded, recovering=True)
+            return _after_preparation(request, now - since), (dispatch,)
+        case ev.SliceLost(epoch, launch, since) if _is_searching(request, epoch):
+            return replace(_after_preparation(request, now - since), phase=Phase.PREFILLING, launch=launch), ()
         case ev.NothingLeft(epoch, reason) if _is_searching(request, epoch):
             return _complete(request, reason)
         case ev.NoWorker(epoch, from_start=True) if _is_searching(request, epoch) and _may_restart(request):
@@ -184,6 +187,12 @@ def _dequeue(request: Request, now: float) -> Step:
     recovering = request.phase is Phase.MIGRATING
     dispatch = ev.Dispatch(request.epoch, request.committed, request.excluded, recovering, retry=request.shed)
     return replace(request, searching_since=now, dequeued=True), (dispatch,)
+
+
+def _after_preparation(request: Request, seconds: float) -> Request:
+    """Leave the preparation out of the search for a replacement. It does not start again, or it might never end."""
+    awaited_at = request.awaited_at and request.awaited_at + seconds
+    return replace(request, searching_since=request.searching_since + seconds, awaited_at=awaited_at)
 
 
 def _on_worker_chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:

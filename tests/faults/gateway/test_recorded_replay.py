@@ -69,9 +69,10 @@ async def test_a_killed_rank_replays_in_daemon_and_gateway(tmp_path: Path) -> No
     stream = replayed["request", seen.stream]
     kinds = [effect["type"] for effect in stream]
     assert sum(e["count"] for e in stream if e["type"] == "Deliver") == TOKENS
-    assert kinds.count("Dispatch") == 2 and kinds.count("Finish") == 1
+    assert kinds.count("Dispatch") == 3, "the replay finds its target, and is sent in that target's next round"
+    assert kinds.count("Finish") == 1
     moved = kinds.index("Dispatch", kinds.index("Deliver"))
-    assert kinds[moved + 1] == "AbortAttempt", "the new attempt leaves before anything else is done"
+    assert kinds[moved + 1] == "AbortAttempt", "the new attempt is routed before anything else is done"
     assert [e["base"] for e in stream if e["type"] == "Dispatch"][1] >= 40
 
     owner = [effect["type"] for effect in replayed["group", "a"]]

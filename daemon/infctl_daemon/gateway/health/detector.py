@@ -118,7 +118,7 @@ class FailureDetector(StreamObserver):
         if preparation.move.source is not Source.LOST:
             self.migrator.on_slice_failed(preparation, launch, may_be_cause=spends and kind is not Break.OVERLOADED)
             return
-        stream.feed(ev.SliceLost(stream.state.epoch, launch))
+        stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
         event = ev.AttemptBroken(stream.state.epoch, launch, kind, why, spends)
         if kind in _EXIT_BREAKS:
             self.replays.on_failure(stream, event)

@@ -153,7 +153,7 @@ class Dispatcher(StreamObserver):
         epoch = effect.epoch
         table = self.table
         prompt = self.router.lookup(stream)
-        if (prepared := self.prefill_queue.switching) is not None and prepared.stream is stream:
+        if (prepared := self.prefill_queue.switching.pop(stream, None)) is not None:
             prompt.use_replica(prepared.route.prefill or prepared.route.decoder, prepared.replica)
             return self._send(stream, epoch, prepared.route, prompt, prepared.choice)
         if (blocker := self.replays.find_blocker(stream, epoch)) is not None:
@@ -187,7 +187,9 @@ class Dispatcher(StreamObserver):
         # Slots pace new and refused requests, and an embedding engine has no streams to protect.
         if not is_replay(stream) or job.sampling.task:
             return self._send(stream, epoch, route, prompt, choice)
-        move = Move(Source.LOST, ev.Dequeued(epoch), stream.placement.launch, stream.state.lost, len(stream.tokens))
+        now = self.context.now()
+        switch = ev.PreparationEnded(epoch, now)
+        move = Move(Source.LOST, switch, stream.placement.launch, stream.state.lost, len(stream.tokens), now)
         self.replays.start_trial(stream, self.prefill_queue.add(stream, move, route, prompt).launches)
         return None
 

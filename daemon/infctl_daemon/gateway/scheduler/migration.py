@@ -85,7 +85,8 @@ class Migrator:
         if stream.preparation is not None:
             return
         switch = ev.LaunchLost(launch, Break.FROZEN, why)
-        move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), stream.context.now() - seconds)
+        since = stream.context.now() - seconds
+        move = Move(Source.STALLED, switch, launch, why, len(stream.tokens), since, avoid=stream.state.excluded)
         stream.moved_as_suspect |= is_suspect
         if is_suspect or self._has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
@@ -131,7 +132,7 @@ class Migrator:
                 continue
             self.queue.drop(preparation)
             if preparation.move.source is Source.LOST:
-                stream.feed(ev.SliceLost(stream.state.epoch, launch))
+                stream.feed(ev.SliceLost(stream.state.epoch, launch, preparation.move.since))
                 interrupted.append(stream)
             else:
                 self.on_slice_failed(preparation, launch, may_be_cause=True)

@@ -66,7 +66,7 @@ class _Target:
 
 @dataclass(eq=False)
 class PrefillQueue(StreamObserver):
-    """Call `check` a few times a second. `switching` is set while its stream is told to start its next attempt.
+    """Call `check` a few times a second. The dispatcher takes a finished preparation from `switching`.
 
     `on_freed` is called when new requests may fit, and `on_failure` with a preparation that has been closed.
     """
@@ -77,7 +77,7 @@ class PrefillQueue(StreamObserver):
     sender: SliceSender
     on_freed: Callable[[], None]
     on_failure: Callable[[Preparation, SliceFailure], None] = lambda preparation, failure: None
-    switching: Preparation | None = None
+    switching: dict[Stream, Preparation] = field(default_factory=dict)
     preparations: dict[Stream, Preparation] = field(default_factory=dict)
     _targets: dict[Replica, _Target] = field(default_factory=dict)
     _tokens_in_flight: Counter[str] = field(default_factory=Counter)  # by model
@@ -305,9 +305,9 @@ class PrefillQueue(StreamObserver):
         if source is Source.STALLED:
             self.context.metrics.count(BROKEN, Break.FROZEN)
         preparation.close()
-        self.switching = preparation
+        self.switching[stream] = preparation
         stream.feed(preparation.move.switch)
-        self.switching = None
+        self.switching.pop(stream, None)
         if stream.attempt is not None and stream.attempt.silent:
             current.attempts.add(stream.attempt)
             current.has_switch |= source is not Source.LOST

@@ -26,6 +26,7 @@ class Move:
 
     The event `switch` makes it start its next attempt. `avoid` are the targets that have failed this move.
     `is_named`: an operator wants this very stream moved, even if it would finish sooner.
+    `since`: when its source stalled or, if that is lost, when it got its target.
     """
 
     source: Source
@@ -33,7 +34,7 @@ class Move:
     origin: str
     why: str
     committed: int
-    stalled_at: float = 0.0
+    since: float = 0.0
     to: str = ""
     avoid: tuple[str, ...] = ()
     is_named: bool = False
@@ -94,7 +95,7 @@ class Preparation:
             confirmed=self.confirmed,
             catch_ups=self._catch_ups,
             seconds_left=self._estimate_seconds_left(),
-            stalled_seconds=now - self.move.stalled_at,
+            stalled_seconds=now - self.move.since,
         )
 
     def _estimate_seconds_left(self) -> float:

@@ -64,7 +64,8 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
     ev.NothingLeft(E2, "length"),
     ev.NoWorker(E1, ErrorType.OVERLOADED, "full"),
     ev.Dequeued(E1),
-    ev.SliceLost(E2, "b-1"),
+    ev.SliceLost(E2, "b-1", 0.0),
+    ev.PreparationEnded(E2, 0.0),
     ev.LaunchAwaited(E1),
     ev.NoWorker(E2, ErrorType.OVERLOADED, "full"),
     ev.TransferDone(E1, "a-1"),
@@ -504,3 +505,11 @@ def test_a_restart_is_not_taken_for_a_lack_of_progress() -> None:
     unreplayable = replace(DECODING, replayable=False, restartable=True, no_progress=60.0, checked=3)
     again = after(unreplayable, ev.LaunchLost("a-1", Break.FAULT, "x"), ev.TimerFired("deadline", E1))
     assert again.phase is Phase.MIGRATING and after(again, ev.TimerFired("deadline", E1)).phase is Phase.FAILED
+
+
+@pytest.mark.parametrize(("searched", "phase"), [(1.0, Phase.MIGRATING), (31.0, Phase.FAILED)])
+def test_a_preparation_neither_uses_up_nor_renews_the_search(searched: float, phase: Phase) -> None:
+    since = MIGRATING.searching_since + searched
+    state, _ = step(MIGRATING, ev.PreparationEnded(E2, since), since + 100.0)
+    state, _ = step(state, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), since + 100.0)
+    assert state.phase is phase
