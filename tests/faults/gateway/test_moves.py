@@ -1,0 +1,219 @@
+"""A stream moves only once its target is prepared, and the target's own streams keep getting tokens (ADR 27).
+
+The tests count tokens and prefill. `bench/recovery/moves.py` measures the pauses.
+"""
+
+import asyncio
+import json
+import time
+
+import httpx
+import pytest
+import pytest_asyncio
+
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.moves import ENDLESS, PROMPT, RATE, SIM, STOPPED, count_moves, flowing, moving, new_prompt
+from tests.support.inputs.images import image, picture, text, user
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+STAYS_DOWN = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
+KINDS = {
+    "grammar and seed": {"regex": "[a-z ]+", "temperature": 1.0, "seed": 7},
+    "adapter and salt": {"lora_path": "sql", "cache_salt": "tenant"},
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    args = ("--enable-lora", "--lora-paths", "sql=/adapters/sql", "--attn-dp-size=2")
+    async with moving(tmp_path_factory.mktemp("moves"), *args, tp=2) as moves:
+        yield moves
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def moves(shared):
+    yield shared
+    await shared.reset()
+
+
+async def check_prepared_move(moves, stream_id, prefill_group, prompt_tokens=PROMPT):
+    """The stream stays while its target does not answer, and the switch finds in the cache what the slices left."""
+    before = await moves.prefilled(prefill_group)
+    await moves.inject(prefill_group, "slow", factor=STOPPED)
+    outcome = await moves.migrate(stream_id)
+
+    async def read_preparing_record():
+        record = await moves.cluster.stream(stream_id)
+        return record.preparation and record
+
+    record = await until(read_preparing_record, 60, "the move is being prepared")
+    assert (record.state, record.group, record.preparation.group) == ("DECODING", "a", "b")
+    await moves.inject(prefill_group, "clear")
+    assert (await outcome()).outcome == "migrated"
+    record = await moves.cluster.stream(stream_id)
+    assert (record.group, record.migrations, record.preparation) == ("b", 0, None)
+    assert prompt_tokens <= await moves.prefilled(prefill_group) - before < 1.2 * prompt_tokens + record.committed
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_source_keeps_the_stream_until_the_target_has_its_context(moves, kind):
+    seen = await moves.start("a", new_prompt(), **KINDS[kind])
+    await check_prepared_move(moves, seen.stream, "b")
+    await moves.check_answers("a", seen)
+
+
+async def test_a_chat_with_images_is_prepared(moves):
+    parts = [part for seed in range(4) for part in (text("the lease " * 60), image(picture(seed, (560, 560), "JPEG")))]
+    chat = {"model": "tiny", "messages": [user(*parts)], "max_tokens": ENDLESS, "ignore_eos": True, "stream": True}
+    async with (
+        httpx.AsyncClient(base_url=moves.cluster.url, timeout=120, trust_env=False) as http,
+        http.stream("POST", "/v1/chat/completions", json=chat, headers={"x-infctl-group": "a"}) as response,
+    ):
+        stream_id = response.headers["x-infctl-request-id"]
+
+        async def read_decoding_record():
+            record = await moves.cluster.stream(stream_id)
+            return record and record.state == "DECODING" and record
+
+        record = await until(read_decoding_record, 60, "the chat has begun")
+        await check_prepared_move(moves, stream_id, "b", record.prompt_tokens)
+
+
+async def test_a_source_that_wakes_first_keeps_its_stream(moves):
+    seen = await moves.start("a", new_prompt())
+    await moves.inject("b", "slow", factor=5)
+    await moves.inject("a", "freeze")
+    await moves.wait_for_recovery(preparing=1)
+    await moves.inject("a", "thaw")
+    await moves.wait_for_recovery(preparing=0)
+    await moves.check_answers("b", seen)
+    assert (count_moves(seen), (await moves.cluster.stream(seen.stream)).migrations) == (0, 0)
+
+
+async def test_a_stream_leaves_a_lasting_stall(moves):
+    seen = await moves.start("a", new_prompt())
+    await moves.inject("a", "slow", factor=STOPPED)
+    await until(lambda: count_moves(seen), 60, "the stream has moved")
+    await moves.inject("a", "clear")
+    await moves.check_answers("b", seen)
+
+
+async def test_a_target_that_fails_slices_costs_the_stream_nothing(moves):
+    seen = await moves.start("a", new_prompt())
+    await moves.inject("b", "wire", do="http_500", count=1)
+    outcome = await moves.migrate(seen.stream)
+    assert ((await outcome()).outcome, count_moves(seen)) == ("failed", 0)
+    await check_prepared_move(moves, seen.stream, "b")
+
+
+async def test_a_drain_hands_over_in_time_and_an_undrain_calls_it_off(tmp_path):
+    """The schedule alone would hand over after 15 s."""
+    async with moving(tmp_path) as moves:
+        await moves.inject("a", "slow", factor=0.05)
+        seen = await moves.start("a", new_prompt(10 * RATE))
+        await moves.inject("a", "clear")
+        await moves.inject("b", "slow", factor=3)
+        code, out, err = await moves.cluster.cli("drain", "group/a", "--deadline=60s", "--detach", "--yes")
+        assert code == 0, out + err
+        tokens_at_drain = len(seen.ids)
+        await moves.wait_for_recovery(preparing=1)
+        assert len(seen.ids) - tokens_at_drain < 12 / 0.02
+        await moves.cluster.cli("undrain", "group/a")
+        await moves.wait_for_recovery(preparing=0)
+        await flowing(seen)
+        assert count_moves(seen) == 0
+
+
+@pytest.mark.parametrize("gateways", [1, 2])
+async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path, gateways):
+    async with moving(tmp_path, "--chunked-prefill-size=512", restart=STAYS_DOWN) as moves:
+        cluster = moves.cluster
+        urls = [cluster.url]
+        if gateways == 2:
+            url, admin = await cluster.spawn_gateway("gw2", "gw2")
+            urls.append(url)
+
+            async def knows_cluster():
+                status = await cluster.get(f"{admin}/v1/status")
+                return len(status["routable"]) == status["gateways"] == 2
+
+            await until(knows_cluster, 60, "the second gateway is ready")
+        prefix = new_prompt()
+        await moves.inject("a", "slow", factor=0.2)
+        starts = (moves.start("a", prefix + new_prompt(), url=urls[number % gateways]) for number in range(4))
+        streams = await asyncio.gather(*starts)
+        bystander = await moves.start("b", new_prompt(8))
+        before = await moves.prefilled("b")
+        await moves.kill("a")
+        await moves.wait_for_prefill("b", before + PROMPT)
+        began = time.monotonic()
+        short = await watch(cluster.url, body(tokens=1), headers={"x-infctl-priority": "interactive"})
+        assert short.done and not all(map(count_moves, streams)), "it did not wait for the replays"
+        await moves.wait_for_prefill("b", before + 4.5 * PROMPT)
+        assert sum(at > began for at in bystander.times) >= 3.5 * PROMPT / RATE, "a token for each second of prefill"
+        assert any(map(count_moves, streams)), "the first stream does not wait for the last"
+        await until(lambda: all(map(count_moves, streams)), 60, "all streams have resumed")
+        assert await moves.prefilled("b") - before < 5.5 * PROMPT + sum(len(seen.ids) for seen in streams)
+        await moves.check_answers("b", *streams)
+
+
+async def test_without_a_prefix_cache_a_stall_must_outlast_the_queue(tmp_path):
+    async with moving(tmp_path, "--disable-radix-cache") as moves:
+        await moves.inject("a", "slow", factor=0.02)
+        streams = await asyncio.gather(*(moves.start("a", new_prompt(8 * RATE)) for _ in range(3)))
+        before = await moves.prefilled("b")
+        await moves.inject("a", "slow", factor=STOPPED)
+        await moves.wait_for_recovery(preparing=3)
+        await moves.inject("a", "clear")
+        await moves.wait_for_recovery(preparing=0)
+        await flowing(*streams)
+        assert not any(map(count_moves, streams)) and await moves.prefilled("b") - before < RATE / 10
+
+
+async def test_a_stream_that_will_finish_sooner_stays(tmp_path):
+    async with moving(tmp_path, "--sim-prefill-rate=100") as moves:
+        for group in "ab":
+            await moves.inject(group, "slow", factor=0.001)
+        await watch(moves.cluster.url, body(new_prompt(), 1), group="b")  # so that the engine knows its rate
+        await moves.inject("a", "hold", at=90)
+        seen = await moves.start("a", new_prompt(5 * PROMPT), tokens=100)
+        before = await moves.prefilled("b")
+        command = asyncio.create_task(moves.cluster.cli("migrate", "group/a", "--yes", "-o", "json"))
+        await moves.wait_for_recovery(preparing=1)
+        await moves.inject("a", "clear")
+        code, out, _ = await command
+        assert code == 0 and "ended" in json.dumps(json.loads(out))
+        assert (len(seen.ids), count_moves(seen), seen.recomputed) == (100, 0, 0)
+        assert await moves.prefilled("b") - before < 256
+
+
+async def test_a_move_holds_a_slot_and_waits_for_a_full_target(tmp_path):
+    async with moving(tmp_path, maxRunning=1, pool={"budgets": {"recoveryTokens": 100}}) as moves:
+        await moves.start("b", new_prompt(8))
+        seen = await moves.start("a", new_prompt())
+        outcome = await moves.migrate(seen.stream)
+        await moves.wait_for_recovery(preparing=1, tokens_in_flight=0)
+        newcomer = asyncio.create_task(watch(moves.cluster.url, body(tokens=1), group="b"))
+        await flowing(seen)
+        moves.tasks[0].cancel()
+        assert (await outcome()).outcome == "migrated" and not newcomer.done()
+        await moves.check_answers("a", seen)
+        assert (await newcomer).done
+
+
+async def test_a_pair_is_prepared_through_its_prefill_worker(tmp_path):
+    async with moving(tmp_path, groups="p", role="prefill") as moves:
+        await moves.cluster.apply_groups("a", tp=1, sim=SIM)
+        await moves.cluster.apply_groups("b", tp=1, sim=SIM, role="decode")
+        await moves.cluster.ready("a", "b")
+        seen = await moves.start("a", new_prompt())
+        await check_prepared_move(moves, seen.stream, "p")
+        await flowing(seen)
+        assert (count_moves(seen), seen.broken) == (1, [])
+
+
+async def test_a_long_prompt_whose_slices_crash_engines_is_found(tmp_path):
+    async with moving(tmp_path, "--sim-poison-token=79") as moves:
+        seen = await watch(moves.cluster.url, body([79, *new_prompt()]))
+        assert seen.error["type"] == "poison"
+        assert len(await moves.cluster.faults()) == 4
