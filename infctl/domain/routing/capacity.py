@@ -1,8 +1,9 @@
 """Estimates whether the surviving groups can take over lost streams, and how long that takes.
 
 A migrated stream's prompt and output are prefilled again, except for the prefix that its new group has cached. Each
-group needs its share of those tokens divided by its measured prefill rate; the slowest group decides. The estimate
-respects each group's slots and KV capacity, and assumes no rate that was not measured.
+group needs its share of those tokens divided by its measured prefill rate, and the time of the decode steps in
+between; the slowest group decides. The estimate respects each group's slots and KV capacity, and assumes no rate that
+was not measured.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+
+from infctl.domain.routing.slices import RECOVERY_PREFILL_SHARE
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,12 +109,17 @@ def absorb(lost_streams: Iterable[LostStream], survivors: Iterable[Survivor]) ->
             tokens[best.group] += stream.uncached(best.group)
             held[best.group] += stream.tokens
     shares = tuple(
-        Share(group, count, tokens[group], tokens[group] / rate if (rate := by_group[group].rate) else None)
+        Share(
+            group,
+            count,
+            tokens[group],
+            _prefill_seconds(tokens[group], rate) if (rate := by_group[group].rate) else None,
+        )
         for group, count in sorted(streams.items())
     )
     return FailoverEstimate(shares, dict(bound), dict(unplaced))
 
 
 def _prefill_seconds(tokens: int, rate: float | None) -> float:
-    """Estimate the prefill time; without a rate, rank by token count."""
-    return tokens / rate if rate else float(tokens)
+    """Estimate the prefill time, with its decode steps; without a rate, rank by token count."""
+    return tokens / (rate * RECOVERY_PREFILL_SHARE) if rate else float(tokens)

@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from infctl.domain.routing.slices import RECOVERY_PREFILL_SHARE
+
 RESUME_WITHIN_SECONDS = 10.0  # seconds for all streams to resume, as in `infctl plan`
 
 
@@ -45,7 +47,7 @@ def headroom(usages: Iterable[GroupUsage]) -> Headroom:
         survivors.remove(lost)
         rates = [group.rate for group in groups if group.rate]
         rate = sum(group.rate or min(rates) for group in survivors) if rates else 0.0
-        seconds = lost.tokens / rate if rate else 0.0
+        seconds = lost.tokens / (rate * RECOVERY_PREFILL_SHARE) if rate else 0.0
         free = sum(max(0, group.places - group.streams) for group in survivors)
         survives &= bool(survivors) and lost.streams <= free and seconds <= RESUME_WITHIN_SECONDS
         longest = max(longest, seconds)

@@ -22,7 +22,7 @@ MIN_SLICE_TOKENS = 256  # below this, the fixed cost of a prefill step dominates
 ASSUMED_RATE = 2000.0  # tokens per second, until one is measured: a slow GPU
 SECONDS_PER_ID = 0.25e-6  # to encode and parse a request, which cached ids cost too
 # Of the time that a target spends on recovery, the share that it prefills. The rest goes to decode steps.
-RECOVERY_PREFILL_SHARE = 0.85
+RECOVERY_PREFILL_SHARE = 0.8
 
 
 class Source(IntEnum):

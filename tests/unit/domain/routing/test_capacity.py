@@ -28,7 +28,7 @@ def test_slowest_group_determines_time() -> None:
         [lost_stream("1", 1000, "a"), lost_stream("2", 3000, "b")],
         [Survivor("a", 9, rate=100.0), Survivor("b", 9, rate=1000.0)],
     )
-    assert (estimate.seconds, estimate.streams, estimate.tokens) == (10.0, 2, 4000)
+    assert (estimate.seconds, estimate.streams, estimate.tokens) == (12.5, 2, 4000)
 
 
 def test_constrained_streams_go_first() -> None:
@@ -89,11 +89,11 @@ def test_group_loss_report() -> None:
     (report,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))], within=10.0)
     status = report["status"]
     assert (status["survives"], status["streams"], status["moving"]) == (True, 3, 2)
-    assert (status["tokens"], status["seconds"]) == (3000, 3.0)  # two prompts, and a thousand tokens each
+    assert (status["tokens"], status["seconds"]) == (3000, 3.75)  # two prompts, and a thousand tokens each
     assert sum(status["bound"].values()) == 1
     (late,) = plan(snapshot, [Loss("group/a", frozenset({"a"}))], within=1.0)
     assert (late["status"]["survives"], late["status"]["why"]) == (
-        False, "recomputation would take 3.0 s; the limit is 1 s",
+        False, "recomputation would take 3.8 s; the limit is 1 s",
     )  # fmt: skip
 
 
@@ -126,9 +126,9 @@ def test_nodes_that_share_a_label_are_lost_together() -> None:
     [
         ("nothing serves", [], Headroom()),
         ("there is no other group", [GroupUsage("m", 0, 0, 8)], Headroom(survives=False)),
-        ("room and time", [GroupUsage("m", 4, 4000, 8, 500.0), GroupUsage("m", 4, 100, 8)], Headroom(True, 8.0)),
-        ("no room", [GroupUsage("m", 5, 4000, 8, 500.0), GroupUsage("m", 4, 100, 8, 9000.0)], Headroom(False, 0.444)),
-        ("no time", [GroupUsage("m", 4, 9000, 8, 500.0), GroupUsage("m", 0, 0, 8)], Headroom(False, 18.0)),
+        ("room and time", [GroupUsage("m", 4, 4000, 8, 500.0), GroupUsage("m", 4, 100, 8)], Headroom(True, 10.0)),
+        ("no room", [GroupUsage("m", 5, 4000, 8, 500.0), GroupUsage("m", 4, 100, 8, 9000.0)], Headroom(False, 0.556)),
+        ("no time", [GroupUsage("m", 4, 9000, 8, 500.0), GroupUsage("m", 0, 0, 8)], Headroom(False, 22.5)),
         ("nobody has measured it", [GroupUsage("m", 4, 9000, 8), GroupUsage("m", 0, 0, 8)], Headroom()),
         ("another model is no help", [GroupUsage("m", 1, 9, 8), GroupUsage("n", 0, 0, 8)], Headroom(survives=False)),
     ],
