@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from infctl.domain.causes import traits
-from infctl.domain.operations.slo import FaultImpact
+from infctl.domain.operations.slo import Bystanders, FaultImpact
 from infctl.store import stamp
 from infctl.store.records import EventRecord
 
@@ -19,6 +19,9 @@ def event_of(impact: FaultImpact, launch: str, fault_id: str, gateway: str) -> E
     """Build the event; `fault_id` is "" without a fault notice."""
     ended = impact.ended + impact.bound
     message = f"{impact.resumed} of {impact.resumed + ended} streams resumed" if impact.resumed + ended else "no stream"
+    bystanders = impact.bystanders
+    if bystanders.streams:
+        message += f"; bystanders: {bystanders.streams}, longest pause {bystanders.pause * 1000.0:.0f}ms"
     return EventRecord(
         at=stamp.now_text(),
         kind=KIND,
@@ -36,6 +39,9 @@ def event_of(impact: FaultImpact, launch: str, fault_id: str, gateway: str) -> E
             "tokens": impact.tokens,
             "lost": impact.lost,
             "bound": impact.bound,
+            "bystanders": bystanders.streams,
+            "bystander_pause_ms": round(bystanders.pause * 1000.0),
+            "bystander_slowed_ms": round(bystanders.seconds * 1000.0),
         },
     )
 
@@ -57,6 +63,11 @@ def impact_of(event: EventRecord) -> FaultImpact | None:
             tokens=int(fields["tokens"]),
             lost=int(fields["lost"]),
             bound=int(fields["bound"]),
+            bystanders=Bystanders(
+                int(fields.get("bystanders", 0)),
+                float(fields.get("bystander_pause_ms", 0)) / 1000.0,
+                float(fields.get("bystander_slowed_ms", 0)) / 1000.0,
+            ),
         )
     except (KeyError, TypeError, ValueError):
         return None

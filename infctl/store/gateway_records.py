@@ -74,6 +74,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
     # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
     trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
+    recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     usage: list[KeyUsage] = msgspec.field(default_factory=list)
     started_at: str = ""
     updated_at: str = ""

@@ -92,6 +92,7 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.access_log import AccessLog
+from infctl_daemon.gateway.telemetry.bystanders import BystanderMonitor
 from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
 from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
@@ -560,6 +561,7 @@ class Gateway:
             self._shedder.run(),
             self._launches.run(),
             self.stream_metrics.impacts.run(self._write_impact),
+            BystanderMonitor(self.context, self.table, self.registry, self.prefill_queue, self.stream_metrics).run(),
         ]
 
     async def stop(self, grace: float) -> None:

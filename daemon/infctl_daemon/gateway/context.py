@@ -11,6 +11,7 @@ from typing import Any
 
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Limits
+from infctl.domain.routing.peer_load import Recovery
 from infctl.store.keys import Keys
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.metrics import MetricStore
@@ -56,6 +57,7 @@ class GatewayContext:
         self.call_soon = asyncio.get_running_loop().call_soon
         self.open_requests = 0  # HTTP requests that the client port is handling
         self.open_migrations = 0  # `migrate` intents that wait for their streams
+        self.recoveries: list[Recovery] = []  # ours, for peers to measure their bystanders
         self.stopping = False
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports

@@ -6,7 +6,7 @@
     recoveryGoodput  affected streams that resumed within the limit of requestRto
 
 Planned migrations and overload rejections are not faults. Streams admitted as not recoverable are reported separately
-and use no error budget.
+and use no error budget. Nor do bystanders: the streams that already ran on the targets of a recovery.
 """
 
 from __future__ import annotations
@@ -55,6 +55,15 @@ DEFAULTS = (
 
 
 @dataclass(frozen=True, slots=True)
+class Bystanders:
+    """So many `streams` shared their workers with a recovery for `seconds`. `pause` is their longest, in seconds."""
+
+    streams: int = 0
+    pause: float = 0.0
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class FaultImpact:
     """The impact of one fault on the streams of one gateway or, when merged, of all.
 
@@ -73,10 +82,16 @@ class FaultImpact:
     tokens: int = 0
     lost: int = 0
     bound: int = 0
+    bystanders: Bystanders = field(default_factory=Bystanders)
 
     @property
     def resumed(self) -> int:
         return sum(self.gaps.values())
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether a launch ended or a stream lost its worker, unlike in a stall that ended with nothing moved."""
+        return self.late is not None or bool(self.gaps or self.ended or self.bound)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +110,7 @@ class ObjectiveResult:
     total: int
     bad: int
     spent: tuple[Spent, ...] = ()
+    impacts: tuple[FaultImpact, ...] = ()  # all in its window
 
     @property
     def good(self) -> float | None:
@@ -127,9 +143,11 @@ def merge_impacts(impacts: Iterable[FaultImpact]) -> list[FaultImpact]:
 
 
 def _merge_pair(first: FaultImpact, second: FaultImpact) -> FaultImpact:
+    # The stalls of a launch share one name. An old, harmless one must not pull a later one out of its window.
+    counted = [impact.at_ms for impact in (first, second) if impact.is_counted]
     return replace(
         first,
-        at_ms=min(first.at_ms, second.at_ms),
+        at_ms=min(counted, default=max(first.at_ms, second.at_ms)),
         group=first.group or second.group,
         cause=first.cause or second.cause,
         late=max((late for late in (first.late, second.late) if late is not None), default=None),
@@ -138,6 +156,11 @@ def _merge_pair(first: FaultImpact, second: FaultImpact) -> FaultImpact:
         tokens=first.tokens + second.tokens,
         lost=first.lost + second.lost,
         bound=first.bound + second.bound,
+        bystanders=Bystanders(
+            first.bystanders.streams + second.bystanders.streams,
+            max(first.bystanders.pause, second.bystanders.pause),
+            max(first.bystanders.seconds, second.bystanders.seconds),
+        ),
     )
 
 
@@ -155,7 +178,7 @@ def measure(objectives: Sequence[Objective], impacts: Sequence[FaultImpact], now
         )
         total = sum(total for _, total, _ in counted)
         bad = sum(bad for _, _, bad in counted)
-        results.append(ObjectiveResult(effective, total, bad, tuple(spent)))
+        results.append(ObjectiveResult(effective, total, bad, tuple(spent), tuple(in_window)))
     return results
 
 

@@ -9,10 +9,19 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from infctl.domain.routing.slots import Demand
 
 STALE_SECONDS = 6.0  # seconds; gateways report every two
+
+
+class Recovery(NamedTuple):
+    """The launch `target` prefills streams of the launch `origin` ("": of a lost gateway), after a fault."""
+
+    origin: str
+    cause: str
+    target: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +37,7 @@ class PeerReport:
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, int] = field(default_factory=dict)  # the part of `load` that is still being prepared
+    recoveries: Sequence[Recovery] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +55,7 @@ class PeerLoad:
     demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, Sequence[int]] = field(default_factory=dict)  # by launch, for each peer that has any
+    recoveries: frozenset[Recovery] = frozenset()
 
 
 ALONE = PeerLoad()
@@ -71,7 +82,10 @@ def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float
         for launch, count in report.preparing.items():
             preparing[launch].append(count)
     busy = sum(any(report.load.values()) for report in fresh.values())
-    return PeerLoad(1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing))
+    recoveries = frozenset(recovery for report in fresh.values() for recovery in report.recoveries)
+    return PeerLoad(
+        1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing), recoveries
+    )
 
 
 def share(capacity: int, gateways: int) -> int:

@@ -130,6 +130,7 @@ class GatewayStatus:
             replaced_by=context.replaced_by,
             worker_of=context.worker_of,
             launches=self.load.loads(),
+            recoveries=list(context.recoveries),
             poison=self.poison.count_by_model(),
             trials=self.replays.trials(),
             usage=self.usage.list_recent(),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import structlog
 
-from infctl.domain.routing.peer_load import PeerReport, combine_reports
+from infctl.domain.routing.peer_load import PeerReport, Recovery, combine_reports
 from infctl.domain.routing.slots import Demand
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
@@ -75,6 +75,7 @@ class PeerState:
             load = {launch: status.streams + status.preparing for launch, status in record.launches.items()}
             preparing = {launch: status.preparing for launch, status in record.launches.items() if status.preparing}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
+            recoveries = [Recovery(*row) for row in record.recoveries]
             self._reports[name] = PeerReport(
-                self._context.now(), load, record.trials, demands, record.queued_by_model, preparing
+                self._context.now(), load, record.trials, demands, record.queued_by_model, preparing, recoveries
             )

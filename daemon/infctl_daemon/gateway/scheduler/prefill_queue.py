@@ -47,7 +47,6 @@ class _Round:
     slices: dict[Preparation, Slice] = field(default_factory=dict)
     attempts: set[LiveAttempt | None] = field(default_factory=set)
     first_blocks: set[int] = field(default_factory=set)
-    moves: list[tuple[Stream, Move]] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -284,7 +283,6 @@ class PrefillQueue(StreamObserver):
             current.began_at = now
         current.seconds += request_seconds(end, context.cached, rate)
         current.tokens += new_tokens
-        current.moves.append((preparation.stream, preparation.move))
         self._tokens_in_flight[decoder.model] += new_tokens
         if step is Step.SWITCH:
             self._switch(current, preparation)

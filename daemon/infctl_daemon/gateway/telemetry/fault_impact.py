@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from infctl.domain.causes import Cause, traits
-from infctl.domain.operations.slo import RETENTION_SECONDS, FaultImpact, gap_bucket_ms
+from infctl.domain.operations.slo import RETENTION_SECONDS, Bystanders, FaultImpact, gap_bucket_ms
 from infctl.store import stamp
 from infctl.store.fault_impact import event_of
 from infctl.store.records import EventRecord
@@ -42,9 +42,16 @@ class _Fault:
     tokens: int = 0
     lost: int = 0
     bound: int = 0
+    bystanders: set[str] = field(default_factory=set)
+    bystander_pause: float = 0.0
+    slowed_seconds: float = 0.0
     updated_at: float = 0.0
     dirty: bool = True
     last_ms: float = 0.0  # the last dispatch to the launch, as last written
+
+
+def is_fault(cause: str) -> bool:
+    return not traits(cause).planned and cause != Cause.OVERLOADED
 
 
 class FaultImpactTracker:
@@ -84,14 +91,27 @@ class FaultImpactTracker:
         if (fault := self._touch_fault(launch, cause)) is not None:
             fault.bound += 1
 
+    def slowed(self, launch: str, cause: str, streams: Iterable[str], pause: float, seconds: float) -> None:
+        """Add bystanders, and `seconds` more of recovery. This is called often, so the next poll writes it."""
+        if (fault := self._faults.get(launch) or self._touch_fault(launch, cause)) is not None:
+            fault.bystanders.update(streams)
+            fault.bystander_pause = max(fault.bystander_pause, pause)
+            fault.slowed_seconds += seconds
+            fault.updated_at = self._context.now()
+            fault.dirty = True
+
     def _touch_fault(self, launch: str, cause: str) -> _Fault | None:
-        if traits(cause).planned or cause == Cause.OVERLOADED:
+        if not is_fault(cause):
             return None
         if (fault := self._faults.get(launch)) is None:
             fault = self._faults[launch] = _Fault(launch, cause, stamp.now_ms())
             fault.fault_id = "" if launch else stamp.fault_id()
             if len(self._faults) > MAX_FAULTS:
                 del self._faults[next(iter(self._faults))]
+        elif not (fault.fault_id or fault.gaps or fault.ended or fault.bound):
+            # it has only had bystanders, perhaps of an earlier stall
+            fault.cause = cause
+            fault.at_ms = stamp.now_ms()
         fault.updated_at = self._context.now()
         fault.dirty = True
         self._changed.set()
@@ -111,7 +131,8 @@ class FaultImpactTracker:
     def events(self) -> Iterator[tuple[str, EventRecord]]:
         """Yield the events that changed since the last call, with their ids."""
         for launch, fault in list(self._faults.items()):
-            if fault.dirty or self._last_dispatch_ms(fault) > fault.last_ms:
+            # a launch that has only stalled goes on getting requests, which must not keep its fault open
+            if fault.dirty or (fault.fault_id and self._last_dispatch_ms(fault) > fault.last_ms):
                 fault.dirty = False
                 yield fault.event, self._build_event(fault)
             elif self._context.now() - fault.updated_at > QUIET_SECONDS + self._table.longest_launch_wait():
@@ -137,5 +158,6 @@ class FaultImpactTracker:
             tokens=fault.tokens,
             lost=fault.lost,
             bound=fault.bound,
+            bystanders=Bystanders(len(fault.bystanders), fault.bystander_pause, fault.slowed_seconds),
         )
         return event_of(impact, fault.launch, fault.fault_id, self._context.name)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +29,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
+from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker, is_fault
 from infctl_daemon.runtime.log import is_enabled, record_fields
 
 log = structlog.get_logger()
@@ -139,6 +140,17 @@ class StreamMetrics(StreamObserver):
             launch = move.launch if move is not None else stream.placement.launch
             notice = self._table.fault_of(launch)
             self.impacts.bound(launch, notice.reason if notice else Cause.OTHER)
+
+    def list_recovering(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the id of each stream that has had no token since a fault, with that fault's launch and cause."""
+        causes: dict[tuple[str, str, Break | None], str] = {}  # thousands of streams may share a fault
+        for stream_id, move in self._moves.items():
+            key = move.action, move.launch, move.break_kind
+            if key not in causes:
+                _, cause = self._classify_fault(move)
+                causes[key] = cause if is_fault(cause) else ""
+            if causes[key]:
+                yield stream_id, move.launch, causes[key]
 
     def _classify_fault(self, move: _Migration) -> tuple[str, str]:
         """Return the kind and cause of the fault behind a migration."""

@@ -10,6 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from infctl.domain.ids import Epoch
+from infctl.domain.operations.slo import Bystanders
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.fault_cause import cause_of
@@ -94,3 +95,13 @@ async def test_fault_impact_is_rewritten_on_change(monkeypatch) -> None:
     costs = [damage for _, event in events if (damage := impact_of(event))]
     assert [impact.resumed for impact in costs] == [1, 2, 2, 2]
     assert [impact.late for impact in costs] == [None, None, 0.0, 3.0]
+
+
+async def test_stall_counts_a_bystander_once_and_is_not_rewritten_for_new_requests() -> None:
+    table = SimpleNamespace(record=lambda launch: None, dispatched={}, longest_launch_wait=lambda: 0.0)
+    impacts = FaultImpactTracker(context(now=asyncio.get_running_loop().time), table)
+    impacts.slowed("a-1", "hang", ["r1", "r2"], 0.3, 1.0)
+    impacts.slowed("a-1", "hang", ["r2"], 0.1, 0.5)
+    assert [impact_of(event).bystanders for _, event in impacts.events()] == [Bystanders(2, 0.3, 1.5)]
+    table.dispatched["a-1"] = 1, 4000.0
+    assert not list(impacts.events())
