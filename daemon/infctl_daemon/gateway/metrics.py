@@ -84,8 +84,8 @@ GAP = _seconds(
     kind=_KINDS,
 )
 REPLAYED = _counter("recomputed_tokens", "Prompt and output tokens prefilled again after a fault.", unit="tokens")
-REPLAYS_HELD = _counter("held_replays", "Times that the replay budget delayed a replay.")
-REPLAYS_WAITING = _gauge("waiting_replays", "Streams waiting for a worker to continue on.")
+REPLAYS_HELD = _counter("held_replays", "Replays that had to wait for their target to prefill in rounds.")
+REPLAYS_WAITING = _gauge("waiting_replays", "Streams that lost their worker and wait for another, or for its prefill.")
 POISON = _counter("poisonous_requests", "Requests failed because they crashed or hung engines.")
 TAKEOVERS = _counter("takeovers", "Attempts to take over requests from lost gateways.", outcome=("won", "lost"))
 

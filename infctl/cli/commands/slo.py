@@ -16,7 +16,8 @@ HELP = """Show the recovery SLOs, how much of each error budget is spent, and wh
 
 The objectives are set in the policy (`infctl policy edit`): time until new requests avoid a failed group, the pause
 that a client sees, lost tokens, and streams resumed in time. Planned migrations do not count. Gateways record the
-impact of each fault, which is kept for seven days. Exit code 1: a budget is exhausted; 4: no data.
+impact of each fault, which is kept for seven days. What a recovery cost the streams that did not move is listed too,
+and uses no budget. Exit code 1: a budget is exhausted; 4: no data.
 
 \b
 Examples:
@@ -54,7 +55,8 @@ def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_cells, print_table
     from infctl.view.documents.build import as_list
-    from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, objectives, spenders
+    from infctl.view.explain.bystanders import BYSTANDER_HEADS, BYSTANDER_TITLE, bystander_rows
+    from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, list_bystanders, objectives, spenders
 
     documents = objectives(measurement.standings, measurement.since_ms, measurement.now_ms)
     if output is Output.JSONL:
@@ -76,6 +78,11 @@ def _show(measurement: SloMeasurement, output: Output, *, headers: bool) -> None
             if fault_id := explained(documents):
                 io.out("")
                 io.out(f"Details of a fault: infctl explain fault/{fault_id}")
+        if rows := bystander_rows(list_bystanders(measurement.standings), now):
+            io.out("")
+            if headers:
+                io.out(f"{BYSTANDER_TITLE}:")
+            print_cells(BYSTANDER_HEADS, rows, headers=headers)
         io.flush()
         unrecoverable = sum(impact.bound for impact in measurement.damages)
         if unrecoverable:

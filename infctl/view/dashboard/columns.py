@@ -20,7 +20,10 @@ _BAR_WIDTH = 8
 def _format_group(document: Doc, _: datetime) -> str:
     group = document["status"]["group"] or "-"
     generation = document["live"]["generation"]
-    return f"{group}@{generation}" if generation else group
+    text = f"{group}@{generation}" if generation else group
+    if preparation := document["status"]["preparation"]:
+        text += f" -> {preparation['group']}"
+    return text
 
 
 def _format_committed(document: Doc, _: datetime) -> str:

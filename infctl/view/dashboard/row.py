@@ -74,6 +74,7 @@ class StreamRow(Row):
         return (
             *(record.state, record.owner, record.model, record.principal, record.contract, record.contract_reason),
             *(record.group, record.launch, record.finish_reason, record.error),
+            f"moving to {record.preparation.group}" if record.preparation else "",
         )
 
 

@@ -102,6 +102,8 @@ def _list_facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
     if recovery.moved:
         parts.append(f"stalled {_format_ms(recovery.gap_p50)} (p50), {_format_ms(recovery.gap_p99)} (p99)")
         parts.append(f"{recovery.recomputed_tokens} tokens recomputed")
+    if preparing := sum(stream.preparation is not None for stream in snapshot.streams.values()):
+        parts.append(f"{_format_count(preparing, 'move')} being prepared")
     if recovery.lost:
         parts.append(f"{recovery.lost} lost")
     parts.append(f"{recovery.late_frames} late frames dropped")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from infctl.store.preparation_record import PreparationRecord
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
@@ -25,6 +26,11 @@ PROMISES = {
     "continuable": "continues from the tokens already sent after a fault",
     "restart-only": "starts again on another worker after a fault",
     "none": "fails on a fault after the first token",
+}
+_MEANWHILE = {
+    "healthy": "its worker keeps serving it",
+    "stalled": "it stays if its stalled worker wakes first",
+    "lost": "it has no worker meanwhile",
 }
 ERROR_MEANINGS = {
     "invalid_request": "The request was invalid; the error names the field.",
@@ -53,6 +59,7 @@ def describe(ctx: PageContext, name: str) -> Page:
         f"group/{stream.group}" if stream.group else "none yet",
         f"launch {stream.launch}" if stream.launch else "",
     )
+    add_preparation(page, stream.preparation)
     page.fact("Tokens", f"{stream.prompt_tokens} in the prompt", f"{stream.committed} sent")
     moves = count(stream.migrations, "migration")
     page.fact("Migrations", moves, f"{stream.replayed_tokens} tokens replayed" if stream.replayed_tokens else "")
@@ -68,6 +75,17 @@ def describe(ctx: PageContext, name: str) -> Page:
     return page
 
 
+def add_preparation(page: Page, preparation: PreparationRecord | None, *, is_live: bool = False) -> None:
+    """Progress is shown only if it `is_live`, from the gateway: a record has that of the move's start."""
+    if preparation is None:
+        return
+    progress = f"prefilling a context of {preparation.tokens} tokens"
+    if is_live:
+        progress = f"{preparation.prefilled} of {preparation.tokens} tokens prefilled"
+    page.fact("Moving to", f"group/{preparation.group}", progress, _MEANWHILE.get(preparation.source, ""))
+    page.fact("Reason", preparation.why)
+
+
 def _format_end(ctx: PageContext, stream: StreamRecord, live: bool) -> str:
     if not live:
         return f"ended {ctx.ago(stream.updated_at)}"
@@ -81,7 +99,9 @@ def _advise(ctx: PageContext, page: Page, stream: StreamRecord, live: bool) -> N
     if live and not ctx.gateway_is_live(stream.owner):
         page.step("Its gateway is not responding. The stream continues only if its client reconnects or retries.",
                   "infctl get gateways")  # fmt: skip
-    if stream.state in ("ADMITTED", "MIGRATING"):
+    if stream.preparation is not None:
+        page.step("See the progress of its move:", "infctl streams show", stream.stream)
+    elif stream.state in ("ADMITTED", "MIGRATING"):
         pools = sorted(p.name for p in ctx.snapshot.pools.values() if p.model == stream.model)
         for pool in pools:
             page.step(f"It needs a ready group in pool/{pool}.", "infctl describe", f"pool/{pool}")

@@ -9,6 +9,7 @@ import msgspec
 
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.gateway_workers import merge_workers
+from infctl.store.preparation_record import PreparationRecord
 from infctl.store.records import Condition, StandbyStatus, StreamRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
@@ -335,12 +336,26 @@ def stream_view(name: str, stream: StreamRecord) -> m.StreamView:
             committed_tokens=stream.committed,
             migrations=stream.migrations,
             replayed_tokens=stream.replayed_tokens,
+            preparation=preparation_view(stream.preparation),
             finish_reason=stream.finish_reason or None,
             error=stream.error or None,
             detached=stream.detached,
             deadline_at=stream.deadline or None,
             updated_at=stream.updated_at or None,
         ),
+    )
+
+
+def preparation_view(preparation: PreparationRecord | None, *, is_live: bool = False) -> m.PreparationView | None:
+    """Progress is shown only if it `is_live`, from the gateway: a record has that of the move's start."""
+    if preparation is None:
+        return None
+    return m.PreparationView(
+        group=preparation.group,
+        source=preparation.source,
+        why=preparation.why or None,
+        tokens=preparation.tokens,
+        prefilled_tokens=preparation.prefilled if is_live else None,
     )
 
 

@@ -207,6 +207,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("MIGRATIONS", "migrations", right=True),
         _status("CONTRACT", "contract"),
         AGE,
+        Column("MOVING TO", lambda d, _: _format_cell((d["status"]["preparation"] or {}).get("group")), optional=True),
         _status("OWNER", "owner", wide=True),
         _status("CLIENT", "client", wide=True),
         _status("LAUNCH", "launch", wide=True),

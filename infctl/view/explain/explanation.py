@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
+from infctl.view.explain.bystanders import BystandersView
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import clock
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, PreparationView
 
 
 class SignalView(View, frozen=True, kw_only=True):
@@ -48,6 +49,8 @@ class ExplanationStatusView(View, frozen=True, kw_only=True):
     why: str | None
     signals: list[SignalView]
     moves: list[MoveView]
+    preparation: PreparationView | None
+    bystanders: list[BystandersView]
 
 
 class ExplanationView(View, frozen=True, kw_only=True, tag_field="kind", tag="Explanation"):
@@ -66,6 +69,8 @@ class Explanation:
     page: Page
     signals: list[Signal] = field(default_factory=list)
     moves: list[MoveView] = field(default_factory=list)
+    preparation: PreparationView | None = None
+    bystanders: list[BystandersView] = field(default_factory=list)
 
     def document(self) -> ExplanationView:
         status = ExplanationStatusView(
@@ -84,6 +89,8 @@ class Explanation:
                 for signal in self.signals
             ],
             moves=self.moves,
+            preparation=self.preparation,
+            bystanders=self.bystanders,
         )
         name = Metadata(name=self.page.address.partition("/")[2], created_at=None)
         return ExplanationView(api_version=API_VERSION, metadata=name, spec=None, status=status)

@@ -16,6 +16,7 @@ from infctl.store.records import FaultNotice
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
 from infctl.view.documents.build import Doc
+from infctl.view.explain.bystanders import bystander_views
 from infctl.view.explain.explanation import Explanation
 from infctl.view.gpu.timeline import led_to
 from infctl.view.humanize import clock, reason_and_message
@@ -49,6 +50,14 @@ def fault(ctx: PageContext, name: str) -> Explanation:
         page.fact(f"group/{notice.group}", f"launch {notice.launch}, generation {notice.generation}, ended",
                   ctx.ago(notice.at), f"reported by {notice.by}" if notice.by else "")  # fmt: skip
     _add_streams(ctx, page, events, ids)
+    bystanders = bystander_views(_find_impacts(snapshot, ids))
+    for view in bystanders:
+        page.fact(
+            "Bystanders",
+            f"{count(view.streams, 'stream')} on the targets did not move",
+            f"longest pause {view.longest_pause_seconds * 1000:.0f}ms",
+            f"slowed for {view.slowed_seconds:.1f}s",
+        )
     rows = [_event_row(event, events[0], ctx) for event in events]
     title = "Timeline"
     if len(rows) > MAX_EVENTS:
@@ -58,7 +67,7 @@ def fault(ctx: PageContext, name: str) -> Explanation:
         page.step("See the engine log:", "infctl logs", f"group/{notice.group}", "--launch", notice.launch)
         page.step("See the group's current state:", "infctl describe", f"group/{notice.group}")
     page.step("Export everything to one file:", "infctl incident export", f"fault/{name}")
-    return Explanation(page)
+    return Explanation(page, bystanders=bystanders)
 
 
 def related(snapshot: Snapshot, name: str) -> frozenset[str]:

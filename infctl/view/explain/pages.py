@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
+from infctl.domain.operations.slo import merge_impacts
+from infctl.store.fault_impact import impact_of
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
+from infctl.view.explain.bystanders import BYSTANDER_HEADS, BYSTANDER_TITLE, bystander_rows, bystander_views
 from infctl.view.explain.endpoint import signals
 from infctl.view.explain.explanation import Explanation, add_signals
 from infctl.view.explain.signal import Signal
@@ -41,8 +45,22 @@ def endpoint(ctx: PageContext, group: str) -> Explanation:
     else:
         page.fact("Endpoint", "none")
     add_signals(ctx, page, all_signals)
+    _add_preparations(ctx, page, group)
+    impacts = (impact_of(event) for event in snapshot.events.values() if event.subject == f"group/{group}")
+    bystanders = bystander_views(merge_impacts(filter(None, impacts)))
+    page.table(BYSTANDER_TITLE, BYSTANDER_HEADS, bystander_rows(bystanders, ctx.now))
     ctx.add_events(page, f"group/{group}", f"endpoint/{group}")
-    return Explanation(page, all_signals)
+    return Explanation(page, all_signals, bystanders=bystanders)
+
+
+def _add_preparations(ctx: PageContext, page: Page, group: str) -> None:
+    moves = Counter(
+        (stream.group or "-", stream.preparation.group, stream.preparation.source)
+        for stream in ctx.live_streams()
+        if stream.preparation is not None and group in (stream.group, stream.preparation.group)
+    )
+    rows = [(*move, str(streams)) for move, streams in sorted(moves.items())]
+    page.table("Moves being prepared", ("FROM", "TO", "SOURCE", "STREAMS"), rows, right="STREAMS")
 
 
 def node(ctx: PageContext, name: str) -> Explanation:

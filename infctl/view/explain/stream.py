@@ -10,6 +10,8 @@ from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
+from infctl.view.describe.stream import add_preparation
+from infctl.view.documents.build import preparation_view
 from infctl.view.explain.endpoint import signals
 from infctl.view.explain.explanation import Explanation, MoveView, format_time
 from infctl.view.tones import Tone
@@ -37,6 +39,9 @@ def stream(ctx: PageContext, name: str) -> Explanation:
         f"group/{record.group}" if record.group else "none yet",
         f"launch {record.launch}" if record.launch else "",
     )
+    if record.preparation is not None:
+        add_preparation(page, record.preparation)
+        page.step("See the progress of its move:", "infctl streams show", name)
     if record.routing is not None:
         page.fact("Routing", *_describe_routing(ctx, record, record.routing))
     if record.transfer is not None:
@@ -54,7 +59,7 @@ def stream(ctx: PageContext, name: str) -> Explanation:
         page.step("See the other effects of that fault:", "infctl events --fault", fault)
     if record.group and (signals(ctx.snapshot, record.group) or record.state == "FAILED"):
         page.step("See its worker's current state:", "infctl explain", f"endpoint/{record.group}")
-    return Explanation(page, [], moves)
+    return Explanation(page, [], moves, preparation_view(record.preparation))
 
 
 def _describe_routing(ctx: PageContext, record: StreamRecord, choice: RoutingChoice) -> list[str]:
@@ -95,6 +100,8 @@ def _add_pair(page: Page, record: StreamRecord, transfer: TransferRecord) -> Non
 def _summarise(ctx: PageContext, record: StreamRecord, moves: list[MoveView]) -> str:
     if record.state == "FAILED":
         return record.error
+    if record.preparation is not None:
+        return f"its move to group/{record.preparation.group} is being prepared"
     if moves:
         last = moves[-1]
         return (

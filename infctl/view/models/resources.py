@@ -257,6 +257,18 @@ class EndpointView(View, frozen=True, kw_only=True, tag_field="kind", tag="Endpo
     status: EndpointStatusView
 
 
+class PreparationView(View, frozen=True, kw_only=True):
+    """A move to `group` that is being prepared. `source` is the state of the worker that the stream leaves: healthy,
+    stalled or lost. `prefilledTokens` of the context's `tokens` are there; null unless its gateway was asked.
+    """
+
+    group: str
+    source: str
+    why: str | None
+    tokens: int
+    prefilled_tokens: int | None
+
+
 class StreamStatusView(View, frozen=True, kw_only=True):
     """`term` and `attempt` form the epoch. Token counts are as of the last record, which is written when the epoch
     changes. `client` is the name of the request's API key.
@@ -276,6 +288,7 @@ class StreamStatusView(View, frozen=True, kw_only=True):
     committed_tokens: int
     migrations: int
     replayed_tokens: int
+    preparation: PreparationView | None
     finish_reason: str | None
     error: str | None
     detached: bool

@@ -8,10 +8,11 @@ from datetime import datetime
 import msgspec
 
 from infctl.domain.ids import is_launch_id
-from infctl.domain.operations.slo import UNITS, ObjectiveResult
+from infctl.domain.operations.slo import UNITS, Indicator, ObjectiveResult
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc, as_document
 from infctl.view.documents.columns import Column
+from infctl.view.explain.bystanders import BystandersView, bystander_views
 from infctl.view.humanize import age, duration
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
@@ -41,7 +42,7 @@ class SpentView(View, frozen=True, kw_only=True):
 class ObjectiveStatusView(View, frozen=True, kw_only=True):
     """`good` is the measured share of `total` faults, streams or tokens (`unit`); null without faults. `burn` is the
     fraction of the error budget consumed. `kept` is null without data. There is no data before `since`, however long
-    the window.
+    the window. `bystanders` are listed under requestRto only, and use no budget.
     """
 
     kept: bool | None
@@ -53,6 +54,7 @@ class ObjectiveStatusView(View, frozen=True, kw_only=True):
     budget_left: float
     since: str | None
     spent_by: list[SpentView]
+    bystanders: list[BystandersView]
 
 
 class ObjectiveView(View, frozen=True, kw_only=True, tag_field="kind", tag="Objective"):
@@ -100,7 +102,15 @@ def _objective_view(result: ObjectiveResult, since_ms: float | None, now_ms: flo
             budget_left=round(max(0.0, 1.0 - result.burn), 4),
             since=since,
             spent_by=spent,
+            bystanders=list_bystanders([result]),
         ),
+    )
+
+
+def list_bystanders(results: Sequence[ObjectiveResult]) -> list[BystandersView]:
+    """Return those in the window of requestRto, which is the objective for pauses."""
+    return bystander_views(
+        impact for result in results if result.objective.aim is Indicator.REQUEST_RTO for impact in result.impacts
     )
 
 

@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from infctl.store.preparation_record import PreparationRecord
+
 
 class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One attempt on one launch. `start`: tokens committed before it. `silence_ms`: the time from the previous token to
@@ -59,6 +61,7 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     recomputed_tokens: int = 0
     dropped_tokens: int = 0
     lost: str = ""
+    preparation: PreparationRecord | None = None
     finish_reason: str = ""
     error: str = ""
     deadline_left_ms: float | None = None

@@ -13,11 +13,11 @@ import msgspec
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL, PageContext
 from infctl.view.describe.page import Page
-from infctl.view.describe.stream import MEANS, PROMISES, STATE_TONES
-from infctl.view.documents.build import stream_view
+from infctl.view.describe.stream import MEANS, PROMISES, STATE_TONES, add_preparation
+from infctl.view.documents.build import preparation_view, stream_view
 from infctl.view.humanize import clock, duration
 from infctl.view.models.base import View
-from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, StreamStatusView
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, PreparationView, StreamStatusView
 from infctl.view.streams.gateway_models import AttemptInfo, StreamInfo
 from infctl.view.tones import Tone
 
@@ -64,6 +64,7 @@ class GatewayWordView(View, frozen=True, kw_only=True):
     migration_limit: int
     recomputed_tokens: int
     dropped_tokens: int
+    preparation: PreparationView | None
     deadline_left_seconds: float | None
     grace_left_seconds: float | None
     attempts: list[AttemptView]
@@ -130,6 +131,7 @@ def _gateway_view(info: StreamInfo) -> GatewayWordView:
         migration_limit=info.migration_limit,
         recomputed_tokens=info.recomputed_tokens,
         dropped_tokens=info.dropped_tokens,
+        preparation=preparation_view(info.preparation, is_live=True),
         deadline_left_seconds=_to_seconds(info.deadline_left_ms),
         grace_left_seconds=_to_seconds(info.grace_left_ms),
         attempts=[_attempt_view(attempt) for attempt in info.attempts],
@@ -179,11 +181,12 @@ def page_of(ctx: PageContext, record: StreamRecord, info: StreamInfo | None) -> 
         page.fact("Migrations", f"{info.migrations} of {info.migration_limit} used",
                   f"{info.recomputed_tokens} tokens recomputed" if info.recomputed_tokens else "",
                   f"{info.dropped_tokens} late tokens dropped" if info.dropped_tokens else "")  # fmt: skip
-        if live and state == "MIGRATING":
+        if live and state == "MIGRATING" and not info.preparation:
             page.fact("Lost", info.lost)
     else:
         page.fact("Tokens", f"{record.prompt_tokens} in the prompt", f"{record.committed} recorded")
         page.fact("Migrations", str(record.migrations))
+    add_preparation(page, (info or record).preparation, is_live=info is not None)
     if record.finish_reason:
         page.fact("Finish", record.finish_reason)
     if len(record.chain) > 1:

@@ -24,6 +24,7 @@ items:
     committedTokens: 127
     migrations: 1
     replayedTokens: 134
+    preparation: null
     finishReason: null
     error: null
     detached: false

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from infctl.domain.request.machine import TERMINAL
 from infctl.store.stamp import text_of
 from infctl_daemon.gateway.journal.token_log import TokenLog
@@ -66,6 +68,7 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
         "recomputed_tokens": job.recomputed,
         "dropped_tokens": stream.dropped,
         "lost": state.lost,
+        "preparation": msgspec.to_builtins(stream.preparation.to_record()) if stream.preparation else None,
         "finish_reason": stream.finish_reason,
         "error": stream.why_failed,
         "deadline_left_ms": None if has_ended or state.no_progress else _ms(state.deadline - now),
