@@ -13,7 +13,7 @@ spec:
   # kvStore: {path: /mnt/kv}        # groups share KV in this folder; see docs/operate/kv-store.md
   budgets:
     disruptions: 1                  # how many groups may be drained at once
-    recoveryTokens: 0               # tokens that may be replayed at once; 0: 1.25 times the fullest group's
+    recoveryTokens: 0               # tokens that may be replayed at once; 0: each target's prefill rate decides
   canary:                           # every new launch must answer this prompt correctly before it serves
     prompt: Aa Bb Cc Dd Ee Ff Gg
     tokens: 8
