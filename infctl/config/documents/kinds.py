@@ -112,7 +112,7 @@ def notes(documents: Sequence[ParsedDocument]) -> list[Problem]:
         load, name = max(loads, default=(0, ""))
         if load > budget:
             message = f"{budget} is less than the {load} tokens that {name} may hold (maxRunning x contextLength)"
-            hint = "after a fault some of its streams would wait or fail"
+            hint = "after a fault some of its streams would wait"
             problems.append(parsed.source.problem(("spec", "budgets", "recoveryTokens"), message, hint))
     return problems
 

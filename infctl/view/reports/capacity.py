@@ -191,7 +191,7 @@ def _list_survivors(snapshot: Snapshot, lost: frozenset[str]) -> Iterator[Surviv
         cache = max((load.kv_tokens for load in loads), default=0) or min(caches.get(endpoint.pool, ()), default=0)
         yield Survivor(
             endpoint.group,
-            places=max(0, endpoint.max_running - sum(load.streams for load in loads)),
+            places=max(0, endpoint.max_running - sum(load.streams + load.preparing for load in loads)),
             room=max(0, cache - used_tokens[endpoint.launch]) if cache else None,
             rate=rate or min(rates.get(endpoint.pool, ()), default=None),
         )
