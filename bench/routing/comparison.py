@@ -10,6 +10,8 @@
   f  one key floods a pool with short queues, another stays within its share; the peers know only one key
   g  as a, with one engine that decodes five times slower
   h  short prompts among ones of 30,000 tokens
+  i  a shared prefix of 20,000 tokens, through infctl and by round robin straight to the engines
+  j  as i, with 120,000 tokens
   s  the throughput of a batch flood on one real SGLang (`make sglang`), through infctl and straight, in turns
 
 Every contestant gets new engines and the same requests at the same times. Intervals come from resampling the users.
@@ -36,6 +38,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 import psutil
 from tokenizers import Tokenizer
 
@@ -54,6 +57,7 @@ from bench.routing.workloads import (
     hot_prefix,
     key_flood,
     long_prompts,
+    shared_prefix,
     single_cache_share,
     text,
     trace,
@@ -61,7 +65,7 @@ from bench.routing.workloads import (
 from infctl.adapters.free_port import free_ports
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.records import Secret
-from infctl_daemon.engine.sim.model import write_model
+from infctl_daemon.engine.sim.model import CONTEXT, write_model
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import BIN, running
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start
@@ -73,9 +77,11 @@ DECODE_SECONDS = 0.025
 DIRECT = "direct"  # no router: the engines in turn
 REAL_SLOTS = 16
 MAX_THROUGHPUT_LOSS = 3.0  # percent
+MAX_SHARED_PREFIX_LOSS = 5.0  # percent
 LATENCIES = {"ttft_ms": "TTFT", "total_ms": "time to the last token"}
 STATISTICS: dict[str, Callable[[list[float]], float]] = {"mean": statistics.fmean, "p90": lambda ms: quantile(ms, 0.9)}
 
+Prompt = dict[str, str | msgspec.Raw]  # the field of a request's body
 Fleet = tuple[list[str], list[psutil.Process]]  # the routers' URLs, and the processes of the engine that may be killed
 
 
@@ -101,7 +107,9 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     workloads["f"] = key_flood(4 if quick else 10)
     workloads["g"] = Workload(chat_requests, slowdown=5.0)
     workloads["h"] = long_prompts(4 if quick else 14)
-    letters = options.get("--only", "a" if quick else "abcdefghs").replace("none", "")
+    workloads["i"] = shared_prefix(20_000, 16 if quick else 64)
+    workloads["j"] = shared_prefix(120_000, 16 if quick else 64)
+    letters = options.get("--only", "a" if quick else "abcdefghijs").replace("none", "")
     rivals = [name for name in PEERS if not peers.absent(name)]
     results = {}
     verdicts = []
@@ -109,9 +117,15 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         if letter not in letters:
             continue
         names = ["infctl", *rivals, *{"b": ["least-loaded"], "e": [DIRECT]}.get(letter, [])]
+        if workload.shared_tokens:
+            names = ["infctl", DIRECT]
         outcomes = {name: await _measure(name, workload) for name in names}
         results[letter] = {name: _summary(workload, measured) for name, measured in outcomes.items()}
-        if letter in "efgh":
+        if workload.shared_tokens:
+            loss = 100 * (1 - _overall_throughput(outcomes["infctl"]) / _overall_throughput(outcomes[DIRECT]))
+            what = f"({letter}) % of round robin's throughput that is lost"
+            verdicts.append(verdict.judge(what, [loss], MAX_SHARED_PREFIX_LOSS))
+        if letter in "efghij":
             verdicts += _judge_contention(letter, workload, outcomes, rivals)
             continue
         ideal = single_cache_share(workload.requests, len(GROUPS) * workload.cache)
@@ -166,6 +180,12 @@ def _throughput(outcomes: list[Outcome]) -> float:
     return count / (times[count] - min(outcome.sent_at for outcome in outcomes))
 
 
+def _overall_throughput(outcomes: list[Outcome]) -> float:
+    """Return tokens per second up to the last one, so that an engine with more than its share shows."""
+    times = [at for outcome in outcomes for at in outcome.token_times]
+    return len(times) / (max(times) - min(outcome.sent_at for outcome in outcomes))
+
+
 def _count_started_ahead(workload: Workload, outcomes: list[Outcome]) -> list[int]:
     """For each measured request, count the background requests that got their first token while it waited."""
     started = [pair for pair in zip(workload.requests, outcomes, strict=True) if pair[1].token_times]
@@ -180,8 +200,7 @@ def _count_started_ahead(workload: Workload, outcomes: list[Outcome]) -> list[in
 async def _measure_sglang(rounds: int) -> dict[str, list[float]]:
     """Return each round's throughput through infctl and straight to the same engine."""
     requests = flood([0.0] * 3 * REAL_SLOTS, "batch")
-    words = _words(SGLANG_MODEL)
-    prompts = [text(request, words) for request in requests]
+    prompts = _make_prompts(Workload(requests), SGLANG_MODEL)
     rates: dict[str, list[float]] = {"infctl": [], DIRECT: []}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as temporary:
         engine = profile(Engine.SGLANG, Layout(Path(temporary)))
@@ -219,15 +238,21 @@ async def _measure_sglang(rounds: int) -> dict[str, list[float]]:
 
 def _engine_args(workload: Workload, group: str) -> tuple[str, ...]:
     step_seconds = DECODE_SECONDS * (workload.slowdown if group == GROUPS[0] else 1.0)
-    return (*SIM, "--sim-decode-seconds", str(step_seconds), "--max-total-tokens", str(workload.cache))
+    return (
+        *SIM,
+        "--sim-decode-seconds",
+        str(step_seconds),
+        "--max-total-tokens",
+        str(workload.cache),
+        *workload.engine_args,
+    )
 
 
 async def _measure(name: str, workload: Workload) -> list[Outcome]:
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as temporary:
         folder = Path(temporary)
-        write_model(folder / "model")
-        words = _words(folder / "model")
-        prompts = [text(request, words) for request in workload.requests]
+        write_model(folder / "model", context=CONTEXT + workload.shared_tokens)
+        prompts = _make_prompts(workload, folder / "model")
         is_infctl = name not in (*PEERS, DIRECT)
         async with (
             (_infctl if is_infctl else _peer)(name, folder, workload) as (urls, victim),
@@ -245,9 +270,19 @@ async def _measure(name: str, workload: Workload) -> list[Outcome]:
     return outcomes
 
 
-def _words(model: Path) -> list[str]:
-    """Return the words that are one token each."""
+def _make_prompts(workload: Workload, model: Path) -> list[Prompt]:
+    """Return each request's prompt. Long ones are ids, or the run would measure the tokenizer."""
     tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
+    words = _words(tokenizer)
+    texts = [text(request, words) for request in workload.requests]
+    if not workload.shared_tokens:
+        return [{"text": prompt} for prompt in texts]
+    prefix = random.Random(8).choices(tokenizer.encode("".join(words)).ids, k=workload.shared_tokens)
+    return [{"input_ids": msgspec.Raw(msgspec.json.encode(prefix + tokenizer.encode(own).ids))} for own in texts]
+
+
+def _words(tokenizer: Tokenizer) -> list[str]:
+    """Return the words that are one token each."""
     words = (tokenizer.decode([token]) for token in range(tokenizer.get_vocab_size()))
     return [word for word in words if word[:1] == " " and word[1:].isalpha() and len(tokenizer.encode(word).ids) == 1]
 
@@ -332,15 +367,19 @@ async def _knows_all(url: str) -> bool:
 _AUTH = {"authorization": f"Bearer {KEY}"}
 
 
-async def _send(http: aiohttp.ClientSession, url: str, key: str, request: Request, prompt: str) -> Outcome:
+async def _send(http: aiohttp.ClientSession, url: str, key: str, request: Request, prompt: Prompt) -> Outcome:
     sampling = {"max_new_tokens": request.output, "temperature": 0, "ignore_eos": True}
-    body = {"text": prompt, "sampling_params": sampling, "stream": True}
+    body = msgspec.json.encode({**prompt, "sampling_params": sampling, "stream": True})
     outcome = Outcome()
     await asyncio.sleep(request.at)
-    headers = {"authorization": f"Bearer {key}", "x-infctl-priority": request.priority}
+    headers = {
+        "authorization": f"Bearer {key}",
+        "x-infctl-priority": request.priority,
+        "content-type": "application/json",
+    }
     outcome.sent_at = time.perf_counter()
     with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-        async with http.post(f"{url}/generate", json=body, headers=headers) as answer:
+        async with http.post(f"{url}/generate", data=body, headers=headers) as answer:
             async for line in answer.content:
                 if line.startswith(b"data: {") and (meta := json.loads(line[6:]).get("meta_info")):
                     now = time.perf_counter()
@@ -358,12 +397,12 @@ def _summary(workload: Workload, outcomes: list[Outcome]) -> dict[str, float]:
     measured = [outcome for request, outcome in zip(workload.requests, outcomes, strict=True) if not request.background]
     times = [outcome.ttft_ms for outcome in measured if outcome.ttft_ms is not None]
     totals = [outcome.total_ms for outcome in measured if outcome.total_ms is not None]
-    tokens = SEGMENT * sum(len(request.segments) for request in workload.requests)
+    tokens = sum(workload.shared_tokens + SEGMENT * len(request.segments) for request in workload.requests)
     return {
         "cached": round(sum(outcome.cached for outcome in outcomes) / tokens, 3),
         **{f"ttft_{name}": round(statistic(times), 1) for name, statistic in STATISTICS.items() if times},
         **({"total_p90": round(quantile(totals, 0.9), 1)} if totals else {}),
-        "tokens_per_s": round(_throughput(outcomes)),
+        "tokens_per_s": round((_overall_throughput if workload.shared_tokens else _throughput)(outcomes)),
         "failed": len(measured) - len(totals),
     }
 

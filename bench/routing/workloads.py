@@ -43,6 +43,8 @@ class Workload:
     slots: int = 64
     queue: int | None = None  # None: 64 behind infctl, unlimited behind the peers
     slowdown: float = 1.0  # of the first engine's decode steps
+    shared_tokens: int = 0  # more tokens before every prompt; prompts are then sent as ids
+    engine_args: tuple[str, ...] = ()
 
 
 def _segments(name: object, tokens: int) -> tuple[str, ...]:
@@ -103,6 +105,13 @@ def long_prompts(seconds: int) -> Workload:
     """Ten short prompts a second, and one of 30,000 tokens every two, which takes an engine almost four."""
     long = [Request(at, -1, _segments(f"long{at}", 30_016), 16, background=True) for at in range(1, seconds, 2)]
     return Workload(long + _short_requests(10, seconds), cache=200_000)
+
+
+def shared_prefix(tokens: int, count: int) -> Workload:
+    """Eight requests a second add 64 tokens to one long prefix, on engines whose steps slow down with the batch."""
+    requests = [Request(user / 8, user, _segments(user, 64), 250) for user in range(count)]
+    speed = ("--sim-prefill-rate", "70000", "--sim-decode-seconds-each", "0.002")
+    return Workload(requests, cache=1_000_000, slots=256, shared_tokens=tokens, engine_args=speed)
 
 
 def trace(file: Path, count: int) -> list[Request]:
