@@ -109,7 +109,7 @@ def test_a_shared_prefix_is_computed_and_held_once(vocab: Vocabulary):
     rank = prefill(200, [request(vocab, [1] * 100 + [n]) for n in range(2, 12)], max_running_requests=8)
     loads = rank.publish(0)
     assert (loads.running, loads.used_tokens, loads.prefilled) == (8, 108, 108)
-    assert (loads.waiting, loads.uncached_tokens) == (2, 2)
+    assert (loads.waiting, loads.uncached_tokens) == (2, 2 * 108 // 8)  # estimated from the eight before them
 
 
 def test_cached_tokens_are_not_hashed_again(vocab: Vocabulary, monkeypatch: pytest.MonkeyPatch):

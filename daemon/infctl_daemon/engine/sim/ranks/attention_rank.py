@@ -15,6 +15,7 @@ from infctl_daemon.engine.sim.ranks.kv import Memory
 from infctl_daemon.engine.sim.ranks.load_snapshot import Loads
 from infctl_daemon.engine.sim.ranks.request import Request
 
+_HIT_RATE_SECONDS = 15.0  # SGLang's window
 _RESERVED_SHARE = 0.1
 """Share of what a request may still say that must have room when it is taken in."""
 
@@ -30,6 +31,9 @@ class AttentionRank:
         self._decode_moments: tuple[float, ...] = (0.0,) * 6
         self._prefill_steps = 0
         self._prefilled = 0
+        self._hits = 0
+        self._totals = deque([(0.0, 0, 0)])  # time, `_hits` and `_prefilled` after each recent prefill step, and before
+        self._miss_rate = 1.0  # by default SGLang matches no waiting request, but assumes its recent rate
 
     @property
     def busy(self) -> bool:
@@ -42,13 +46,14 @@ class AttentionRank:
         self.memory.trim(used)
         self.memory.protect()
         self.memory.events.publish()
+        waiting_tokens = sum(request.held_tokens for request in self.waiting)
         return Loads(
             timestamp=time.time(),
             running=len(self.running),
             waiting=len(self.waiting),
             used_tokens=used,
-            pending_tokens=unfilled + sum(request.held_tokens for request in self.waiting),
-            uncached_tokens=unfilled + sum(map(self.memory.count_uncached, self.waiting)),
+            pending_tokens=unfilled + waiting_tokens,
+            uncached_tokens=unfilled + int(waiting_tokens * self._miss_rate),
             steps=steps,
             prefill_steps=self._prefill_steps,
             prefilled=self._prefilled,
@@ -86,11 +91,21 @@ class AttentionRank:
     def end_prefill(self, batch: list[Request], new_tokens: int) -> None:
         self._prefill_steps += 1
         self._prefilled += new_tokens
+        self._update_miss_rate()
         for request in batch:
             request.to_prefill = 0
             self.memory.remember(request)
         if self._chunked is not None:
             self.memory.remember(self._chunked)
+
+    def _update_miss_rate(self) -> None:
+        now = time.monotonic()
+        self._totals.append((now, self._hits, self._prefilled))
+        while self._totals[1][0] <= now - _HIT_RATE_SECONDS:
+            self._totals.popleft()
+        _, hits_before, prefilled_before = self._totals[0]
+        misses = self._prefilled - prefilled_before
+        self._miss_rate = misses / max(1, misses + self._hits - hits_before)
 
     def _admit(self, budget: float) -> list[Request]:
         """Return the requests of the next prefill step. Only the last one may exceed `budget` tokens."""
@@ -104,6 +119,7 @@ class AttentionRank:
             if (batch or self.running) and not self.memory.fits(reserved + self.memory.count_needed(request)):
                 break
             uncached = self.memory.enter(request)
+            self._hits += request.held_tokens - uncached
             request.to_prefill = 0 if self._options.mode == "decode" else uncached  # its partner has computed it
             budget -= request.to_prefill
             request.log_input(self.memory.start(request))

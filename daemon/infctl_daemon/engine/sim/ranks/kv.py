@@ -56,11 +56,6 @@ class Memory:
     def _space(self, request: Request) -> Space:
         return self.start(request), request.space
 
-    def count_uncached(self, request: Request) -> int:
-        """Count the tokens that a waiting request would have to compute now."""
-        _, length = self._tree.match(self._space(request), request.pack())
-        return request.held_tokens - min(length, request.max_cached)
-
     def count_needed(self, request: Request) -> int:
         """Count the tokens that a waiting request would add to `used`: those that no other request holds."""
         last, length = self._tree.match(self._space(request), request.pack())
