@@ -56,8 +56,8 @@ def has_prefill_backlog(*, waiting: int, tokens: float, rate: float | None) -> b
 def is_short_of_kv(*, waiting: int, decoding: int, reserved: float, kv_tokens: int) -> bool:
     """Check whether a scheduler's requests may fill its KV cache, and a few already wait there.
 
-    `reserved` is too high where requests share a prefix or stop early. That costs no capacity: each request that the
-    engine starts lets the next one in.
+    `reserved` must count a shared prefix once: while this holds, requests enter a few at a time, and short ones end
+    before a batch can form. It is still too high where requests stop early.
     """
     return 0 < kv_tokens <= reserved and waiting > decoding // DECODING_PER_WAITING
 

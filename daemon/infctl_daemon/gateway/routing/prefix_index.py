@@ -12,6 +12,7 @@ from infctl.domain.model import Endpoint
 from infctl.domain.request.prefill import PrefillRate
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.prefix_cache import PrefixCache
+from infctl.domain.routing.prefix_holds import PrefixHolds
 from infctl.domain.routing.slots import has_prefill_backlog, is_short_of_kv
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 
@@ -19,28 +20,61 @@ LOAD_TTL_SECONDS = 3.0  # a launch is polled only while we have streams on it
 
 
 @dataclass(eq=False, slots=True)
+class Prefill:
+    """A prompt without a first token. Of its `uncached` tokens, later prompts wait for `shared` too."""
+
+    blocks: list[int]
+    space: int
+    cached: int
+    uncached: int
+    shared: int = 0
+
+
+@dataclass(eq=False, slots=True)
 class Replica:
     """One prefix cache. `endpoint` stands for it where a policy chooses among the replicas of a group.
 
-    Of our requests, `running` are on it and may need `reserved` of its `kv_tokens`; `waiting` of those have no first
-    token yet and need `pending` tokens of prefill.
+    Of our requests, `running` are on it. Of its `kv_tokens` they need the prompt blocks in `holds`, and up to
+    `reserved` more. `waiting` of them have no first token yet and need `pending` tokens of prefill.
     """
 
     number: int
     endpoint: Endpoint
     salt: str = ""  # the endpoint's `cache_salt`
     cache: PrefixCache = field(default_factory=PrefixCache)
+    holds: PrefixHolds = field(default_factory=PrefixHolds)
     running: int = 0
-    waiting: int = 0
     pending: int = 0
     reserved: int = 0
     backlog: int = 0  # tokens that moving streams need; new requests go between their slices
     kv_tokens: int = 0
     rate: float | None = None
+    _prefills: set[Prefill] = field(default_factory=set)
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
     _other_requests: int = 0  # at the last poll: other gateways' requests
     _polled_at: float = 0.0
+
+    @property
+    def waiting(self) -> int:
+        return len(self._prefills)
+
+    def begin_prefill(self, prefill: Prefill) -> None:
+        last = prefill.cached // BLOCK - 1
+        for earlier in self._prefills:
+            is_longer = earlier.space == prefill.space and 0 <= last < len(earlier.blocks)
+            if is_longer and earlier.blocks[last] == prefill.blocks[last]:
+                earlier.shared = max(earlier.shared, prefill.cached - earlier.cached)
+        self._prefills.add(prefill)
+        self.pending += prefill.uncached
+
+    def end_prefill(self, prefill: Prefill) -> bool:
+        """Return whether it was still waiting."""
+        if prefill not in self._prefills:
+            return False
+        self._prefills.remove(prefill)
+        self.pending -= prefill.uncached
+        return True
 
     def count_requests(self, now: float) -> int:
         """Estimate all its running and waiting requests."""
@@ -52,10 +86,14 @@ class Replica:
         """Check whether more requests would only wait for prefill or memory, if so many gateways sent as many as we."""
         if not self.waiting:
             return False
-        if has_prefill_backlog(waiting=self.waiting, tokens=self.pending * gateways, rate=self.rate):
+        # A shared prefix is no backlog. Otherwise a burst would wait in the gateway while each replica computes its
+        # copy, and the first one to finish would get all of it.
+        backlog = self.pending - sum(prefill.shared for prefill in self._prefills)
+        if has_prefill_backlog(waiting=self.waiting, tokens=backlog * gateways, rate=self.rate):
             return True
         decoding = self.running - self.waiting
-        reserved = self.reserved * gateways
+        shared = self.holds.shared * BLOCK  # what our requests share, those of other gateways probably share too
+        reserved = shared + (len(self.holds) * BLOCK - shared + self.reserved) * gateways
         return is_short_of_kv(waiting=self.waiting, decoding=decoding, reserved=reserved, kv_tokens=self.kv_tokens)
 
     def queued(self, now: float) -> float:
@@ -71,7 +109,9 @@ class Replica:
         self.rate = self._prefill_rate.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
         self._polled_at = now
-        other_tokens = (load.num_waiting_uncached_tokens or 0) - self.pending
+        # SGLang estimates its queue from its recent hit rate, so it may count our cached tokens too.
+        own_tokens = self.pending + sum(prefill.cached for prefill in self._prefills)
+        other_tokens = (load.num_waiting_uncached_tokens or 0) - own_tokens
         self._others_until = now + other_tokens / self.rate if self.rate else 0.0
         self.kv_tokens = load.max_total_num_tokens or self.kv_tokens
         self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity

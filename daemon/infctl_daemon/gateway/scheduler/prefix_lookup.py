@@ -16,7 +16,7 @@ from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
-from infctl_daemon.gateway.routing.prefix_index import Replica
+from infctl_daemon.gateway.routing.prefix_index import Prefill, Replica
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.request import cache_salt
@@ -47,37 +47,32 @@ def hash_prompt(job: GenerationJob) -> list[int]:
 
 @dataclass(eq=False, slots=True)
 class Booking:
-    """An attempt's entry in the index. `uncached` is 0 after its first token."""
+    """An attempt's entry in the index."""
 
     replica: Replica
-    blocks: list[int]
-    space: int
-    cached_blocks: int
-    uncached: int
+    prefill: Prefill
     sent_at: float
     reserved: int
 
     def first_token(self) -> None:
-        if self.uncached:
-            self.replica.waiting -= 1
-            self.replica.pending -= self.uncached
-            self.uncached = 0
+        self.replica.end_prefill(self.prefill)
 
     def end(self, stream: Stream, now: float, *, has_output: bool) -> None:
         """Add the output, which the next turn of a chat repeats; or withdraw a prompt that was never computed."""
-        blocks = self.blocks
+        blocks = self.prefill.blocks
+        space = self.prefill.space
         cache = self.replica.cache
         self.replica.running -= 1
         self.replica.reserved -= self.reserved
-        if self.uncached:
-            self.first_token()
-            cache.forget([block ^ self.space for block in blocks[self.cached_blocks :]], self.sent_at)
+        self.replica.holds.remove(blocks, space)
+        if self.replica.end_prefill(self.prefill):
+            cache.forget([block ^ space for block in blocks[self.prefill.cached // BLOCK :]], self.sent_at)
         elif has_output and blocks:
             prompt = _expand_prompt(stream.job)
             start = len(blocks) * BLOCK
             rest = prompt[start:] + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
             if output_blocks := block_hashes(rest, blocks[-1]):
-                cache.add(blocks + output_blocks, self.space, now)
+                cache.add(blocks + output_blocks, space, now)
 
 
 class PrefixLookup:
@@ -144,7 +139,8 @@ class PrefixLookup:
         salt = replica.salt
         space = self._namespaces[salt] if salt in self._namespaces else self._make_namespace(salt)
         matched = self._matched = cache.match(self._blocks, space, self._matched)
-        return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now))
+        sharers = replica.holds.count_holders(self._blocks[matched - 1], space) if matched else 0
+        return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now), 0.0, sharers)
 
     def _uses_index(self, replica: Replica) -> bool:
         return self._is_indexed and replica.endpoint.pool not in self._table.least_loaded_pools
@@ -236,19 +232,19 @@ class PrefixLookup:
         replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
         if replica is None:
             return None
-        uncached = max(1, self.tokens - state.cached)
         output_tokens = self._stream.job.sampling.max_new - len(self._stream.tokens)
-        reserved = self.tokens + min(output_tokens, RESERVED_OUTPUT_TOKENS)
+        blocks = self._blocks if self._uses_index(replica) else []
+        reserved = self.tokens - len(blocks) * BLOCK + min(output_tokens, RESERVED_OUTPUT_TOKENS)
+        space = self._namespaces.get(replica.salt, 0)
+        prefill = Prefill(blocks, space, state.cached, uncached=max(1, self.tokens - state.cached))
+        replica.begin_prefill(prefill)
         replica.running += 1
-        replica.waiting += 1
-        replica.pending += uncached
         replica.reserved += reserved
-        if not self._uses_index(replica):
-            return Booking(replica, [], 0, 0, uncached, self._now, reserved)
-        space = self._namespaces[replica.salt]
-        replica.cache.add(self._blocks, space, self._now)
-        self._recent.append(self._blocks)
-        return Booking(replica, self._blocks, space, state.cached // BLOCK, uncached, self._now, reserved)
+        if blocks:
+            replica.cache.add(blocks, space, self._now)
+            replica.holds.add(blocks, space)
+            self._recent.append(blocks)
+        return Booking(replica, prefill, self._now, reserved)
 
 
 class _AmongReplicas:

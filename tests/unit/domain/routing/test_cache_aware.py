@@ -19,6 +19,7 @@ from infctl.domain.routing.policies.cache_aware import CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
 from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
 from infctl.domain.routing.prefix_cache import PrefixCache
+from infctl.domain.routing.prefix_holds import PrefixHolds
 from infctl.domain.routing.selection import Requirements
 
 A, B, C = (Endpoint(name, "p", 1, name, "", "m", "r", "t", 99999, 100, 32, 32) for name in "abc")
@@ -51,6 +52,33 @@ def prompt(popularity=1, **states):
 )
 def test_cache_aware_choice(known, load, chosen):
     assert cache_aware(known, [A, B], load) is chosen
+
+
+@pytest.mark.parametrize("tokens", [20_000, 120_000])
+@pytest.mark.parametrize(
+    ("sharers", "load", "chosen"),
+    [
+        pytest.param(0, {"b": 30}, B, id="an agent stays"),
+        pytest.param(2, {"b": 30}, B, id="also with a few parallel calls"),
+        pytest.param(5, {"b": 5}, A, id="a crowd gets a second copy"),
+        pytest.param(20, {"a": 20, "b": 20}, B, id="but not on a group that is as busy"),
+    ],
+)
+def test_a_long_prefix_is_copied_only_to_even_out_the_load(tokens, sharers, load, chosen):
+    known = prompt(max(1, sharers), b=CacheState(tokens, sharers=sharers))
+    known.tokens = tokens + 100
+    assert cache_aware(known, [A, B], load) is chosen
+
+
+def test_a_block_is_held_once_until_its_last_holder_ends():
+    holds = PrefixHolds()
+    prompts = [(BLOCKS, 0), (BLOCKS[:4], 0), (BLOCKS[:2], 0), (BLOCKS[:3], namespace("adapter"))]
+    for held in prompts:
+        holds.add(*held)
+    assert (len(holds), holds.shared, holds.count_holders(BLOCKS[1], 0)) == (13, 4, 3)
+    for held, left in zip(prompts, [(7, 2), (5, 0), (3, 0), (0, 0)], strict=True):
+        holds.remove(*held)
+        assert (len(holds), holds.shared) == left
 
 
 def test_of_a_pair_the_prefill_worker_is_chosen_by_its_cache():
