@@ -122,7 +122,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         outcomes = {name: await _measure(name, workload) for name in names}
         results[letter] = {name: _summary(workload, measured) for name, measured in outcomes.items()}
         if workload.shared_tokens:
-            loss = 100 * (1 - _overall_throughput(outcomes["infctl"]) / _overall_throughput(outcomes[DIRECT]))
+            loss = 100 * (1 - results[letter]["infctl"]["tokens_per_s"] / results[letter][DIRECT]["tokens_per_s"])
             what = f"({letter}) % of round robin's throughput that is lost"
             verdicts.append(verdict.judge(what, [loss], MAX_SHARED_PREFIX_LOSS))
         if letter in "efghij":
@@ -402,7 +402,7 @@ def _summary(workload: Workload, outcomes: list[Outcome]) -> dict[str, float]:
         "cached": round(sum(outcome.cached for outcome in outcomes) / tokens, 3),
         **{f"ttft_{name}": round(statistic(times), 1) for name, statistic in STATISTICS.items() if times},
         **({"total_p90": round(quantile(totals, 0.9), 1)} if totals else {}),
-        "tokens_per_s": round((_overall_throughput if workload.shared_tokens else _throughput)(outcomes)),
+        "tokens_per_s": round(_overall_throughput(measured) if workload.shared_tokens else _throughput(outcomes)),
         "failed": len(measured) - len(totals),
     }
 

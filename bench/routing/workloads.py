@@ -108,8 +108,12 @@ def long_prompts(seconds: int) -> Workload:
 
 
 def shared_prefix(tokens: int, count: int) -> Workload:
-    """Eight requests a second add 64 tokens to one long prefix, on engines whose steps slow down with the batch."""
-    requests = [Request(user / 8, user, _segments(user, 64), 250) for user in range(count)]
+    """Eight requests a second add 64 tokens to one long prefix, on engines whose steps slow down with the batch.
+
+    One engine has the prefix before they start. Otherwise the queue behind its first prefill would spread them.
+    """
+    requests = [Request(0.0, -1, _segments("first", 64), 1, background=True)]
+    requests += [Request(4 + user / 8, user, _segments(user, 64), 250) for user in range(count)]
     speed = ("--sim-prefill-rate", "70000", "--sim-decode-seconds-each", "0.002")
     return Workload(requests, cache=1_000_000, slots=256, shared_tokens=tokens, engine_args=speed)
 
