@@ -1,8 +1,9 @@
-"""The prompt blocks that running requests hold in one KV cache. As in an engine, a shared block is held once."""
+"""The prompt blocks that running and arriving streams hold in one KV cache. A shared block is held once."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 
 
 class PrefixHolds:
@@ -19,6 +20,10 @@ class PrefixHolds:
 
     def count_holders(self, block: int, space: int) -> int:
         return self._holders.get(block ^ space, 0)
+
+    def match(self, blocks: Sequence[int], space: int) -> int:
+        """Count the leading blocks that are held."""
+        return bisect_left(blocks, True, key=lambda block: block ^ space not in self._holders)
 
     def add(self, blocks: Iterable[int], space: int) -> None:
         for block in blocks:

@@ -201,6 +201,20 @@ async def test_a_move_holds_a_slot_and_waits_for_a_full_target(tmp_path):
         assert (await newcomer).done
 
 
+async def test_a_move_waits_for_kv_memory_and_holds_up_no_request(tmp_path):
+    async with moving(tmp_path, "--max-total-tokens=20000") as moves:
+        await moves.inject("a", "slow", factor=0.5)
+        starts = (moves.start(group, new_prompt(11_000), tokens=8000) for group in "ba")
+        _, seen = await asyncio.gather(*starts)
+        before = await moves.prefilled("b")
+        outcome = await moves.migrate(seen.stream)
+        await moves.wait_for_recovery(preparing=1)
+        assert (await watch(moves.cluster.url, body(tokens=50), group="b")).done
+        assert await moves.prefilled("b") - before < 256
+        moves.tasks[0].cancel()
+        assert (await outcome()).outcome == "migrated"
+
+
 async def test_a_pair_is_prepared_through_its_prefill_worker(tmp_path):
     async with moving(tmp_path, groups="p", role="prefill") as moves:
         await moves.cluster.apply_groups("a", tp=1, sim=SIM)

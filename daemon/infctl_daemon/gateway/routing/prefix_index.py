@@ -48,6 +48,7 @@ class Replica:
     reserved: int = 0
     backlog: int = 0  # tokens that moving streams need; new requests go between their slices
     kv_tokens: int = 0
+    used_tokens: int = 0  # by all its requests, at the last poll
     rate: float | None = None
     _prefills: set[Prefill] = field(default_factory=set)
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
@@ -109,6 +110,7 @@ class Replica:
         self.rate = self._prefill_rate.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
         self._polled_at = now
+        self.used_tokens = load.num_used_tokens
         # SGLang estimates its queue from its recent hit rate, so it may count our cached tokens too.
         own_tokens = self.pending + sum(prefill.cached for prefill in self._prefills)
         other_tokens = (load.num_waiting_uncached_tokens or 0) - own_tokens

@@ -32,6 +32,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 TICK_SECONDS = 0.25  # that of the stall detector, whose findings it acts on
 MAX_FAILED_SLICES = 3  # of one stream, as for its migrations: it may be what crashes the targets
+FAILED_SLICES_TTL_SECONDS = 60.0  # then it is tried again, in case the targets were at fault; it doubles
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,7 @@ class Migrator:
     replays: ReplayQueue
     queue: PrefillQueue
     draining: dict[str, str] = field(default_factory=dict)
-    _failed_slices: WeakKeyDictionary[Stream, int] = field(default_factory=WeakKeyDictionary)
+    _failed_slices: WeakKeyDictionary[Stream, list[float]] = field(default_factory=WeakKeyDictionary)
     _known_launches: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -114,13 +115,18 @@ class Migrator:
         return route is not None
 
     def _has_failed_often(self, stream: Stream) -> bool:
-        return self._failed_slices.get(stream, 0) >= MAX_FAILED_SLICES
+        failed_at = self._failed_slices.get(stream, [])
+        if len(failed_at) < MAX_FAILED_SLICES:
+            return False
+        pause = FAILED_SLICES_TTL_SECONDS * 2.0 ** (len(failed_at) - MAX_FAILED_SLICES)
+        return stream.context.now() - failed_at[-1] < pause
 
     # targets
     def on_slice_failed(self, preparation: Preparation, launch: str, *, may_be_cause: bool) -> None:
         """Look for another target for a stream that its source still has."""
         stream = preparation.stream
-        self._failed_slices[stream] = self._failed_slices.get(stream, 0) + may_be_cause
+        if may_be_cause:
+            self._failed_slices.setdefault(stream, []).append(stream.context.now())
         if not self._has_failed_often(stream):
             self._route_again(preparation, (launch,))
 

@@ -61,6 +61,7 @@ class _Target:
     decode_step: Slice | None = None
     rate: float = 0.0
     round_seconds: float = 0.0
+    awaits_queue: bool = False  # our share of the engine's queue is full
 
 
 @dataclass(eq=False)
@@ -89,7 +90,7 @@ class PrefillQueue(StreamObserver):
         assert record is not None
         choice = prompt.choice(worker)
         replica = self.table.prefixes[worker.launch][choice.replica or 0]
-        blocks, space = prompt.blocks_on(replica)
+        blocks, space = prompt.hold_on(replica)
         preparation = Preparation(
             stream=stream, move=move, route=route, choice=choice, replica=replica, blocks=blocks, space=space,
             caching=choose_caching(stream, route, record), on_close=self._remove,
@@ -100,7 +101,7 @@ class PrefillQueue(StreamObserver):
         stream.preparation = self.preparations[stream] = preparation
         self._targets[replica].waiting[preparation] = None
         self._reserve(preparation, 1)
-        _set_backlog(preparation, preparation.tokens - preparation.cached)
+        preparation.update_backlog()
         self.registry.state_changed(stream)
         self._wake(self._targets[replica])
         return preparation
@@ -113,7 +114,9 @@ class PrefillQueue(StreamObserver):
         del target.waiting[preparation]
         self._close_slice(target, preparation)
         self._reserve(preparation, -1)
-        _set_backlog(preparation, 0)
+        preparation.replica.backlog -= preparation.backlog
+        preparation.replica.holds.remove(preparation.blocks, preparation.space)
+        self.on_freed()
 
     def _reserve(self, preparation: Preparation, change: int) -> None:
         preparation.replica.running += change
@@ -178,8 +181,9 @@ class PrefillQueue(StreamObserver):
 
     def _on_attempt_left_queue(self, attempt: LiveAttempt | None) -> None:
         for target in self._targets.values():
+            was_last = target.round.attempts == {attempt}
             target.round.attempts.discard(attempt)
-            if not (target.round.attempts or target.round.slices):
+            if was_last or (target.awaits_queue and not target.round.seconds):
                 self._wake(target)
 
     def _wake(self, target: _Target) -> None:
@@ -234,7 +238,7 @@ class PrefillQueue(StreamObserver):
 
     def _fill_round(self, target: _Target) -> None:
         for preparation in target.waiting:
-            _set_backlog(preparation, preparation.tokens - preparation.cached)
+            preparation.update_backlog()
         for preparation in sorted(target.waiting, key=_order_of):
             if preparation not in target.waiting or not self._is_ready(target, preparation):
                 continue
@@ -253,8 +257,14 @@ class PrefillQueue(StreamObserver):
             return False
         if _find_first_block(preparation) in target.round.first_blocks:
             return False  # another stream computes the prefix that they share
-        if preparation.move.source is Source.LOST:
-            return True  # it has come through the slot queue
+        return preparation.move.source is Source.LOST or self._has_room(preparation)
+
+    def _has_room(self, preparation: Preparation) -> bool:
+        """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
+        replica = preparation.replica
+        own_tokens = preparation.tokens - preparation.choice.cached
+        if 0 < replica.kv_tokens < replica.used_tokens + own_tokens:
+            return False
         decoder = preparation.route.decoder
         peers = self.table.cluster_load.peer_load
         running = len(self.registry.attempts_on(decoder.launch))
@@ -276,7 +286,8 @@ class PrefillQueue(StreamObserver):
         is_in_budget = fits(
             new_tokens, self._tokens_in_flight[decoder.model], self.table.recovery_tokens(decoder.model)
         )
-        if not is_in_budget or self._is_engine_queue_full(target, preparation):
+        target.awaits_queue = self._is_engine_queue_full(target, preparation)
+        if target.awaits_queue or not is_in_budget:
             return Step.END_ROUND
 
         if not current.seconds:
@@ -330,26 +341,21 @@ class PrefillQueue(StreamObserver):
             self.on_failure(preparation, request.failure)
 
     def _close_slice(self, target: _Target, preparation: Preparation) -> None:
-        self._close_request(target, target.round.slices.pop(preparation, None))
+        if (request := target.round.slices.pop(preparation, None)) is not None:
+            self._close_request(target, request)
 
-    def _close_request(self, target: _Target, request: Slice | None) -> None:
-        if request is not None:
-            self.sender.close(request)
-            self.table.add_foreign(target.launch, -1)
+    def _close_request(self, target: _Target, request: Slice) -> None:
+        self.sender.close(request)
+        self.table.add_foreign(target.launch, -1)
         self.on_freed()  # first, so that new requests get in before the next round
         self._wake(target)
-
-
-def _set_backlog(preparation: Preparation, tokens: int) -> None:
-    preparation.replica.backlog += tokens - preparation.backlog
-    preparation.backlog = tokens
 
 
 def _order_of(preparation: Preparation) -> tuple[int, ...]:
     """Within a class the least work goes first, so that each context is finished before the next one begins."""
     stream = preparation.stream
     rank, tokens_left = urgency(stream.caller.options.priority, stream.job.sampling.max_new - len(stream.tokens))
-    return preparation.move.source, rank, preparation.backlog // MIN_SLICE_TOKENS, tokens_left
+    return preparation.move.source, rank, preparation.uncached // MIN_SLICE_TOKENS, tokens_left
 
 
 def _find_first_block(preparation: Preparation) -> int | None:

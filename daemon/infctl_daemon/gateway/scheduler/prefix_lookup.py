@@ -87,6 +87,7 @@ class PrefixLookup:
         self._stream = stream
         self._now = stream.context.now()
         self._session = stream.caller.options.session
+        self._is_moving = bool(stream.tokens or stream.placement.launch)
         self.only_ids = not any(map(job.request.extra.get, _NOT_IN_IDS))
         is_hashable = bool(job.request.images) or self.only_ids
         self._is_indexed = self.tokens >= WORTHWHILE and is_hashable
@@ -132,15 +133,20 @@ class PrefixLookup:
         return sum(len(other) > index and other[index] == self._blocks[index] for other in self._recent)
 
     def state_on(self, replica: Replica) -> CacheState:
+        """A moving stream queues behind other moves and shares their prefixes. A new one goes between their slices."""
+        backlog = replica.backlog if self._is_moving else 0
+        queued = replica.queued(self._now) + backlog
         if not self._uses_index(replica):
-            return CacheState(0, replica.queued(self._now), replica.rate)
+            return CacheState(0, queued, replica.rate)
         cache = replica.cache
         now = self._now
         salt = replica.salt
         space = self._namespaces[salt] if salt in self._namespaces else self._make_namespace(salt)
         matched = self._matched = cache.match(self._blocks, space, self._matched)
+        if backlog:
+            matched = max(matched, replica.holds.match(self._blocks, space))
         sharers = replica.holds.count_holders(self._blocks[matched - 1], space) if matched else 0
-        return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now), 0.0, sharers)
+        return CacheState(matched * BLOCK, queued, replica.rate, cache.retention(now), 0.0, sharers)
 
     def _uses_index(self, replica: Replica) -> bool:
         return self._is_indexed and replica.endpoint.pool not in self._table.least_loaded_pools
@@ -207,9 +213,13 @@ class PrefixLookup:
             },
         )
 
-    def blocks_on(self, replica: Replica) -> tuple[list[int], int]:
-        """Return the prompt's block hashes, and their namespace on the replica."""
-        return self._blocks, self._make_namespace(replica.salt)
+    def hold_on(self, replica: Replica) -> tuple[list[int], int]:
+        """Hold the prompt's blocks on the replica that is being prepared. Return them and their namespace."""
+        space = self._make_namespace(replica.salt)
+        replica.holds.add(self._blocks, space)
+        if self._blocks:
+            self._recent.append(self._blocks)
+        return self._blocks, space
 
     def use_replica(self, endpoint: Endpoint, replica: Replica) -> None:
         """Keep to the replica that has been prepared."""

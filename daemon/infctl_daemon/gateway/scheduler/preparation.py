@@ -44,7 +44,7 @@ class Move:
 class Preparation:
     """`replica` is the cache that computes the context, which has these `blocks` in the namespace `space`.
 
-    `backlog` is its share of that replica's backlog.
+    `backlog` is its share of that replica's backlog, and `uncached` what that was computed from.
     """
 
     stream: Stream
@@ -57,6 +57,7 @@ class Preparation:
     caching: Caching
     on_close: Callable[[Preparation], None]
     backlog: int = 0
+    uncached: int = 0
     confirmed: int = 0
     has_waited: bool = False
     _catch_ups: int = field(default=0, init=False)
@@ -86,6 +87,14 @@ class Preparation:
     def close(self) -> None:
         self.on_close(self)
 
+    def update_backlog(self) -> None:
+        """A prefix that was on its way when this stream was routed is in another stream's share."""
+        self.uncached = backlog = self.tokens - self.cached
+        if self.caching is not Caching.NONE:
+            backlog = min(backlog, self.tokens - self.choice.cached)
+        self.replica.backlog += backlog - self.backlog
+        self.backlog = backlog
+
     def to_context(self, now: float) -> Context:
         return Context(
             source=self.move.source,
@@ -94,18 +103,18 @@ class Preparation:
             cached=self.cached,
             confirmed=self.confirmed,
             catch_ups=self._catch_ups,
-            seconds_left=self._estimate_seconds_left(),
+            seconds_left=self._estimate_seconds_left(now),
             stalled_seconds=now - self.move.since,
         )
 
-    def _estimate_seconds_left(self) -> float:
-        """Return when it reaches its token limit, at its attempt's pace so far. A stall lengthens that."""
+    def _estimate_seconds_left(self, now: float) -> float:
+        """Return when it reaches its token limit, at its attempt's pace so far. A silence may last as long again."""
         stream = self.stream
         if self.move.is_named or stream.attempt is None or stream.attempt.received < 2:
             return math.inf
         decode_seconds = time.time() - stream.history.attempts[-1].first_token_ms / 1000.0
-        tokens_left = stream.job.sampling.max_new - len(stream.tokens)
-        return tokens_left * decode_seconds / (stream.attempt.received - 1)
+        tokens_left = stream.job.sampling.max_new - stream.state.committed  # `state` also updates `last_token_at`
+        return tokens_left * decode_seconds / (stream.attempt.received - 1) + now - stream.last_token_at
 
     def record_slice(self, end: int, found_cached: int, now: float, *, was_whole: bool) -> None:
         """Record that the target has computed the first `end` tokens, of which it `found_cached` so many."""

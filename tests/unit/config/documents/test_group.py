@@ -213,7 +213,7 @@ def test_notes_say_what_may_surprise() -> None:
         "spec.maxQueued: SGLang ignores the queue cap of a prefill worker (only gateways enforce it)",
         "spec.hosts[0].gpus: GPU 0 of n is used by group a too (both must fit in its memory)",
         "spec.budgets.recoveryTokens: 1000 is less than the 2000 tokens that group b may hold (maxRunning x "
-        "contextLength) (after a fault some of its streams would wait or fail)",
+        "contextLength) (after a fault some of its streams would wait)",
     ]
 
 
