@@ -6,6 +6,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.clients.stream_client import come_back, until
+from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.clusters.moves import PROMPT, STOPPED, count_moves, flowing, moving, new_prompt
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
@@ -14,7 +15,8 @@ STAGES = pytest.mark.parametrize("stage", ["queued", "first slice", "later slice
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory):
-    async with moving(tmp_path_factory.mktemp("moves")) as moves:
+    folder = tmp_path_factory.mktemp("moves")
+    async with moving(folder, **lenient_timers(folder)) as moves:
         yield moves
 
 
@@ -91,7 +93,7 @@ async def test_the_gateway_dies(moves, stage):
     cluster.processes["gateway"].wait(30)
     await moves.stop_streams()
     await moves.inject("b", "clear")
-    await cluster.start_gateway()
+    await cluster.start_gateway(lenient_timers(cluster.folder)["gateway"])
     await moves.wait_until_idle("b")
     assert await moves.prefilled("b") - before < PROMPT / 2, "only the slice under way is finished"
     await cluster.healthy("a", "b")

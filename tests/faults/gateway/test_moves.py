@@ -4,13 +4,13 @@ The tests count tokens and prefill. `bench/recovery/moves.py` measures the pause
 """
 
 import asyncio
-import json
 import time
 
 import httpx
 import pytest
 import pytest_asyncio
 
+from infctl.store.gateway_records import GatewayRecord
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.moves import ENDLESS, PROMPT, RATE, SIM, STOPPED, count_moves, flowing, moving, new_prompt
 from tests.support.inputs.images import image, picture, text, user
@@ -126,7 +126,7 @@ async def test_a_drain_hands_over_in_time_and_an_undrain_calls_it_off(tmp_path):
 
 @pytest.mark.parametrize("gateways", [1, 2])
 async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path, gateways):
-    async with moving(tmp_path, "--chunked-prefill-size=512", restart=STAYS_DOWN) as moves:
+    async with moving(tmp_path, restart=STAYS_DOWN) as moves:
         cluster = moves.cluster
         urls = [cluster.url]
         if gateways == 2:
@@ -182,7 +182,7 @@ async def test_a_stream_that_will_finish_sooner_stays(tmp_path):
         await moves.wait_for_recovery(preparing=1)
         await moves.inject("a", "clear")
         code, out, _ = await command
-        assert code == 0 and "ended" in json.dumps(json.loads(out))
+        assert code == 0 and "ended" in out
         assert (len(seen.ids), count_moves(seen), seen.recomputed) == (100, 0, 0)
         assert await moves.prefilled("b") - before < 256
 
@@ -206,6 +206,12 @@ async def test_a_move_waits_for_kv_memory_and_holds_up_no_request(tmp_path):
         await moves.inject("a", "slow", factor=0.5)
         starts = (moves.start(group, new_prompt(11_000), tokens=8000) for group in "ba")
         _, seen = await asyncio.gather(*starts)
+
+        async def has_polled_both():
+            record = await moves.cluster.read_record(moves.cluster.keys.gateway("gw1"), GatewayRecord)
+            return sum((load.kv_usage or 0) > 0.5 for load in record.launches.values()) == 2
+
+        await until(has_polled_both, 60, "the gateway knows the memory in use")
         before = await moves.prefilled("b")
         outcome = await moves.migrate(seen.stream)
         await moves.wait_for_recovery(preparing=1)

@@ -15,6 +15,7 @@ from infctl.store.codec import decode
 from infctl.store.records import Secret
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
+from tests.support.clusters.moves import Moves
 from tests.support.engines.real_engine import fast_start, need_sglang
 from tests.support.engines.sglang_site.fault_hooks import hold_at
 from tests.support.engines.tiny_model import CONTEXT
@@ -89,6 +90,26 @@ async def test_placeholders_and_bad_images_hurt_no_worker(cluster, http):
     unlimited = chat([user(image(picture(4, (448, 448))))], max_tokens=None, stop_regex=".")
     assert (await http.post(CHAT, json=unlimited)).status_code == 200
     assert not await cluster.faults()
+
+
+async def test_a_moved_chat_finds_its_slices_in_the_cache(cluster, http):
+    """To the gateway a held stream is stalled, so it moves while its source is alive."""
+    parts = [part for seed in (7, 8, 9) for part in (text("the lease holds " * 60), image(picture(seed, (448, 448))))]
+    body = chat([user(*parts)], return_token_ids=True, cache_salt="tenant", regex="[a-z ]{400}")
+    whole = (await http.post(CHAT, json=body, headers={"x-infctl-group": "a"})).json()
+    moves = Moves(cluster)
+    prefilled = await moves.prefilled("b")
+    steps = await moves.count("b", "total_prefill_steps")
+    ids = []
+    request = {**body, "logit_bias": hold_at(TOKENS - HELD_AT), "stream": True}
+    async with http.stream("POST", CHAT, json=request, headers={"x-infctl-group": "a"}) as response:
+        async for line in response.aiter_lines():
+            if line.startswith("data: {"):
+                ids += json.loads(line[6:])["choices"][0].get("token_ids") or ()
+    assert ids == whole["choices"][0]["token_ids"]
+    context = whole["usage"]["prompt_tokens"] + HELD_AT
+    assert await moves.count("b", "total_prefill_steps") - steps >= 2
+    assert context <= await moves.prefilled("b") - prefilled < context + 128, "each token once, and perhaps a canary"
 
 
 async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):

@@ -12,6 +12,7 @@ from infctl.config.documents.drill import find
 from infctl.domain.drill.model import for_slow_engine
 from tests.support.clients.stream_client import Seen, until, watch
 from tests.support.clusters import pairs as windows
+from tests.support.clusters.stream_intents import migrate_stream
 from tests.support.engines.real_engine import fast_python, need_mooncake
 from tests.support.engines.sglang_site.fault_hooks import hold_at
 from tests.support.monitoring.collector import Collector
@@ -69,6 +70,21 @@ async def test_the_engine_times_the_transfer(pairs):
     assert all(record.transfer.tokens == len(windows.PROMPT) and record.migrations == 0 for record in records)
     assert any(record.transfer.seconds for record in records)
     assert await pairs.counted("kv_transfers", "mismatched") == 0
+
+
+@pytest.mark.long
+async def test_a_planned_move_prepares_the_other_pair(pairs):
+    half = windows.TOKENS // 2
+    prompt = list(range(100, 500)) * 6
+    expected = await watch(pairs.url, pairs.request(prompt, cache_salt="reference"))
+    seen = Seen()
+    task = asyncio.create_task(watch(pairs.url, pairs.request(prompt, logit_bias=hold_at(half)), seen))
+    await until(lambda: len(seen.ids) >= half, 120, "half of the answer")
+    first = await pairs.record(seen, "DECODING")
+    await migrate_stream(pairs.store, pairs.keys, seen.stream)
+    assert (await task).ids == expected.ids
+    assert (await pairs.record(seen, "COMPLETED")).group != first.group
+    assert not pairs.logged("slice.failed")
 
 
 async def test_a_parsed_chat_survives_its_decode_worker(pairs):

@@ -18,6 +18,7 @@ RATE = 4000  # tokens a second
 PROMPT = 6000
 ENDLESS = 20_000  # tokens: longer than any test
 SIM = (f"--sim-prefill-rate={RATE}", "--sim-decode-seconds=0.02", "--max-total-tokens=1000000")
+SIM += ("--chunked-prefill-size=1024",)  # so that no step looks like a stall
 RESTART = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}
 STOPPED = 1e5  # a factor of `slow` with which the step under way does not end
 _random = random.Random(0)
