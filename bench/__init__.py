@@ -23,6 +23,7 @@ MODULES = {
     "routing": "bench.routing.comparison",
     "scale": "bench.cluster.scale",
     "serve": "bench.engine.serve",
+    "serve_moves": "bench.engine.serve_moves",
     "standby": "bench.engine.standby",
     "targets": "bench.targets",
     "tui": "bench.cluster.tui",

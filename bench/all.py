@@ -46,6 +46,7 @@ BENCHMARKS = (
     "standby",
     "request_cost",
     "workers",
+    "serve_moves",
 )
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late

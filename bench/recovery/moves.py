@@ -273,7 +273,8 @@ def _judge(name: str, scenario: Scenario, figures: dict[str, float]) -> list[dic
         add(f"error of infctl plan, % (predicted {prediction})", "plan_error", 25)
     else:
         add("longest pause, s (the control + 0.5)", "pause_s", figures["control_pause_s"] + 0.5)
-    add("longest pause of the target's streams, s", "bystander_pause_s", 1)
+    bystander_bound = figures["control_bystander_pause_s"] + 0.5 if scenario.seconds else 1
+    add("longest pause of the target's streams, s", "bystander_pause_s", bystander_bound)
     add("longest interactive TTFT, s", "ttft_s", 2)
     add("failed streams", "failed", 0)
     if figures["migrations_before"]:
