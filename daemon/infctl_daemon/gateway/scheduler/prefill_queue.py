@@ -213,11 +213,10 @@ class PrefillQueue(StreamObserver):
         if self.table.recovery_tokens(target.replica.endpoint.model):
             for other in self._targets.values():
                 self._wake(other)
-        # An engine decodes while our next round is on its way, unless other rounds keep it prefilling.
         following = next(iter(target.waiting), None)
-        if following is None or following.route.prefill or self.is_target_gone(following):
+        if following is None or ended.computed or self.is_target_gone(following):
             return
-        if self._count_gateways(target) > 1 or not self._knows_peers() or following.choice.replica is not None:
+        if self._must_await_decode(target, following):  # no slice has done it
             target.decode_step = self.sender.await_decode_step(following, lambda _: self._end_decode_step(target))
             self.table.add_foreign(target.launch, 1)
 
@@ -226,8 +225,13 @@ class PrefillQueue(StreamObserver):
             self._close_request(target, target.decode_step)
             target.decode_step = None
 
-    def _knows_peers(self) -> bool:
-        return self.table.cluster_load.peer_load.gateways > 0
+    def _must_await_decode(self, target: _Target, preparation: Preparation) -> bool:
+        """An engine decodes while our next round is on its way, unless other rounds keep it prefilling."""
+        if preparation.route.prefill:
+            return False
+        knows_peers = self.table.cluster_load.peer_load.gateways > 0
+        has_several_ranks = preparation.choice.replica is not None
+        return has_several_ranks or not knows_peers or self._count_gateways(target) > 1
 
     def _count_gateways(self, target: _Target) -> int:
         """Count those that send the target rounds. Until their reports have arrived, any that has streams may."""
@@ -324,7 +328,8 @@ class PrefillQueue(StreamObserver):
     # slices
     def _send_slice(self, target: _Target, preparation: Preparation, end: int) -> None:
         on_end = partial(self._on_slice_end, target, preparation, was_whole=end == preparation.tokens)
-        target.round.slices[preparation] = self.sender.send(preparation, end, on_end)
+        awaits_decode = self._must_await_decode(target, preparation)
+        target.round.slices[preparation] = self.sender.send(preparation, end, on_end, awaits_decode=awaits_decode)
         self.table.add_foreign(target.launch, 1)
         if (block := _find_first_block(preparation)) is not None:
             target.round.first_blocks.add(block)

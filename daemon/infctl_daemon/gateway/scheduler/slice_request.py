@@ -88,8 +88,13 @@ class SliceSender:
     pool: ConnectionPool
     engine_tls: ssl.SSLContext | None
 
-    def send(self, preparation: Preparation, end: int, on_end: Callable[[Slice], None]) -> Slice:
-        """Have the target compute the first `end` tokens of the context, or more if that would split an image."""
+    def send(
+        self, preparation: Preparation, end: int, on_end: Callable[[Slice], None], *, awaits_decode: bool
+    ) -> Slice:
+        """Have the target compute the first `end` tokens of the context, or more if that would split an image.
+
+        `awaits_decode`: it also does the job of `await_decode_step`.
+        """
         stream = preparation.stream
         request = stream.job.request
         id_count, image_count = find_cut(end, request.images)
@@ -103,7 +108,8 @@ class SliceSender:
             end = preparation.tokens  # the images' tokens are estimates
             if preparation.move.source is not Source.LOST:  # the target compiles the grammar before the switch
                 sampling |= {name: request.sampling[name] for name in GRAMMARS if name in request.sampling}
-        return self._start(preparation, Slice(_make_rid(stream.id), end, on_end), ids, sampling, extra, max_new=1)
+        new_slice = Slice(_make_rid(stream.id), end, on_end)
+        return self._start(preparation, new_slice, ids, sampling, extra, max_new=2 if awaits_decode else 1)
 
     def await_decode_step(self, preparation: Preparation, on_end: Callable[[Slice], None]) -> Slice:
         """Ask the target for two tokens. SGLang decodes the second one only when nobody's prefill is left."""
