@@ -127,6 +127,11 @@ def _should_stay(context: Context, backlog: int, rate: float) -> bool:
     return context.caching is Caching.NONE and context.stalled_seconds < backlog / rate
 
 
+def is_short_request(uncached: int, rate: float | None) -> bool:
+    """Check whether a new request may go between the rounds of a recovery. Longer ones would starve it."""
+    return uncached <= max(MIN_SLICE_TOKENS, RECOVERY_ROUND_SECONDS * (rate or ASSUMED_RATE))
+
+
 def request_seconds(tokens: int, cached: int, rate: float) -> float:
     """Return what a request for a prefix of so many `tokens` adds to a round."""
     return (tokens - cached) / (rate or ASSUMED_RATE) + tokens * SECONDS_PER_ID

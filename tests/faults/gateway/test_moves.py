@@ -13,6 +13,7 @@ import pytest_asyncio
 from infctl.store.gateway_records import GatewayRecord
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clusters.moves import ENDLESS, PROMPT, RATE, SIM, STOPPED, count_moves, flowing, moving, new_prompt
+from tests.support.clusters.stream_intents import migrate_stream
 from tests.support.inputs.images import image, picture, text, user
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
@@ -147,13 +148,19 @@ async def test_survivors_keep_serving_and_compute_a_shared_prefix_once(tmp_path,
         await moves.kill("a")
         await moves.wait_for_prefill("b", before + PROMPT)
         began = time.monotonic()
-        short = await watch(cluster.url, body(tokens=1), headers={"x-infctl-priority": "interactive"})
+        long = asyncio.create_task(watch(cluster.url, body(new_prompt(), 1)))
+        short = await watch(
+            cluster.url,
+            body(tokens=1),
+        )
         assert short.done and not all(map(count_moves, streams)), "it did not wait for the replays"
         await moves.wait_for_prefill("b", before + 4.5 * PROMPT)
         assert sum(at > began for at in bystander.times) >= 3.5 * PROMPT / RATE, "a token for each second of prefill"
+        assert gateways == 2 or not long.done(), "a long prompt follows the replays of its gateway"
         assert any(map(count_moves, streams)), "the first stream does not wait for the last"
         await until(lambda: all(map(count_moves, streams)), 60, "all streams have resumed")
-        assert await moves.prefilled("b") - before < 5.5 * PROMPT + sum(len(seen.ids) for seen in streams)
+        assert (await long).done
+        assert await moves.prefilled("b") - before < 6.5 * PROMPT + sum(len(seen.ids) for seen in streams)
         await moves.check_answers("b", *streams)
 
 
@@ -202,7 +209,7 @@ async def test_a_move_holds_a_slot_and_waits_for_a_full_target(tmp_path):
 
 
 async def test_a_move_waits_for_kv_memory_and_holds_up_no_request(tmp_path):
-    async with moving(tmp_path, "--max-total-tokens=20000") as moves:
+    async with moving(tmp_path, "--max-total-tokens=20000", restart=STAYS_DOWN) as moves:
         await moves.inject("a", "slow", factor=0.5)
         starts = (moves.start(group, new_prompt(11_000), tokens=8000) for group in "ba")
         _, seen = await asyncio.gather(*starts)
@@ -215,10 +222,31 @@ async def test_a_move_waits_for_kv_memory_and_holds_up_no_request(tmp_path):
         before = await moves.prefilled("b")
         outcome = await moves.migrate(seen.stream)
         await moves.wait_for_recovery(preparing=1)
+        await flowing(seen)
+        await moves.kill("a")
+        await moves.wait_for_recovery(waiting=1)
         assert (await watch(moves.cluster.url, body(tokens=50), group="b")).done
         assert await moves.prefilled("b") - before < 256
         moves.tasks[0].cancel()
         assert (await outcome()).outcome == "migrated"
+
+
+@pytest.mark.parametrize("to", ["", "b"])
+async def test_a_stalled_stream_takes_the_first_group_with_room(tmp_path, to):
+    async with moving(tmp_path, groups="abc", maxRunning=1) as moves:
+        for group in "bc":
+            await moves.start(group, new_prompt(8))
+        seen = await moves.start("a", new_prompt(1000))
+        await migrate_stream(moves.cluster.store, moves.cluster.keys, seen.stream, to=to)
+
+        async def read_preparation():
+            return (await moves.cluster.stream(seen.stream)).preparation
+
+        target = (await until(read_preparation, 60, "it waits for a full group")).group
+        await moves.inject("a", "slow", factor=STOPPED)
+        moves.tasks["cb".index(target)].cancel()
+        await until(lambda: count_moves(seen), 60, "it has moved to the other group")
+        assert seen.broken == []
 
 
 async def test_a_pair_is_prepared_through_its_prefill_worker(tmp_path):

@@ -80,7 +80,9 @@ class StallHandler:
             elif seconds >= hang_seconds:
                 self._context.metrics.count(BROKEN, Break.FROZEN)
                 stream.feed(ev.LaunchLost(launch, Break.FROZEN, why))
-            elif not stream.preparation and self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
+            elif not self._migrator.is_leaving_stall(stream) and self._may_move(
+                action, stream, launch, urgent=unfit or unreachable > 0
+            ):
                 self._migrator.leave_stall(stream, launch, why, seconds, is_suspect=action is not Action.MOVE)
 
     def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:

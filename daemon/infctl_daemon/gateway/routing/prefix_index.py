@@ -47,13 +47,14 @@ class Replica:
     pending: int = 0
     reserved: int = 0
     backlog: int = 0  # tokens that moving streams need; new requests go between their slices
+    replays: int = 0  # those moving streams that have lost their worker
     kv_tokens: int = 0
-    used_tokens: int = 0  # by all its requests, at the last poll
     rate: float | None = None
     _prefills: set[Prefill] = field(default_factory=set)
     _prefill_rate: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
     _other_requests: int = 0  # at the last poll: other gateways' requests
+    _used_tokens: int = 0  # at the last poll: the KV memory of all its requests
     _polled_at: float = 0.0
 
     @property
@@ -83,6 +84,11 @@ class Replica:
             return self.running
         return self.running + self._other_requests
 
+    def has_memory_for(self, tokens: int, now: float) -> bool:
+        """Check its free KV memory, if that is known."""
+        is_known = self.kv_tokens and now - self._polled_at <= LOAD_TTL_SECONDS
+        return not is_known or self._used_tokens + tokens <= self.kv_tokens
+
     def is_backlogged(self, gateways: int) -> bool:
         """Check whether more requests would only wait for prefill or memory, if so many gateways sent as many as we."""
         if not self.waiting:
@@ -110,7 +116,7 @@ class Replica:
         self.rate = self._prefill_rate.rate
         self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
         self._polled_at = now
-        self.used_tokens = load.num_used_tokens
+        self._used_tokens = load.num_used_tokens
         # SGLang estimates its queue from its recent hit rate, so it may count our cached tokens too.
         own_tokens = self.pending + sum(prefill.cached for prefill in self._prefills)
         other_tokens = (load.num_waiting_uncached_tokens or 0) - own_tokens

@@ -8,6 +8,7 @@ spreads the load.
 from __future__ import annotations
 
 import asyncio
+import random
 from dataclasses import dataclass, field, replace
 from weakref import WeakKeyDictionary
 
@@ -31,6 +32,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 log = structlog.get_logger()
 TICK_SECONDS = 0.25  # that of the stall detector, whose findings it acts on
+MAX_SEARCHES = 8  # for a target with room, in one tick; each takes milliseconds with a long context
 MAX_FAILED_SLICES = 3  # of one stream, as for its migrations: it may be what crashes the targets
 FAILED_SLICES_TTL_SECONDS = 60.0  # then it is tried again, in case the targets were at fault; it doubles
 
@@ -83,7 +85,7 @@ class Migrator:
 
         One that `is_suspect` of the stall has waited long, and must not hold two workers at once (R6).
         """
-        if stream.preparation is not None:
+        if self.is_leaving_stall(stream):
             return
         switch = ev.LaunchLost(launch, Break.FROZEN, why)
         since = stream.context.now() - seconds
@@ -92,6 +94,11 @@ class Migrator:
         if is_suspect or self._has_failed_often(stream) or not self._prepare(stream, move):
             stream.context.metrics.count(BROKEN, Break.FROZEN)
             stream.feed(switch)
+
+    def is_leaving_stall(self, stream: Stream) -> bool:
+        """A planned move does too, unless it waits for room on the one group that an operator named."""
+        preparation = self.queue.preparations.get(stream)
+        return preparation is not None and not (preparation.move.to and preparation.full_since)
 
     def on_woken(self, launch: str) -> None:
         """Drop what was prepared for a stall that has ended."""
@@ -157,6 +164,7 @@ class Migrator:
             await asyncio.sleep(TICK_SECONDS)
             self.queue.check()
             self._check_targets()
+            self._find_room()
             self._hand_over()
 
     def _check_targets(self) -> None:
@@ -176,6 +184,21 @@ class Migrator:
                 stream.moved_as_suspect |= has_slice and not stream.tokens
                 self.queue.drop(preparation)
                 self._route_again(preparation)
+
+    def _find_room(self) -> None:
+        """Give some of the streams that wait for a full target one that has room."""
+        waiting = [preparation for preparation in self.queue.preparations.values() if preparation.full_since]
+        for preparation in random.sample(waiting, min(len(waiting), MAX_SEARCHES)):
+            stream = preparation.stream
+            move = preparation.move
+            prompt = self.router.lookup(stream)
+            exclude = (move.origin, preparation.route.decoder.launch, *move.avoid, *stream.state.excluded)
+            if (route := self.router.find_target(stream, prompt, exclude, move.to, needs_room=True)) is None:
+                continue
+            preparation.close()
+            replacement = self.queue.add(stream, move, route, prompt)
+            if move.source is Source.LOST:
+                self.replays.start_trial(stream, replacement.launches)
 
     def _find_grown_models(self) -> set[str]:
         """Return the models that have got a new launch since the last call, while there were preparations."""

@@ -32,6 +32,8 @@ from infctl_daemon.gateway.streams.ports import LiveAttempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
+# Then a stream without a worker queues in the engine, or new requests might take the memory that frees up for ever.
+MEMORY_WAIT_SECONDS = 30.0
 SLICE_TIMEOUT_SECONDS = 60.0  # after its round is overdue; it may queue behind long prompts, or wait for KV memory
 
 
@@ -120,6 +122,8 @@ class PrefillQueue(StreamObserver):
 
     def _reserve(self, preparation: Preparation, change: int) -> None:
         preparation.replica.running += change
+        if preparation.move.source is Source.LOST:
+            preparation.replica.replays += change
         for launch in preparation.launches:
             self.registry.reserve(launch, change)
 
@@ -261,14 +265,19 @@ class PrefillQueue(StreamObserver):
             return False
         if _find_first_block(preparation) in target.round.first_blocks:
             return False  # another stream computes the prefix that they share
-        return preparation.move.source is Source.LOST or self._has_room(preparation)
+        if self._has_room(preparation):
+            preparation.full_since = None
+            return True
+        now = self.context.now()
+        preparation.full_since = preparation.full_since or now
+        return preparation.move.source is Source.LOST and now - preparation.full_since >= MEMORY_WAIT_SECONDS
 
     def _has_room(self, preparation: Preparation) -> bool:
         """Without a slot or KV memory a slice would wait in the engine's queue, and hold up new requests there."""
-        replica = preparation.replica
-        own_tokens = preparation.tokens - preparation.choice.cached
-        if 0 < replica.kv_tokens < replica.used_tokens + own_tokens:
+        if not preparation.replica.has_memory_for(preparation.uncached + preparation.computed, self.context.now()):
             return False
+        if preparation.move.source is Source.LOST:
+            return True  # the slot queue has given it a slot
         decoder = preparation.route.decoder
         peers = self.table.cluster_load.peer_load
         running = len(self.registry.attempts_on(decoder.launch))

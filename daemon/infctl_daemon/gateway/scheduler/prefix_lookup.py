@@ -12,6 +12,7 @@ from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
 from infctl.domain.routing.policies.session import by_session
 from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
+from infctl.domain.routing.slices import is_short_request
 from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
@@ -212,6 +213,17 @@ class PrefixLookup:
                 launch: cached[launch] for launch in sorted(cached, key=cached.__getitem__)[-MAX_OTHER_LAUNCHES:]
             },
         )
+
+    def must_follow_replays(self, endpoint: Endpoint) -> bool:
+        """Check whether this is a long new prompt, and the endpoint still prefills streams that lost their worker."""
+        if self._is_moving or not any(replica.replays for replica in self._table.prefixes[endpoint.launch]):
+            return False
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return bool(replica and replica.replays) and not is_short_request(self.tokens - state.cached, state.rate)
+
+    def fits_memory(self, endpoint: Endpoint) -> bool:
+        replica, state = self._best_replicas.get(endpoint.launch) or self._find_replica(endpoint)
+        return replica is None or replica.has_memory_for(self.tokens - state.cached, self._now)
 
     def hold_on(self, replica: Replica) -> tuple[list[int], int]:
         """Hold the prompt's blocks on the replica that is being prepared. Return them and their namespace."""

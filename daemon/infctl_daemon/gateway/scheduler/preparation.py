@@ -60,6 +60,8 @@ class Preparation:
     uncached: int = 0
     confirmed: int = 0
     has_waited: bool = False
+    computed: int = 0  # by its own slices; the target may evict these tokens, so it does not report them as used
+    full_since: float | None = None  # while it waits for a slot or KV memory
     _catch_ups: int = field(default=0, init=False)
     _cache_misses: int = field(default=0, init=False)
 
@@ -122,6 +124,7 @@ class Preparation:
         self._cache_misses = self._cache_misses + 1 if has_missed else 0
         self._catch_ups += was_whole
         self.confirmed = end
+        self.computed = min(end, self.computed + end - found_cached)
         if self._cache_misses >= MAX_CACHE_MISSES:
             self.give_up_caching()
         else:
@@ -129,7 +132,7 @@ class Preparation:
 
     def give_up_caching(self) -> None:
         self.caching = Caching.NONE
-        self.confirmed = 0
+        self.confirmed = self.computed = 0
 
     def to_record(self) -> PreparationRecord:
         return PreparationRecord(

@@ -59,7 +59,7 @@ class Router:
         passed_over: dict[str, Endpoint] = {}
 
         def note_if_busy(endpoint: Endpoint) -> bool:
-            if is_busy(endpoint):
+            if is_busy(endpoint) or prompt.must_follow_replays(endpoint):
                 passed_over[endpoint.launch] = endpoint
             return endpoint.launch in passed_over
 
@@ -72,6 +72,9 @@ class Router:
             if self._table.candidates().mixed and not stream.caller.pin:
                 self._switch_variant(stream, self._find_free_route(stream, is_busy))
             self._queue.hold(stream)
+            return None
+        if route.is_busy(prompt.must_follow_replays):
+            self._queue.hold(stream, follows_replays=True)
             return None
         if self._queue.may_prefer(stream) and (preference := self._find_preference(stream, prompt, route, passed_over)):
             self._queue.hold(stream, preference)
@@ -159,13 +162,22 @@ class Router:
             self._table.candidates().route(requirements, self._table.load, pin=group, ignore_caps=True), Route
         )
 
-    def find_target(self, stream: Stream, prompt: PrefixLookup, exclude: tuple[str, ...], group: str) -> Route | None:
-        """Return the ready workers to prepare for a stream that still has its source, full or not."""
+    def find_target(
+        self, stream: Stream, prompt: PrefixLookup, exclude: tuple[str, ...], group: str, *, needs_room: bool = False
+    ) -> Route | None:
+        """Return the ready workers to prepare for a stream. Those without a slot or KV memory come last."""
         epoch = stream.state.epoch
         effect = ev.Dispatch(Epoch(epoch.term, epoch.attempt + 1), len(stream.tokens), exclude, recovering=True)
         stream.target_group = group
-        route = self._route(stream, effect, prompt.policy, self._queue.busy_check(stream))
-        return route if isinstance(route, Route) else None
+        is_busy = self._queue.busy_check(stream)
+
+        def is_full(endpoint: Endpoint) -> bool:
+            return is_busy(endpoint) or not prompt.fits_memory(endpoint)
+
+        route = self._route(stream, effect, prompt.policy, is_full)
+        if isinstance(route, NoRoute) or (needs_room and route.is_busy(is_full)):
+            return None
+        return route
 
     def _route(self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy) -> Route | NoRoute:
         epoch = effect.epoch

@@ -41,6 +41,7 @@ class _Destination(NamedTuple):
     rank: int
     wants_long_context: bool
     preferred: frozenset[str] = frozenset()
+    follows_replays: bool = False  # its prompt is long, and it must not hold up the short ones
 
 
 @dataclass(slots=True)
@@ -114,12 +115,14 @@ class SlotQueue:
         """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
         return self._entry(stream).preference_timer is None
 
-    def hold(self, stream: Stream, preference: Preference | None = None) -> None:
+    def hold(self, stream: Stream, preference: Preference | None = None, *, follows_replays: bool = False) -> None:
         """Queue a stream whose dispatch is under way. It gets `ev.Dequeued` when it should try again."""
         entry = self._entry(stream)
         full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         wants_long_context = full_length > self._table.candidates().shortest
-        destination = _Destination(self._queue_key(stream), self._tenant(stream).rank, wants_long_context)
+        destination = _Destination(
+            self._queue_key(stream), self._tenant(stream).rank, wants_long_context, follows_replays=follows_replays
+        )
         if preference is not None:
             destination = destination._replace(preferred=preference.launches)
             if preference.seconds is not None:
@@ -127,7 +130,7 @@ class SlotQueue:
                 entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
             if entry.waiter is not None and entry.waiter.destination == destination:
                 return  # as a new waiter it would be offered the same slot forever
-        elif entry.waiter is not None:
+        elif entry.waiter is not None and (not follows_replays or self._waiting[entry.waiter][1].follows_replays):
             return
         self._join(stream, destination)
         if stream is not self._offered:
