@@ -51,6 +51,7 @@ async def test_publish_reads_hold_before_listing(held: str, listed: bool, state:
         url_at=lambda address: f"http://{address}:1",
         parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
         capabilities=[], plugin_problem="", task="", kv_identity="", running_limit=0, kv_tokens=0,
+        prefix_cache=True,
     )  # fmt: skip
 
     event = await Registrar(context, "a").publish(launch, claim.generation, "ready", lambda: False)
