@@ -14,6 +14,7 @@ from infctl.domain.routing.selection import Requirements
 from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
+from infctl_daemon.gateway.streams.ports import Placement
 from tests.support.clusters.in_process import in_process
 
 GROUPS = 100
@@ -52,7 +53,12 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             request = SimpleNamespace(model="m", extra={}, images=[])
             job = SimpleNamespace(prompt_ids=ids, prompt_tokens=len(ids), adapter="", request=request)
             stream = SimpleNamespace(
-                job=job, tokens=[], context=gateway.context, caller=RequestContext(), target_group=""
+                job=job,
+                tokens=[],
+                context=gateway.context,
+                caller=RequestContext(),
+                target_group="",
+                placement=Placement(),
             )
             ms_by_length[length] = [statistics.median(decide(stream) for _ in range(rounds)) for _ in range(9)]
         return ms_by_length
