@@ -47,11 +47,15 @@ async def generate_request(manager, request, http_request=None):
     prompt = list(request.input_ids or manager.tokenizer.encode(request.text))
     sampling = request.sampling_params
     SamplingParams(**sampling)  # refuses unknown fields
+    meta = {"id": request.rid, "prompt_tokens": len(prompt), "cached_tokens": 0, "weight_version": "default"}
+    if request.rid[-13:-11] == "-s":  # a slice ahead of a replay; its output is discarded, so it needs no script
+        progress = {"finish_reason": {"type": "length", "length": 1}, "completion_tokens": 1}
+        yield {"text": "", "output_ids": [0], "meta_info": meta | progress}
+        return
     script.requests.append({**sampling, "prompt": prompt, "require_reasoning": request.require_reasoning})
     carried = len(prompt) - (script.prompt_length or len(prompt))
     if prompt[len(prompt) - carried :] != script.ids[:carried]:
         raise ValueError("the replay does not carry the beginning of the script")
-    meta = {"id": request.rid, "prompt_tokens": len(prompt), "cached_tokens": 0, "weight_version": "default"}
     if receipt := (sampling.get("custom_params") or {}).get("infctl_k"):
         meta["infctl_ack"] = [receipt]
     for ids, finish in cut_into_frames(manager, script.ids[carried:], sampling):
