@@ -1,6 +1,6 @@
 """Keeps the systems that tests boot as root away from the host's settings, together with `protect_host.sh`.
 
-This prevents accidents and is no sandbox: systemd needs CAP_SYS_ADMIN, with which a program can mount /proc anew.
+This prevents accidents and is no sandbox: systemd needs CAP_SYS_ADMIN, with which a program can remount /proc.
 The checks only read, so they are harmless where a guard is missing.
 """
 

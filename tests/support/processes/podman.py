@@ -22,7 +22,7 @@ from tests.support.needs import need
 CHECKOUT = Path(__file__).parents[3]
 HOST_FOLDERS = ("/usr", "/etc/alternatives", sys.base_prefix, sys.prefix, CHECKOUT / "infctl", CHECKOUT / "daemon")
 # crun supports no hybrid cgroups, so it gets a mount namespace with version 2 alone. Containers stay in our cgroups.
-# It is a bind mount, because mounting cgroup2 anew resets the host's options, such as nsdelegate.
+# It is a bind mount, because mounting cgroup2 again resets the host's options, such as nsdelegate.
 CRUN = """#!/bin/sh
 export PATH=/usr/bin:/bin
 [ -d /sys/fs/cgroup/unified ] || exec crun "$@"
