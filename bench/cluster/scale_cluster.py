@@ -30,7 +30,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.gateway.admin.status import PUBLISH_SECONDS
-from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
+from infctl_daemon.gateway.components import LEASE_ROTATION, RECORD_TTL
 from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence

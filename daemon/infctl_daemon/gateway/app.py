@@ -1,438 +1,42 @@
-"""Builds every object of a gateway, lowest layer first, and runs their background tasks."""
+"""The life of a gateway: its ports open, its background tasks run, and it hands over or stops."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import socket
-import ssl
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import aiohttp
 import structlog
 
-from infctl.adapters.migrating_store import FIRST_VALKEY_REVISION
 from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
-from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
-from infctl.ports.tls import TlsFiles
-from infctl.store.codec import encode
-from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice
-from infctl_daemon.gateway.admin.abort_check import AbortCheck
-from infctl_daemon.gateway.admin.drain import GatewayDrain
-from infctl_daemon.gateway.admin.intents import StreamIntentRunner
-from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
-from infctl_daemon.gateway.admin.routes import AdminRoutes
-from infctl_daemon.gateway.admin.status import GatewayStatus
-from infctl_daemon.gateway.admin.stream_routes import StreamRoutes
-from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.cli import GatewaySettings
-from infctl_daemon.gateway.context import GatewayContext, replaced_name
-from infctl_daemon.gateway.cors import allow_origins
-from infctl_daemon.gateway.delivery.respond import Responder
+from infctl_daemon.gateway.components import Components
+from infctl_daemon.gateway.context import replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports
-from infctl_daemon.gateway.health.detector import FailureDetector
-from infctl_daemon.gateway.health.pair_canary import PairCanary
-from infctl_daemon.gateway.health.stragglers import StragglerMonitor
-from infctl_daemon.gateway.journal.blocks import BlockStore
-from infctl_daemon.gateway.journal.budget import BudgetSettings, StorageBudget
-from infctl_daemon.gateway.journal.compaction import Compactor
-from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
-from infctl_daemon.gateway.journal.ownership import OwnershipCheck
-from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
-from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, JournalRenewal
-from infctl_daemon.gateway.journal.token_log import TokenLog
-from infctl_daemon.gateway.journal.valkey import ValkeyBackend
-from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.listening import log_listening
-from infctl_daemon.gateway.request.images import ImageLoader
-from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
-from infctl_daemon.gateway.resume.peer_tls import PeerTls
-from infctl_daemon.gateway.resume.peers import PeerKey, Peers
-from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
-from infctl_daemon.gateway.resume.response_store import ResponseStore
-from infctl_daemon.gateway.resume.restore import Restorer
-from infctl_daemon.gateway.resume.stored_responses import StoredResponses
-from infctl_daemon.gateway.resume.takeover import Takeover
-from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
-from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
-from infctl_daemon.gateway.routing.engine_client import EngineClient
-from infctl_daemon.gateway.routing.kv_feed import KvFeeds
-from infctl_daemon.gateway.routing.lease_grace import LeaseGrace
-from infctl_daemon.gateway.routing.snapshot import SnapshotFile, SnapshotWriter
-from infctl_daemon.gateway.routing.variants import Variants
-from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
-from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
-from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.scheduler.migration import Migrator
-from infctl_daemon.gateway.scheduler.peer_state import PeerState
-from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
-from infctl_daemon.gateway.scheduler.router import Router
-from infctl_daemon.gateway.scheduler.slice_request import SliceSender
-from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
-from infctl_daemon.gateway.scheduler.slots import Slots
-from infctl_daemon.gateway.server.launch_queue import LaunchQueue
-from infctl_daemon.gateway.server.listener import Listener
-from infctl_daemon.gateway.server.model_names import ModelNames
-from infctl_daemon.gateway.server.pipeline import Pipeline
-from infctl_daemon.gateway.server.probes import RolloutProbes
-from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
-from infctl_daemon.gateway.server.routes import ClientRoutes
-from infctl_daemon.gateway.server.shedding import LoadShedder
+from infctl_daemon.gateway.routing.snapshot import SnapshotWriter
 from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
-from infctl_daemon.gateway.streams.registry import StreamRegistry
-from infctl_daemon.gateway.streams.request_registry import RequestRegistry
-from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.gateway.telemetry.access_log import AccessLog
 from infctl_daemon.gateway.telemetry.bystanders import BystanderMonitor
-from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
-from infctl_daemon.gateway.telemetry.load_report import LoadReport
-from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
-from infctl_daemon.gateway.telemetry.publishing import PublishWatcher
-from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
-from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
-from infctl_daemon.gateway.telemetry.tracer import Tracer
-from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from infctl_daemon.gateway.tools.ledger import ToolLedger
-from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
-from infctl_daemon.gateway.tools.routes import ToolRoutes
-from infctl_daemon.gateway.tools.space import LedgerSpace
-from infctl_daemon.gateway.upstream.last_seen import LastSeen
-from infctl_daemon.gateway.upstream.poller import Poller
-from infctl_daemon.gateway.upstream.pool import IDLE_TIMEOUT, ConnectionPool
 from infctl_daemon.runtime import log as logging
-from infctl_daemon.runtime.bearer import BearerTokens
-from infctl_daemon.runtime.client_tls import ClientTls
-from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from infctl_daemon.runtime.recorder import Recorder
-from infctl_daemon.runtime.server_tls import ServerTls
-
-if TYPE_CHECKING:
-    from infctl_daemon.runtime.otlp import OtlpExporter
 
 log = structlog.get_logger()
-RECORD_TTL = 900.0
-LEASE_ROTATION = 60.0
-OLD_PEER_SECONDS = 10.0  # after its last report, a gateway of an older release counts as gone
-ADMIN_CONNECTIONS = 256
 TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table and a first routable group
 ROUTES_WAIT = 5.0  # and then for its leases and the other groups
 
 
-class Gateway:
+class Gateway(Components):
     """One gateway: `open` its ports, run its `tasks`, then `stop` and `close` it. Raises ConfigError."""
 
     def __init__(self, settings: GatewaySettings, store: Store, tokenizers: TokenizerCache) -> None:
-        self.settings = settings
-        self.store = store
-        self.context = GatewayContext(
-            settings.process_name, Keys(settings.cluster), settings.limits, Recorder("gateway")
-        )
-        self.context.worker_of = settings.name if settings.worker else ""
-        self.on_drain_intent: Callable[[bool], None] = lambda drained: None
-        self._log = logging.get("gateway", gateway=settings.name)
-        self._sessions: list[aiohttp.ClientSession] = []
-        self._exporter: OtlpExporter | None = None
+        super().__init__(settings, store, tokenizers)
         self._opened = asyncio.Event()
         self._replaced = asyncio.Event()
-        self._build_routing(tokenizers)
-        self._build_journal()
-        self._build_scheduler()
-        self._build_ports()
-        self.has_table = self.table.ready
-
-    def _make_session(
-        self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
-    ) -> aiohttp.ClientSession:
-        """Return a separate connection pool, so that slow requests cannot starve heartbeats.
-
-        Its idle connections expire before an engine or a node daemon closes them.
-        """
-        connector = aiohttp.TCPConnector(
-            limit=limit, limit_per_host=limit_per_host, ssl=tls or True, keepalive_timeout=IDLE_TIMEOUT
-        )
-        self._sessions.append(aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()))
-        return self._sessions[-1]
-
-    def _build_routing(self, tokenizers: TokenizerCache) -> None:
-        settings = self.settings
-        context = self.context
-        ca = self.settings.access.engine_ca
-        self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
-        self._engine_ssl = self._engine_tls.context if self._engine_tls else None
-        http = self._make_session(256, tls=self._engine_ssl)
-        self._snapshot = SnapshotFile(settings.state_file("snapshot.json"), settings.cluster, settings.snapshot_max_age)
-        table = self.table = RoutingWatcher(
-            self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
-        )
-        self.breakers = CircuitBreakers(context.now, context.counters)
-        table.has_engine_ca = ca is not None
-        table.open_circuits = self.breakers.open_circuits
-        table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
-        self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
-        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._make_session(), settings.etcd.tls, ca))
-        self.engines = EngineClient(table, http)
-        self.variants = Variants(table)
-        self.last_seen = LastSeen(context.now)
-        self.poller = Poller(self.last_seen)
-        self.pool = ConnectionPool()
-        self.registry = StreamRegistry(table)
-        self.requests = RequestRegistry(lambda: context.limits.resume_window)
-
-    def _build_journal(self) -> None:
-        context = self.context
-        store = self.store
-        self._valkey: ValkeyBackend | None = None
-        if (target := self.settings.request_store) is not None:
-            self._valkey = ValkeyBackend(*target, etcd=store, keys=context.keys, ttl=_retention(context.limits))
-            context.valkey_url = target[0].url
-        self.request_store: RequestStore = self._valkey.store if self._valkey else store
-        self.own_lease = HeldLease(store, context.limits.lease_ttl)
-        self._live_lease = LeasePool(self.request_store, context.limits.resume_window, on_new=self._record_all)
-        self.expiring_lease = RotatingLease(self.request_store, ttl=_retention(context.limits), interval=LEASE_ROTATION)
-        self._impact_lease = RotatingLease(store, ttl=RETENTION, interval=LEASE_EVERY)
-        etcd_lease = self._valkey.etcd_lease if self._valkey else self.expiring_lease
-        leases = self._leases = Leases(self._live_lease, self.expiring_lease.current, etcd_lease.current)
-        self.journal = JournalWriter(self.request_store, fence_all=self._valkey is not None)
-        self.etcd_writer = self._valkey.etcd_writer if self._valkey else self.journal
-        self._build_budgets()
-        self.token_log = TokenLog(
-            self.blocks, self.journal, leases.expiring, self.settings.journal, self.expiring_lease.ttl
-        )
-        self.records = RecordPublisher(
-            context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
-            token_log=self.token_log, leases=leases, get_crash_marks=self._held_against,
-        )  # fmt: skip
-        self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
-        self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
-        self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
-
-    def _build_budgets(self) -> None:
-        """The ledger has a budget of its own only if it is in another store than the rest."""
-        context = self.context
-        keys = context.keys
-        quota = self.settings.journal.quota
-        limits = dataclasses.replace(self.settings.storage, has_keys=self.settings.access.closed)
-        self._compactor = Compactor(self.store, keys, self.settings.journal.compact)
-        if self._valkey:
-            self.budget = StorageBudget(self.request_store, keys.valkey_usage, limits, quota)
-            etcd_limits = BudgetSettings(has_keys=limits.has_keys)
-            self._etcd_budget = StorageBudget(self.store, keys.etcd_usage, etcd_limits, quota, self._compactor)
-        else:
-            self.budget = StorageBudget(self.store, keys.etcd_usage, limits, quota, self._compactor)
-            self._etcd_budget = self.budget
-        self.blocks = BlockStore(
-            self.request_store,
-            keys,
-            self.budget,
-            lambda: context.now() - context.old_peer_seen_at < OLD_PEER_SECONDS,
-            min_revision=FIRST_VALKEY_REVISION if self._valkey else 0,
-        )
-
-    def _build_scheduler(self) -> None:
-        """Build what starts, watches and observes attempts."""
-        context = self.context
-        table = self.table
-        registry = self.registry
-        self.replays = ReplayQueue(context, table, registry, self.records)
-        slot_queue = SlotQueue(table, Slots(table))
-        self.admission = Admission(
-            table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
-        )
-        slot_queue.on_shorter = self.admission.wake
-        slot_queue.slots.on_reports_due = slot_queue.wake
-        self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
-        router = Router(table, self.replays, self.requests, slot_queue)
-        sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
-        self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
-        self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
-        self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
-        pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
-        self.detector = FailureDetector(
-            context=context, table=table, registry=registry, router=router, admission=self.admission,
-            replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
-            ownership=self.ownership, last_seen=self.last_seen, pairs=pairs, migrator=self.migrator,
-        )  # fmt: skip
-        self.rpc = WorkerRpc(
-            table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
-        )
-        self._stragglers = StragglerMonitor(
-            context=context, table=table, engines=self.engines, registry=registry, router=router, migrator=self.migrator
-        )
-        self.tracer = self._make_tracer()
-        trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
-        self._launches = LaunchWatch(context=context, table=table, store=self.store)
-        self.replays.has_one_engine = self._launches.has_one_engine
-        self.dispatcher = Dispatcher(
-            context=context, table=table, registry=registry, router=router, admission=self.admission,
-            replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
-            poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
-            trace_of=trace_of, launches=self._launches, prefill_queue=self.prefill_queue,
-        )  # fmt: skip
-        self.stream_info = StreamInfoCache(self.token_log)
-        self.stream_metrics = StreamMetrics(context, table)
-        self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
-        self._poison = PoisonReport(context=context, registry=registry, replays=self.replays)
-        self._probes = RolloutProbes(
-            context=context,
-            table=table,
-            variants=self.variants,
-            rpc=self.rpc,
-            dispatcher=self.dispatcher,
-            load=self.load,
-        )
-        table.on_fault = self._on_fault
-        # Telemetry comes first: the others forget a stream when it closes.
-        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
-        registry.observers += [self.tracer] if self.tracer else []
-        registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
-        registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
-        registry.observers += [self.dispatcher, self._probes]
-
-    def _make_tracer(self) -> Tracer | None:
-        if (traces := self.settings.traces) is None:
-            return None
-        from infctl_daemon.runtime.otlp import OtlpExporter  # an optional dependency
-
-        self._exporter = OtlpExporter(traces.endpoint, "infctl-gateway", self.context.name)
-        return Tracer(self._exporter, traces.ratio, self.table)
-
-    def _build_ports(self) -> None:
-        """Build the peer port, the client port and the admin port."""
-        settings = self.settings
-        context = self.context
-        store = self.store
-        table = self.table
-        registry = self.registry
-        access = settings.access
-        bounds = settings.access.bounds
-        requests = self.requests
-        space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
-        guard = RewindGuard(store, context.keys, space)
-        responder = Responder(
-            context=context, requests=requests, poller=self.poller, tracer=self.tracer, keep_alive=settings.keep_alive,
-            always_ids=settings.always_ids, guard=guard,
-        )  # fmt: skip
-        aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
-        canceller = RemoteCanceller(context, self.engines, store, self.request_store)
-        self._intents = StreamIntentRunner(
-            context=context, table=table, registry=registry, records=self.records, store=store,
-            request_store=self.request_store, migrator=self.migrator, aborts=aborts, canceller=canceller,
-        )  # fmt: skip
-        self._drain = GatewayDrain(
-            context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._apply_drain_intent
-        )
-        registry.observers.append(self._drain)
-
-        self._peer_key = PeerKey(store, context.keys)
-        self._peer_tls = PeerTls(access.peer_tls, self._log)
-        limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
-        peers = Peers(
-            context=context, requests=requests, responder=responder, journal=self.journal, key=self._peer_key,
-            http=self._make_session(), limiter=limiter, tls=self._peer_tls,
-        )  # fmt: skip
-        self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
-
-        self.restorer = Restorer(
-            context=context, registry=registry, requests=requests, dispatcher=self.dispatcher, replays=self.replays,
-            token_log=self.token_log, variants=self.variants, rpc=self.rpc,
-        )  # fmt: skip
-        self.takeover = Takeover(
-            context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
-            restorer=self.restorer, peers=peers, leases=self._leases, on_taken=self._intents.recheck, guard=guard,
-            last_outage=lambda: max(self.journal.failed_at, self.table.interrupted_at),
-        )  # fmt: skip
-        keys = IdempotencyKeys(
-            context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
-        )
-        self.pipeline = Pipeline(
-            context=context, table=table, variants=self.variants, rpc=self.rpc, admission=self.admission,
-            dispatcher=self.dispatcher, replays=self.replays, requests=requests, token_log=self.token_log,
-            records=self.records, idempotency=keys, responder=responder, guard=guard,
-        )  # fmt: skip
-        self.response_store = ResponseStore(context, self.blocks, settings.responses)
-        responses = self.responses = StoredResponses(
-            context, requests, self.response_store, self.takeover, peers, self.token_log
-        )
-        peers.on_response_deleted = responses.forget
-        peers.find_in_memory = responses.find_in_memory
-        registry.observers.insert(registry.observers.index(requests), responses)
-        self._access_log = AccessLog(settings.access_log) if settings.access_log else None
-        usage = UsageMeter(
-            context=context, table=table, registry=registry, requests=requests, access_log=self._access_log
-        )
-        registry.observers.insert(registry.observers.index(requests), usage)
-        auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
-        self._shedder = LoadShedder(context, self.poller, self.last_seen)
-        launch_queue = LaunchQueue(context=context, launches=self._launches, pipeline=self.pipeline)
-        self.admission.count_awaiting_launch = launch_queue.__len__
-        routes = ClientRoutes(
-            context=context,
-            table=table,
-            registry=registry,
-            auth=auth,
-            pipeline=self.pipeline,
-            launch_queue=launch_queue,
-            takeover=self.takeover,
-            canceller=canceller,
-            max_body=settings.max_body,
-            media_hosts=settings.media_hosts,
-            images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
-            names=ModelNames(table, settings.default_model, settings.accept_any_model),
-            responses=ResponsesRoutes(responses, launch_queue),
-            tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
-            usage=usage,
-            shedder=self._shedder,
-        )
-        self.client_app = routes.app()
-        allow_origins(self.client_app, settings.cors_origins)
-        self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle)
-
-        self.status = GatewayStatus(
-            context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
-            breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
-            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
-            etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
-        )  # fmt: skip
-        self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
-        streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
-        admin_tls = None if settings.worker else access.admin_tls  # only the supervisor reaches a worker's
-        tls = ServerTls(admin_tls, self._log, "the admin port") if admin_tls else None
-        limiter = ConnectionLimiter(ADMIN_CONNECTIONS, bounds.head, tls)
-        admin = AdminRoutes(
-            self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
-        )
-        self._admin_port = Listener(admin.app(), limiter, tls, bounds.idle)
-        self._ports = {
-            "--peer": (self._peer_port, Address(*settings.peer)),
-            "--admin": (self._admin_port, Address(*settings.admin)),
-            "--listen": (self._client_port, Address(*settings.listen, settings.share_port)),
-        }
-
-    def _record_all(self) -> None:
-        """Write the records of running streams again, because they expired with their lease."""
-        for stream in self.registry.streams.values():
-            self.records.state_changed(stream)
-
-    def _held_against(self, stream: Stream) -> tuple[int, int]:
-        return self.replays.get_crash_marks(stream)
-
-    def _on_fault(self, notice: FaultNotice) -> None:
-        if self.table.record(notice.launch) is not None:
-            self.stream_metrics.noticed(notice)
-        self.detector.fault(notice)
-
-    def _write_impact(self, event_id: str, record: EventRecord) -> None:
-        self.etcd_writer.put(self.context.keys.event(event_id), encode(record), self._impact_lease.current)
 
     def set_limits(self, limits: Limits) -> None:
         """Use new timers. Raises ConfigError."""
@@ -447,15 +51,6 @@ class Gateway:
 
     def set_crowded(self, crowded: bool) -> None:
         self._client_port.is_crowded = crowded
-
-    def _apply_drain_intent(self, drained: bool) -> None:
-        self.set_drained(drained)
-        self.on_drain_intent(drained)
-
-    def set_drained(self, drained: bool) -> None:
-        self.context.drained = drained
-        self._client_port.keep_alive = not drained and not self.context.replaced_by
-        self.table.endpoints_changed.set()  # publishes our record
 
     async def _listen(self, flag: str, address: Address, inherited: Sequence[socket.socket] = ()) -> None:
         host_port = (address.host, address.port)
@@ -581,8 +176,3 @@ class Gateway:
         if self._valkey:
             await self._valkey.close()
         self.context.recorder.close()
-
-
-def _retention(limits: Limits) -> float:
-    """Return for how many seconds a stream's records are kept: until their renewal, and then for a reconnect."""
-    return max(RECORD_TTL, RENEW_AFTER + limits.resume_window + 5 * LEASE_ROTATION)

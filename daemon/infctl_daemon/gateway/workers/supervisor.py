@@ -19,9 +19,9 @@ import structlog
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
-from infctl_daemon.gateway.app import ADMIN_CONNECTIONS
 from infctl_daemon.gateway.auth.shared_usage import UsageFile
 from infctl_daemon.gateway.cli import GatewaySettings
+from infctl_daemon.gateway.components import ADMIN_CONNECTIONS
 from infctl_daemon.gateway.context import reload_limits, replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports, wait_readable
 from infctl_daemon.gateway.listening import log_listening
