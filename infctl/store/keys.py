@@ -257,6 +257,15 @@ class Keys:
     def tool_counts(self, principal: str) -> str:
         return f"{self.root}tools/counts/{principal}/"
 
+    # verdicts on crashes: below `tools/`, which the existing roles let gateways and operators write
+    @property
+    def poison_requests(self) -> str:
+        return f"{self.root}tools/crashes/requests/"
+
+    @property
+    def load_limits(self) -> str:
+        return f"{self.root}tools/crashes/limits/"
+
     # intents and events
     @property
     def intents(self) -> str:

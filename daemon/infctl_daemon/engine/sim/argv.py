@@ -82,6 +82,7 @@ class Options:
     recite: bool = False
     plugin: str = "working"
     poison_token: int | None = None
+    crash_above_running: int = 0
     idle_seconds: float = 0.25
     crash_delay: float = 0.2
     diagnostics_seconds: float = 5.0
@@ -203,6 +204,7 @@ def _parser() -> argparse.ArgumentParser:
     sim.add_argument("--sim-recite", action="store_true", help="answer 'Say exactly: TEXT' with TEXT")
     sim.add_argument("--sim-plugin", choices=PLUGIN_MODES, default="working", help="how the engine plugin behaves")
     sim.add_argument("--sim-poison-token", type=int, help="a prompt with this id crashes the engine")
+    sim.add_argument("--sim-crash-above-running", type=int, default=0, help="more running requests crash the engine")
     sim.add_argument("--sim-idle-seconds", type=float, default=0.25, help="loop interval of an idle scheduler")
     sim.add_argument("--sim-crash-delay", type=float, default=0.2, help="from a rank failure to the exit")
     sim.add_argument("--sim-diagnostics-seconds", type=float, default=5.0, help="how long HTTP freezes on a crash")
@@ -323,6 +325,7 @@ def parse(argv: Sequence[str]) -> Options:
         recite=args.sim_recite,
         plugin=args.sim_plugin,
         poison_token=args.sim_poison_token,
+        crash_above_running=args.sim_crash_above_running,
         idle_seconds=args.sim_idle_seconds,
         crash_delay=args.sim_crash_delay,
         diagnostics_seconds=args.sim_diagnostics_seconds,

@@ -124,6 +124,8 @@ class AttentionRank:
             budget -= request.to_prefill
             request.log_input(self.memory.start(request))
             batch.append(self.waiting.popleft())
+        if 0 < self._options.crash_above_running < len(batch) + len(self.running):
+            raise RuntimeError("too many running requests")
         return batch
 
     def _check(self, request: Request) -> None:

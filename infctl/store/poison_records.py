@@ -1,0 +1,56 @@
+"""What gateways have learnt from crashes: which requests cause them, and which load (ADR 29)."""
+
+from __future__ import annotations
+
+import contextlib
+
+from infctl.store.codec import Record
+from infctl.store.stamp import ms_of
+
+
+class CrashVerdict(Record, frozen=True, kw_only=True):
+    """It rests on the crashes of `launches`, the last one in `group`, and holds for groups of that template.
+
+    Deleting its key lifts it. The key's lease may outlast `expires_at` by some minutes.
+    """
+
+    group: str = ""
+    template_hash: str = ""
+    launches: tuple[str, ...] = ()
+    at: str = ""
+    expires_at: str = ""
+
+    def has_expired(self, now_ms: float) -> bool:
+        with contextlib.suppress(ValueError):
+            return ms_of(self.expires_at) <= now_ms
+        return True
+
+
+class PoisonRecord(CrashVerdict, frozen=True, kw_only=True):
+    """`tools/crashes/requests/<digest>`: a suspect, whose `marks` pass to a request that is sent again.
+
+    `is_refused`: it has crashed an engine on which nothing else ran. `stream` and `principal` say who sent it last.
+    """
+
+    digest: str
+    model: str
+    is_refused: bool = False
+    marks: int = 0
+    prompt_tokens: int = 0
+    output_tokens: int = 0
+    stream: str = ""
+    principal: str = ""
+
+
+class LoadLimitRecord(CrashVerdict, frozen=True, kw_only=True):
+    """`tools/crashes/limits/<name>`: each group gets at most `limit` requests, since engines crashed at `crash_load`.
+
+    `group` tries the next higher limit first if `is_probing`. `setbacks` counts the crashes that raising has caused.
+    """
+
+    pool: str
+    role: str
+    limit: int
+    crash_load: int
+    is_probing: bool = False
+    setbacks: int = 0
