@@ -74,6 +74,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
     # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
     trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
+    crash_loads: dict[str, int] = msgspec.field(default_factory=dict)  # its streams on launches that have just ended
+    reserved_groups: list[str] = msgspec.field(default_factory=list)  # while idle, they are kept for a suspect's trial
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
     usage: list[KeyUsage] = msgspec.field(default_factory=list)
     started_at: str = ""

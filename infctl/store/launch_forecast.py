@@ -41,7 +41,7 @@ class LaunchRecords(Protocol):
 
 
 def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[str], now_ms: float) -> Forecast:
-    """Return the forecast for the pool's most promising group. The groups `draining` have a draining endpoint."""
+    """Return the forecast for the pool's most promising group. The groups `draining` drain, or have just crashed."""
     by_role: dict[str, Forecast] = {}
     for group in records.groups.values():
         if group.pool == pool.name:

@@ -154,7 +154,7 @@ class Gateway(Components):
             self._run_once_open(self._probes.run),
             *(self._run_once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self._shedder.run(),
-            self._launches.run(),
+            *(component.run() for component in self._crash_handling),
             self.stream_metrics.impacts.run(self._write_impact),
             BystanderMonitor(self.context, self.table, self.registry, self.prefill_queue, self.stream_metrics).run(),
         ]

@@ -16,6 +16,7 @@ from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
+from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
 from infctl.store.records import EventRecord, FaultNotice
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.admin.drain import GatewayDrain
@@ -62,8 +63,10 @@ from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
@@ -72,6 +75,8 @@ from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slice_request import SliceSender
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 from infctl_daemon.gateway.scheduler.slots import Slots
+from infctl_daemon.gateway.scheduler.trials import Trials
+from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictStore
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.server.model_names import ModelNames
@@ -229,15 +234,14 @@ class Components:
         context = self.context
         table = self.table
         registry = self.registry
-        self.replays = ReplayQueue(context, table, registry, self.records)
         slot_queue = SlotQueue(table, Slots(table))
         self.admission = Admission(
             table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
         )
         slot_queue.on_shorter = self.admission.wake
         slot_queue.slots.on_reports_due = slot_queue.wake
-        self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
-        router = Router(table, self.replays, self.requests, slot_queue)
+        self._build_crash_handling()
+        router = Router(table, self._trials, self.requests, slot_queue)
         sender = SliceSender(table, self.engines, self.pool, self._engine_ssl)
         self.prefill_queue = PrefillQueue(context, table, registry, sender, self.admission.wake)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays, self.prefill_queue)
@@ -256,8 +260,6 @@ class Components:
         )
         self.tracer = self._make_tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
-        self._launches = LaunchWatch(context=context, table=table, store=self.store)
-        self.replays.has_one_engine = self._launches.has_one_engine
         self.dispatcher = Dispatcher(
             context=context, table=table, registry=registry, router=router, admission=self.admission,
             replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
@@ -267,7 +269,7 @@ class Components:
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
         self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
-        self._poison = PoisonReport(context=context, registry=registry, replays=self.replays)
+        self._poison = PoisonReport(context=context, trials=self._trials)
         self._probes = RolloutProbes(
             context=context,
             table=table,
@@ -282,7 +284,21 @@ class Components:
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.prefill_queue]
-        registry.observers += [self.dispatcher, self._probes]
+        registry.observers += [self._trials, self.dispatcher, self._probes]
+
+    def _build_crash_handling(self) -> None:
+        context = self.context
+        table = self.table
+        launches = self._launches = LaunchWatch(context=context, table=table, store=self.store)
+        lease = RotatingLease(self.store, ttl=TTL_SECONDS + LEASE_ROTATION, interval=LEASE_ROTATION)
+        etcd = context, self.store, self.etcd_writer, lease.current
+        requests = VerdictStore(*etcd, context.keys.poison_requests, PoisonRecord)
+        limits = VerdictStore(*etcd, context.keys.load_limits, LoadLimitRecord)
+        history = CrashHistory(requests, launches)
+        load_limits = LoadLimits(context, table, launches, history, limits, self.records, self.admission.wake)
+        self._trials = Trials(context, table, launches, history)
+        self.replays = ReplayQueue(context, self.registry, self.records, self._trials, load_limits.on_crash)
+        self._crash_handling = launches, lease, requests, limits, load_limits
 
     def _make_tracer(self) -> Tracer | None:
         if (traces := self.settings.traces) is None:

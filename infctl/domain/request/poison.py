@@ -1,22 +1,25 @@
 """Identifies a request that crashes engines, without failing the requests that ran beside it (R8).
 
 A stream gets a *mark* for each unexplained crash of its engine. With one mark it resumes normally, since most crashes
-are unrelated to requests (ADR 7). With two it is tried in a small cohort, with three alone. A crash during a trial is
-blamed only on the streams on trial.
+are unrelated to requests (ADR 7). With two it is tried in a small cohort, with three as the only suspect, and with four
+on an engine that runs nothing else. Only a crash there makes it poison (ADR 29).
 
-Invariant: a request that always crashes its engine within a trial is found by the fourth crash, and no other request
-gets more than three marks.
+Invariant: a request that always crashes its engine within a trial is found by the fifth crash, and by the fourth if it
+does so before its second token.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import isqrt
+from typing import NamedTuple
 
 MIN_COHORT_SIZE = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
-MARKS_FOR_TRIAL = 2  # marks
+MARKS_FOR_TRIAL = 2
 MARKS_FOR_SOLO_TRIAL = 3
+MARKS_FOR_ISOLATION = 4
+MAX_WAIT_SECONDS = 1200.0  # for a trial; twice the start of a 1 T model
 PROOF_TOKENS = 8  # tokens required beyond the previous run
 SLOT_SECONDS = 0.5  # seconds; a gateway's report reaches its peers in half of that
 MAX_SLOTS = 8  # further gateways share slots, to bound the wait
@@ -24,11 +27,36 @@ MAX_RUN_TOKENS = 64  # cap on the previous run's length, since others wait for t
 
 
 @dataclass(frozen=True, slots=True)
-class Blame:
-    """The `marks` after a crash; `guilty` is the stream whose solo run crashed, or ""."""
+class Suspect:
+    """A stream's `marks` for the crashes of `launches`. The last one, in `group`, came after `tokens` tokens there."""
 
-    marks: Mapping[str, int]
-    guilty: str = ""
+    marks: int = 0
+    tokens: int = 0
+    group: str = ""
+    launches: tuple[str, ...] = ()
+
+
+UNMARKED = Suspect()
+
+
+class Run(NamedTuple):
+    """A stream on an engine that has crashed. It had `generated` so many of its `committed` tokens there."""
+
+    suspect: Suspect
+    generated: int
+    committed: int
+    is_on_trial: bool
+
+
+class Engine(NamedTuple):
+    """`trials` has the marks of the streams on trial there. `is_reserved`: a suspect waits to run there alone."""
+
+    launch: str
+    role: str
+    is_ready: bool
+    is_idle: bool
+    is_reserved: bool
+    trials: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,17 +67,53 @@ class PoisonCounts:
     finished: int = 0
 
 
-def blame(marks: Mapping[str, int], on_engine: Iterable[str], on_trial: Iterable[str], elsewhere: int = 0) -> Blame:
-    """Assign marks for an unexplained crash. `on_trial` is a subset of `on_engine`.
+def blame(run: Run, *, load: int, on_trial: int) -> tuple[int, bool]:
+    """Return a stream's marks after an unexplained crash, and whether it is poison.
 
-    `elsewhere` counts other gateways' streams on trial on that engine.
+    The engine had `load` streams of all gateways, of which so many were `on_trial`.
     """
-    suspects = tuple(on_trial)
-    if not suspects and not elsewhere:
-        suspects = tuple(on_engine)
-    new_marks = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
-    alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= MARKS_FOR_SOLO_TRIAL
-    return Blame(new_marks, suspects[0] if alone else "")
+    marks = run.suspect.marks
+    if on_trial and not run.is_on_trial and is_cleared(run.generated, run.suspect.tokens):
+        return marks, False
+    if run.is_on_trial and on_trial == 1:
+        return max(marks + 1, MARKS_FOR_ISOLATION), marks >= MARKS_FOR_ISOLATION and load == 1
+    if marks and run.committed <= 1:  # it has never got past its prefill, so it is a likely cause and quickly tried
+        return max(marks + 1, MARKS_FOR_SOLO_TRIAL), False
+    return marks + 1, False
+
+
+def find_barred(suspect: Suspect, engines: Sequence[Engine], suspects: int, role: str, *, is_coming: bool) -> list[str]:
+    """Return the launches of its model to which a stream must not go.
+
+    `role` is that of the engine that crashed under it, if known. `is_coming`: another group is starting.
+    """
+    protected = _find_protected(engines, is_coming=is_coming)
+    # after a long run between two crashes, only the second speaks against it
+    has_run_long = suspect.marks == MARKS_FOR_TRIAL and is_cleared(suspect.tokens, MAX_RUN_TOKENS)
+    is_risky = suspect.marks >= MARKS_FOR_TRIAL and not has_run_long
+
+    def is_barred(engine: Engine) -> bool:
+        if not may_join(suspect.marks, engine.trials, suspects):
+            return True
+        if engine.launch in protected:
+            return is_risky
+        if suspect.marks >= MARKS_FOR_ISOLATION:
+            return not engine.is_idle and role in ("", engine.role)
+        return engine.is_reserved and engine.is_idle
+
+    return [engine.launch for engine in engines if is_barred(engine)]
+
+
+def _find_protected(engines: Sequence[Engine], *, is_coming: bool) -> set[str]:
+    """Return the last ready launch of each role that no trial endangers, if suspects have or will have another."""
+    protected = set()
+    for role in {engine.role for engine in engines}:
+        ready = [engine for engine in engines if engine.is_ready and engine.role == role]
+        untried = [engine for engine in ready if not engine.trials]
+        safe = [engine for engine in untried if not (engine.is_reserved and engine.is_idle)] or untried[:1]
+        if len(safe) == 1 and (len(ready) > 1 or is_coming):
+            protected.add(safe[0].launch)
+    return protected
 
 
 def may_join(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
@@ -58,6 +122,8 @@ def may_join(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
     `suspects` counts all streams that need a trial.
     """
     others = tuple(on_trial)
+    if max(others, default=0) >= MARKS_FOR_ISOLATION:
+        return False
     if marks < MARKS_FOR_TRIAL or not others:
         return True
     return (

@@ -28,7 +28,7 @@ class Recovery(NamedTuple):
 class PeerReport:
     """A gateway's load by launch, received at `at` (monotonic seconds).
 
-    `trials` holds the marks of its poison suspects by launch, including launches that just ended.
+    `trials` holds the marks of its poison suspects by launch. Both include launches that just ended.
     """
 
     at: float
@@ -38,6 +38,7 @@ class PeerReport:
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, int] = field(default_factory=dict)  # the part of `load` that is still being prepared
     recoveries: Sequence[Recovery] = ()
+    reserved_groups: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,7 @@ class PeerLoad:
     queued: Mapping[str, int] = field(default_factory=dict)  # by model
     preparing: Mapping[str, Sequence[int]] = field(default_factory=dict)  # by launch, for each peer that has any
     recoveries: frozenset[Recovery] = frozenset()
+    reserved_groups: frozenset[str] = frozenset()
 
 
 ALONE = PeerLoad()
@@ -83,8 +85,9 @@ def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float
             preparing[launch].append(count)
     busy = sum(any(report.load.values()) for report in fresh.values())
     recoveries = frozenset(recovery for report in fresh.values() for recovery in report.recoveries)
+    reserved = frozenset(group for report in fresh.values() for group in report.reserved_groups)
     return PeerLoad(
-        1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing), recoveries
+        1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued, dict(preparing), recoveries, reserved
     )
 
 

@@ -1,19 +1,25 @@
-"""A request that crashes every engine is isolated and failed, while fifty others on two gateways complete."""
+"""A request that crashes every engine is found and then refused, while the others complete."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 from pathlib import Path
 
 import pytest
 
+from infctl.store.codec import decode
+from infctl.store.poison_records import PoisonRecord
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import running
+from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
 POISON = 79  # in no prompt of a launch's own checks, and in no innocent answer, which a replay makes a prompt
 SIM = ("--sim-decode-seconds", "0.05", "--sim-poison-token", str(POISON))
+BAD_REQUEST = body(prompt=[5, POISON, 6])
 FAST_RESTART = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1000}}
 
 
@@ -35,11 +41,77 @@ async def test_poison_request_fails_alone(tmp_path: Path) -> None:
             for number, stream in enumerate(streams)
         ]
         await until(lambda: all(len(s.ids) >= 5 for s in streams), 30, "every stream runs")
-        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=200)
+        guilty = await watch(cluster.url, BAD_REQUEST, timeout=200)
         await asyncio.gather(*innocent)
         faults = await cluster.faults()
+        await cluster.healthy("a", "b")
+        for url in urls:
+            assert (await watch(url, BAD_REQUEST)).error["type"] == "poison"
+        assert len(await cluster.faults()) == len(faults), "it crashes nothing once it is known"
     assert guilty.error and guilty.error["type"] == "poison" and guilty.error["retryable"] is False
     assert len(faults) <= 4, "few engines had to end for it"
     for stream in streams:
         assert stream.error is None and stream.broken == [] and stream.done
         assert stream.ids == expected.ids
+
+
+async def list_refused(cluster):
+    listing = await cluster.store.range(cluster.keys.poison_requests)
+    return [record for kv in listing.kvs if (record := decode(PoisonRecord, kv.value)).is_refused]
+
+
+async def wait_for_crashes(cluster, count):
+    async def has_crashed():
+        return len(await cluster.faults()) >= count
+
+    await until(has_crashed, 120, f"{count} crashes")
+
+
+async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
+    """It gives up sooner than an engine restarts, and sends the request again to the other gateway."""
+    async with running(tmp_path, tp=1, sim=SIM) as cluster:
+        other, _ = await cluster.spawn_gateway("gw2", "gw2")
+
+        async def resend():
+            for url in itertools.cycle((cluster.url, other)):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(3):
+                        if (await watch(url, BAD_REQUEST)).error["type"] == "poison":
+                            return
+                await asyncio.sleep(0.2)
+
+        client = asyncio.create_task(resend())
+        await wait_for_crashes(cluster, 3)
+        while not client.done():
+            assert (await watch(cluster.url, body(tokens=4))).error is None, "the last ready group is spared"
+        await client
+        (refused,) = await until(lambda: list_refused(cluster), 30, "the verdict is stored")
+        await wait_for_finding(cluster, "poison", may_be_over=True)
+        await cluster.healthy("a", "b")
+        newcomer, admin = await cluster.spawn_gateway("gw3", "gw3")
+
+        async def routes():
+            return (await cluster.get(admin + "/v1/status"))["routable"]
+
+        await until(routes, 30, "the new gateway has a group")
+        assert refused.digest in (await watch(newcomer, BAD_REQUEST)).error["message"]
+        await wait_until_clean(cluster)
+        assert len(await cluster.faults()) == 4
+
+        code, _, errors = await cluster.cli("delete", f"poison/{refused.digest}", "--yes")
+        assert code == 0, errors
+        cleared = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
+        await wait_for_crashes(cluster, 5)
+        cleared.cancel()
+
+
+async def test_only_replica_outlasts_two_poison_requests(tmp_path):
+    """Their eight crashes are more than the restart budget allows."""
+    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
+    async with running(tmp_path, ("a",), tp=1, sim=SIM, restart=restart) as cluster:
+        for token in (6, 7):
+            assert (await watch(cluster.url, body(prompt=[5, POISON, token]), timeout=200)).error["type"] == "poison"
+            await cluster.healthy("a")
+        assert (await watch(cluster.url, body(tokens=4))).error is None
+        await wait_for_finding(cluster, "poison", may_be_over=True)
+        await wait_until_clean(cluster)

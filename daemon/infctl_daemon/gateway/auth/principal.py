@@ -32,3 +32,6 @@ def principal_of(request: web.Request) -> Principal:
 def set_principal(request: web.Request, principal: Principal) -> None:
     """Attach the principal to the request."""
     request[_KEY] = principal
+
+
+ROLLOUT_PROBE = Principal("infctl-probe")

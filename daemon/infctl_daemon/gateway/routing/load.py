@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from infctl.domain.model import Endpoint
 from infctl.domain.routing.kv_pressure import limit
-from infctl.domain.routing.peer_load import ALONE, PeerLoad, in_the_way, predict_load
+from infctl.domain.routing.peer_load import ALONE, PeerLoad, in_the_way, predict_load, share
 
 
 class ClusterLoad:
@@ -18,6 +19,7 @@ class ClusterLoad:
         self.load: dict[str, int] = {}
         self.own_load: dict[str, int] = {}  # excludes peers, where we are guaranteed a share
         self.limits: dict[str, int] = {}  # for launches under KV pressure
+        self.crash_limits: dict[str, int] = {}  # by group, where crashes have followed load
         self.soon: dict[str, int] = {}
         self.peer_load = ALONE
         self._own: dict[str, int] = {}
@@ -32,6 +34,15 @@ class ClusterLoad:
             self._own.pop(launch, None)
             self.limits.pop(launch, None)  # it is no longer polled
         self._recompute(launch)
+
+    def is_at_crash_limit(self, endpoint: Endpoint, own_load: int) -> bool:
+        """Reports are too old to keep a hard limit, so each gateway that has streams also keeps to its share."""
+        if (crash_limit := self.crash_limits.get(endpoint.group)) is None:
+            return False
+        peers = self.peer_load
+        gateways = min(peers.gateways, 1 + len(peers.demands.get(endpoint.model, ())))
+        of_peers = peers.load.get(endpoint.launch, 0)
+        return own_load >= min(share(crash_limit, gateways), crash_limit - of_peers)
 
     def observe_load(self, launch: str, capacity: int, *, kv_pressure: bool) -> None:
         """Adjust the launch's limit, given whether it is under KV pressure."""

@@ -14,7 +14,7 @@ from infctl.domain.model import CONTINUED, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.poison import MARKS_FOR_SOLO_TRIAL, MARKS_FOR_TRIAL, MAX_RUN_TOKENS
+from infctl.domain.request.poison import MARKS_FOR_ISOLATION
 from infctl.domain.request.replay import Continue, FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.pairs import Route
@@ -35,7 +35,6 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.crash_history import KNOWN_POISON, CrashHistory, is_copy
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.prefix_lookup import Booking, PrefixLookup
@@ -80,7 +79,6 @@ class Dispatcher(StreamObserver):
     trace_of: Callable[[Stream, Epoch], TraceParent | None]
     launches: LaunchWatch
     prefill_queue: PrefillQueue
-    _crashes: CrashHistory = field(default_factory=CrashHistory)
     _bookings: dict[LiveAttempt | None, Booking] = field(default_factory=dict)
 
     def new_stream(
@@ -133,19 +131,14 @@ class Dispatcher(StreamObserver):
         self, stream: Stream, effect: ev.Dispatch
     ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
         """Find a worker and send it what is left of the request. Return None if the stream has to wait."""
-        if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
-            marks = self._crashes.find_marks(stream)
-            if marks > MARKS_FOR_SOLO_TRIAL:
-                return KNOWN_POISON
-            if marks:
-                self.replays.take_over(stream, max(marks, MARKS_FOR_TRIAL), MAX_RUN_TOKENS)
-        outcome = self._dispatch(stream, effect)
+        trials = self.replays.trials
+        outcome = trials.check_history(stream) or self._dispatch(stream, effect)
         if outcome is None:
             self.replays.remove_waiting(stream)
         else:
             self.admission.slot_queue.release(stream)
         if isinstance(outcome, ev.NoWorker):
-            return self.launches.judge(stream, outcome, awaits_trial=self.replays.awaits_trial(stream))
+            return self.launches.judge(stream, outcome, awaits_trial=trials.must_wait(stream))
         return outcome
 
     def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
@@ -166,6 +159,8 @@ class Dispatcher(StreamObserver):
             error, message = why_not(route, job.request.model, known=table.serves(job.request.model))
             if stream.tokens and (needed := required(job.sampling)):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
+            if self.replays.trials.count_marks(stream) >= MARKS_FOR_ISOLATION:
+                message = "this request may have crashed several engines, and no idle one is there to try it"
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
         worker = route.decoder
         prompt_worker = route.prefill or worker
@@ -300,32 +295,8 @@ class Dispatcher(StreamObserver):
         if freed:
             self.admission.wake()
 
-    def announced(self, stream: Stream, event: ev.Announce) -> None:
-        if event.kind == "stream.cancelled":  # its client may try again before it has closed
-            self._remember_marks(stream)
-
-    def _remember_marks(self, stream: Stream) -> None:
-        if (marks := self.replays.marks.get(stream.id)) and self.launches.is_enabled(stream.job.request.model):
-            self._crashes.record_end(stream, marks)
-            if marks > MARKS_FOR_SOLO_TRIAL and not stream.finish_reason:
-                self._condemn_copies(stream, marks)
-
-    def _condemn_copies(self, poison: Stream, marks: int) -> None:
-        """Fail the waiting copies of a poison request, because each would cost another restart."""
-        copies = [
-            stream
-            for stream in self.registry.streams.values()
-            if stream.attempt is None
-            and self.replays.marks.get(stream.id, 0) <= MARKS_FOR_SOLO_TRIAL
-            and is_copy(stream, poison)
-        ]
-        self.replays.marks |= {stream.id: marks for stream in copies}  # or their ends would record fewer
-        for stream in copies:
-            stream.feed(KNOWN_POISON)
-
     def closed(self, stream: Stream) -> None:
-        self._remember_marks(stream)
-        self.replays.forget(stream)
+        self.replays.remove_waiting(stream)
         self.admission.slot_queue.forget(stream)
         if stream.finish_reason and stream.state.epoch == FIRST and stream.placement.launch:
             means = self.table.mean_streams

@@ -1,7 +1,4 @@
-"""Follows the launches of pools that have `launchWaitSeconds`, and decides which streams wait for one.
-
-It watches nothing until a pool has that setting.
-"""
+"""Follows the groups and their launches, and decides which streams wait for one."""
 
 from __future__ import annotations
 
@@ -22,14 +19,13 @@ from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus
 from infctl.store.intent_records import Hold
 from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank
-from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease
+from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.stream import Stream
 
-SETTING_POLL_SECONDS = 1.0
 LISTED_POLL_SECONDS = 0.05
 FORECAST_TTL_SECONDS = 0.1
 _FOLDERS = ("groups", "pools", "nodes")
@@ -63,7 +59,7 @@ class LaunchWatch:
             ("nodes", "pause"): (self.pauses, ControllerPause),
         }
         self._unlisted = set(_FOLDERS)
-        self._forecasts: dict[str, Forecast] = {}  # by model
+        self._forecasts: dict[tuple[str, int], Forecast] = {}
 
     def is_enabled(self, model: str) -> bool:
         return any(pool.launch_wait for pool in self._table.pools_of(model))
@@ -74,8 +70,10 @@ class LaunchWatch:
     def has_group(self, model: str, name: str) -> bool:
         return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
 
-    def has_one_engine(self, model: str) -> bool:
-        return self.is_enabled(model) and sum(endpoint.model == model for endpoint in self._table.endpoints()) <= 1
+    def is_coming(self, model: str) -> bool:
+        """Check whether a group of the model is on its way, whatever its pool's `launchWaitSeconds`."""
+        pools = self._table.pools_of(model)
+        return not self._unlisted and any(self._forecast_pool(pool).prospect is Prospect.COMING for pool in pools)
 
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
@@ -84,23 +82,29 @@ class LaunchWatch:
         if self._unlisted:  # the gateway started from its snapshot, so only its admission limits bound the queue
             max_wait = max(pool.launch_wait for pool in self._table.pools_of(model))
             return Forecast(Prospect.UNKNOWN, "etcd has not been read yet", max_wait=max_wait, capacity=sys.maxsize)
-        if model not in self._forecasts:
-            draining = {record.group for record in self._table.records() if record.state == EndpointState.DRAINING}
-            pools = [pool for pool in self._table.pools_of(model) if pool.launch_wait]
-            self._forecasts[model] = max((forecast_launch(self, pool, draining, now_ms()) for pool in pools), key=rank)
-            asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, model)
-        return self._forecasts[model]
+        return max((self._forecast_pool(pool) for pool in self._table.pools_of(model) if pool.launch_wait), key=rank)
+
+    def _forecast_pool(self, pool: PoolSpec) -> Forecast:
+        table = self._table
+        key = pool.name, len(table.endpoints())  # a crash must show at once
+        if key not in self._forecasts:
+            ending = {record.group for record in table.records() if record.state == EndpointState.DRAINING}
+            ending.update(name for name, status in self.group_status.items() if table.fault_of(status.launch))
+            self._forecasts[key] = forecast_launch(self, pool, ending, now_ms())
+            asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, key)
+        return self._forecasts[key]
 
     def judge(self, stream: Stream, no_worker: ev.NoWorker, *, awaits_trial: bool) -> ev.NoWorker | ev.LaunchAwaited:
-        """Decide for a stream that found no worker. `awaits_trial`: other suspects of a crash go first."""
+        """Decide for a stream that found no worker. `awaits_trial`: its own or that of another suspect."""
         model = stream.job.request.model
         state = stream.state
-        forecast = self.forecast(model)
-        if forecast is None or no_worker.error is not ev.ErrorType.UNAVAILABLE or no_worker.from_start:
+        if no_worker.error is not ev.ErrorType.UNAVAILABLE or no_worker.from_start:
+            return no_worker
+        if awaits_trial:
+            return ev.LaunchAwaited(state.epoch)
+        if (forecast := self.forecast(model)) is None:
             return no_worker
         has_worker = self.has_worker(model)
-        if has_worker and awaits_trial:
-            return ev.LaunchAwaited(state.epoch)  # the trials of all suspects on one engine may take minutes
         if state.phase is Phase.ADMITTED and state.dequeued:
             return no_worker  # the machine tries the draining groups first
         is_new = state.phase is Phase.ADMITTED or state.shed
@@ -126,8 +130,6 @@ class LaunchWatch:
 
     async def run(self) -> None:
         await self._table.ready.wait()
-        while not self._table.longest_launch_wait():  # noqa: ASYNC110
-            await asyncio.sleep(SETTING_POLL_SECONDS)
         async with asyncio.TaskGroup() as tasks:
             for folder in _FOLDERS:
                 prefix = f"{self._context.keys.root}{folder}/"

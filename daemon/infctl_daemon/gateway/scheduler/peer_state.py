@@ -77,5 +77,12 @@ class PeerState:
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
             recoveries = [Recovery(*row) for row in record.recoveries]
             self._reports[name] = PeerReport(
-                self._context.now(), load, record.trials, demands, record.queued_by_model, preparing, recoveries
+                self._context.now(),
+                load | record.crash_loads,
+                record.trials,
+                demands,
+                record.queued_by_model,
+                preparing,
+                recoveries,
+                record.reserved_groups,
             )

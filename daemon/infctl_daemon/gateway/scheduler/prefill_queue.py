@@ -281,6 +281,8 @@ class PrefillQueue(StreamObserver):
         decoder = preparation.route.decoder
         peers = self.table.cluster_load.peer_load
         running = len(self.registry.attempts_on(decoder.launch))
+        if self.table.cluster_load.is_at_crash_limit(decoder, running):
+            return False
         running += peers.load.get(decoder.launch, 0) - sum(peers.preparing.get(decoder.launch, ()))
         return running < count_slots(decoder, self.table.mean_streams[decoder.model])
 

@@ -20,8 +20,8 @@ from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.prefix_lookup import MAX_RECENT_PROMPTS, PrefixLookup, RecentPrompts
-from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.slot_queue import Preference, SlotQueue
+from infctl_daemon.gateway.scheduler.trials import Trials
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -32,10 +32,10 @@ MAX_PREFERRED = 8
 class Router:
     """Works out what a stream requires of a worker, and applies that to the routing table."""
 
-    def __init__(self, table: RoutingTable, replays: ReplayQueue, requests: RequestRegistry, queue: SlotQueue) -> None:
+    def __init__(self, table: RoutingTable, trials: Trials, requests: RequestRegistry, queue: SlotQueue) -> None:
         self._queue = queue
         self._table = table
-        self._replays = replays
+        self._trials = trials
         self._requests = requests
         self._recent: RecentPrompts = deque(maxlen=MAX_RECENT_PROMPTS)
 
@@ -185,7 +185,7 @@ class Router:
         recovering = effect.recovering
         retry = effect.retry
         requirements = self._requirements(stream)
-        if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.find_barred_launches(stream)):
+        if epoch.attempt > 1 or epoch.term > 1 or any(self._trials.find_barred_launches(stream)):
             requirements = self._retry_requirements(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
         is_searching = recovering and not stream.state.launch
@@ -241,7 +241,7 @@ class Router:
         if placement.transfer is None or not placement.transfer.failed:
             return []
         pair = {placement.transfer.source, placement.launch}
-        others = excluded - pair | frozenset(self._replays.find_barred_launches(stream))
+        others = excluded - pair | frozenset(self._trials.find_barred_launches(stream))
         return [others | pair, others | {placement.transfer.source}, others | {placement.launch}]
 
     def _retry_requirements(
@@ -250,7 +250,7 @@ class Router:
         """Return what the worker of a later attempt must be."""
         return replace(
             self._requirements(stream),
-            exclude_launches=frozenset((*exclude, *self._replays.find_barred_launches(stream))),
+            exclude_launches=frozenset((*exclude, *self._trials.find_barred_launches(stream))),
             avoid_node=stream.placement.node if recovering and not retry else "",
         )
 

@@ -59,6 +59,8 @@ class Slots:
             nonlocal counts, own_share
             launch = endpoint.launch
             own_load = table.load.get(launch, 0)
+            if table.cluster_load.is_at_crash_limit(endpoint, own_load):
+                return True
             free = count_slots(endpoint, mean) - own_load
             if rank == REPLAY_RANK:  # the prefill queue paces them
                 return free <= 0

@@ -20,7 +20,7 @@ from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
 from infctl.domain.routing.pairs import answering
 from infctl.domain.routing.trial import PROBE_INTERVAL, PROBE_TOKENS, PROBED_GROUPS, is_probe_due
-from infctl_daemon.gateway.auth.principal import Principal
+from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.request import read_chat
@@ -40,7 +40,6 @@ from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
 
 log = structlog.get_logger()
-PRINCIPAL = Principal("infctl-probe")
 PROMPT = "Count from 1 to 20."
 TIMEOUT = 120.0
 POLL_INTERVAL = 0.25
@@ -126,7 +125,7 @@ class RolloutProbes(StreamObserver):
 
     async def _prepare(self, endpoint: Endpoint, served: ServedVariant) -> PreparedRequest:
         """Prepare a request of its task, else a chat, or a completion if no group takes chats. Raises ClientError."""
-        caller = RequestContext(PRINCIPAL, pin=endpoint.group)
+        caller = RequestContext(ROLLOUT_PROBE, pin=endpoint.group)
         if endpoint.task:
             request = GenerationRequest(endpoint.model, [], {}, max_new=0, extra=make_probe(endpoint.task, PROMPT))
             batch = RequestBatch([request], stream=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from infctl.domain.model import Endpoint
-from infctl.domain.request.poison import blame, is_cleared
+from infctl.domain.request.poison import is_cleared
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.replay_budget import BestRate, fits, in_time, update_rate, urgency
 from infctl.domain.routing.selection import Requirements, pick
@@ -40,12 +40,6 @@ def test_avoided_node_is_last_resort() -> None:
     assert pick([near, far], wanted, {"b-1": 8}, ignore_caps=True) == near, "a place beats a queue elsewhere"
     assert pick([near], wanted, load, ignore_caps=True) == near
     assert pick([near, far], Requirements("m"), load) == near
-
-
-def test_poison_verdict_needs_three_marks() -> None:
-    """With two it may have been the last of its cohort, and somebody who came later ended the engine."""
-    assert blame({"s": 2}, ["s", "new"], ["s"]).guilty == ""
-    assert blame({"s": 3}, ["s", "new"], ["s"]).guilty == "s"
 
 
 def test_poison_trial_length_is_capped() -> None:

@@ -10,14 +10,18 @@ from unittest.mock import Mock
 import pytest
 
 from infctl.domain.ids import Epoch
+from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
+from infctl.domain.request.phases import Phase
+from infctl.domain.request.poison import Suspect
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.scheduler import replay_queue as module
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.trials import Trials
 from tests.unit.gateway.delivery.test_readers import context
 
 E2 = Epoch(1, 2)
@@ -27,22 +31,40 @@ class Gateway:
     """A core with a clock that stands still, and streams that note what they are told."""
 
     def __init__(self) -> None:
-        table = SimpleNamespace(endpoints=lambda: ())
+        endpoints = [
+            SimpleNamespace(launch=f"{group}-1", group=group, model="m", role="unified", state=EndpointState.READY)
+            for group in "abc"
+        ]
+        table = Mock(endpoints=lambda: endpoints, load={}, cluster_load=SimpleNamespace(peer_load=PeerLoad()))
+        self.trials = Trials(context(), table, Mock(groups={}, is_coming=lambda model: False), Mock())
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
         self.recorded: list[str] = []
         records = SimpleNamespace(state_changed=lambda stream: self.recorded.append(stream.id))
         registry = SimpleNamespace(streams=self.streams)
-        self.replays = ReplayQueue(context(), table, registry, records)
+        self.replays = ReplayQueue(context(), registry, records, self.trials, Mock())
+
+    @property
+    def marks(self):
+        return {stream.id: suspect.marks for stream, suspect in self.trials.suspects.items()}
+
+    def mark(self, **marks):
+        for name, count in marks.items():
+            self.trials.mark(self.streams[name], Suspect(count))
+
+    def update_peers(self, peer_load):
+        self.trials.table.cluster_load.peer_load = peer_load
+        self.replays.update_peers(peer_load)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
-        state = SimpleNamespace(committed=0, shed=False, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
-                                no_progress=0.0, deadline_setting="",
+        state = SimpleNamespace(committed=20, shed=False, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
+                                no_progress=0.0, deadline_setting="", phase=Phase.DECODING, replayable=True,
+                                launch=launch, prefill="", awaiting_since=0.0,
                                 searching_since=self.replays._context.now(), patience=30.0)  # fmt: skip
         job = SimpleNamespace(request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left))
         caller = SimpleNamespace(options=SimpleNamespace(priority=priority))
         attempt = SimpleNamespace(base=0, launches=(launch,))
-        stream = SimpleNamespace(id=name, state=state, job=job, caller=caller, attempt=attempt, preparation=None)
+        stream = Mock(id=name, tokens=[1] * 20, state=state, job=job, caller=caller, attempt=attempt, preparation=None)
         stream.feed = lambda event: self.events.append((name, event))
         self.streams[name] = stream
         return stream
@@ -82,8 +104,9 @@ async def test_crash_marks_a_stream_once(notice_first: bool) -> None:
     else:
         gateway.replays.on_failure(stream, eof("a-1"))
         assert gateway.events == [("s", eof("a-1"))], "it moves at once"
+        stream.state.launch = "b-1"
         gateway.end_launch("a-1")
-    assert gateway.replays.marks == {"s": 1}
+    assert gateway.marks == {"s": 1}
     assert gateway.recorded == ([] if notice_first else ["s"]), "its next gateway must know it, too"
 
 
@@ -91,7 +114,7 @@ async def test_explained_exit_marks_no_stream() -> None:
     gateway = Gateway()
     for reason in ("xid", "hang", "host-lost", "operator"):
         gateway.end_launch("a-1", gateway.stream("s"), reason=reason)
-    assert gateway.replays.marks == {}
+    assert gateway.marks == {}
     assert all(event.spends for _, event in gateway.events)
 
 
@@ -99,7 +122,7 @@ async def test_wait_for_the_notice_times_out(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(module, "NOTICE_WAIT", 0.05)
     gateway = Gateway()
     stream = gateway.stream("s")
-    gateway.replays.marks["s"] = 1
+    gateway.mark(s=1)
     gateway.replays.on_failure(stream, eof("a-1"))
     assert gateway.events == []
     await asyncio.sleep(0.1)
@@ -113,42 +136,44 @@ def break_attempt(gateway: Gateway, stream: Any, launch: str, kind: Break) -> No
 
 
 @pytest.mark.parametrize("kind", [Break.REFUSED, Break.EOF, Break.RESET])
-async def test_bystander_of_a_trial_spends_no_migration(kind: Break) -> None:
+async def test_crash_in_a_trial_spends_no_migration(kind: Break) -> None:
     gateway = Gateway()
     suspect = gateway.stream("suspect")
     bystander = gateway.stream("bystander")
-    gateway.replays.marks.update(suspect=2, bystander=1)
+    gateway.mark(suspect=2, bystander=1)
     gateway.replays.start_trial(suspect, ["a-1"])
     break_attempt(gateway, bystander, "a-1", kind)
     gateway.end_launch("a-1", suspect)
-    assert sorted((name, event.spends) for name, event in gateway.events) == [("bystander", False), ("suspect", True)]
+    assert sorted((name, event.spends) for name, event in gateway.events) == [("bystander", False), ("suspect", False)]
 
 
 async def test_crash_before_the_response_is_blamed() -> None:
     gateway = Gateway()
     stream = gateway.stream("s")
     for launch in ("a-1", "b-1", "a-2", "b-2"):
+        stream.state.launch = launch
         gateway.replays.start_trial(stream, [launch])
         break_attempt(gateway, stream, launch, Break.REFUSED)
         gateway.end_launch(launch)
-    assert [isinstance(event, ev.Condemned) for _, event in gateway.events] == [False, False, False, True]
+    assert [isinstance(event, ev.Condemned) for _, event in gateway.events[1:]] == [False, False, False, True]
 
 
-async def test_sole_suspect_is_condemned() -> None:
+async def test_suspect_that_had_company_is_not_condemned() -> None:
     gateway = Gateway()
     guilty = gateway.stream("guilty")
     other = gateway.stream("other")
-    gateway.replays.marks["guilty"] = 3
+    gateway.mark(guilty=3)
     gateway.replays.start_trial(guilty, ["a-1"])
     suspect = gateway.stream("suspect")
-    gateway.replays.marks["suspect"] = 2
-    assert gateway.replays.find_barred_launches(suspect) == ["a-1"] and not gateway.replays.find_barred_launches(other)
+    gateway.mark(suspect=2)
+    assert gateway.trials.find_barred_launches(suspect) == ["a-1"] and not gateway.trials.find_barred_launches(other)
     gateway.replays.on_failure(guilty, eof("a-1"))
     gateway.end_launch("a-1", other)
     events = dict(gateway.events)
-    assert isinstance(events["guilty"], ev.Condemned)
+    assert isinstance(events["guilty"], ev.LaunchLost) and gateway.marks["guilty"] == 4
     assert isinstance(events["other"], ev.LaunchLost) and not events["other"].spends
-    assert "other" not in gateway.replays.marks and not gateway.replays.find_barred_launches(suspect)
+    assert "other" not in gateway.marks
+    assert gateway.trials.find_barred_launches(other) == ["a-1"], "the idle group is kept for the suspect"
 
 
 async def test_prefill_crash_is_blamed_despite_a_late_notice() -> None:
@@ -156,13 +181,13 @@ async def test_prefill_crash_is_blamed_despite_a_late_notice() -> None:
     gateway = Gateway()
     guilty = gateway.stream("guilty", launch="d-1")
     other = gateway.stream("other")
-    gateway.replays.marks["guilty"] = 3
+    gateway.mark(guilty=3)
     gateway.replays.start_trial(guilty, ["d-1", "p-1"])
     gateway.replays.on_failure(guilty, eof("p-1"))
     gateway.replays._check_trials()
     gateway.end_launch("p-1", other)
-    assert isinstance(dict(gateway.events)["guilty"], ev.Condemned)
-    assert "other" not in gateway.replays.marks
+    assert gateway.marks["guilty"] == 4
+    assert "other" not in gateway.marks
 
 
 def test_broken_connection_history_is_bounded() -> None:
@@ -172,61 +197,65 @@ def test_broken_connection_history_is_bounded() -> None:
     for number in range(100):
         now += 1.0
         gateway.replays.on_failure(gateway.stream(f"s{number}"), eof("a-1"))
-    assert len(gateway.replays._broken_at["a-1"]) <= module.NOTICE_WINDOW
+    assert len(gateway.replays._breaks["a-1"]) <= module.NOTICE_WINDOW
 
 
 async def test_ended_suspect_frees_the_launch() -> None:
     gateway = Gateway()
     first = gateway.stream("first")
     second = gateway.stream("second")
-    gateway.replays.marks.update(first=3, second=3)
+    gateway.mark(first=3, second=3)
     gateway.replays.start_trial(first, ["a-1"])
-    assert gateway.replays.find_barred_launches(second) == ["a-1"]
+    assert gateway.trials.find_barred_launches(second) == ["a-1"]
     del gateway.streams["first"]
-    gateway.replays.forget(first)
-    assert not gateway.replays.find_barred_launches(second)
+    gateway.trials.closed(first)
+    assert not gateway.trials.find_barred_launches(second)
 
 
-async def test_trial_shared_with_a_peer_condemns_nobody(
+async def test_engine_shared_with_a_peer_condemns_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
-    for trials, guilty in (({"a-1": [3]}, False), ({"b-1": [3]}, True)):
+    for load, guilty in (({"a-1": 1}, False), ({"b-1": 1}, True)):
         gateway = Gateway()
         suspect = gateway.stream("suspect")
-        innocent = gateway.stream("innocent")
-        gateway.replays.marks["suspect"] = 3
+        gateway.mark(suspect=4)
         gateway.replays.start_trial(suspect, ["a-1"])
-        gateway.replays.update_peers(PeerLoad(2))
-        gateway.end_launch("a-1", suspect, innocent)
-        assert [name for name, _ in gateway.events] == ["innocent"], "who is not marked goes at once"
-        gateway.replays.update_peers(PeerLoad(2, trials=trials))  # the word comes after the notice
+        gateway.update_peers(PeerLoad(2))
+        gateway.end_launch("a-1", suspect)
+        gateway.update_peers(PeerLoad(2, load=load))  # the report comes after the notice
         await asyncio.sleep(0.05)
         assert isinstance(dict(gateway.events)["suspect"], ev.Condemned) is guilty
-        assert "innocent" not in gateway.replays.marks
+
+
+async def test_refused_connection_is_no_evidence() -> None:
+    gateway = Gateway()
+    gateway.replays.on_failure(gateway.stream("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
+    gateway.end_launch("a-1")
+    assert gateway.marks == {}
 
 
 async def test_crash_in_a_peers_trial_adds_no_mark(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
     gateway = Gateway()
     stream = gateway.stream("s")
-    gateway.replays.marks["s"] = 2
-    gateway.replays.update_peers(PeerLoad(2, trials={"a-1": [2, 2]}))
+    gateway.mark(s=2)
+    gateway.update_peers(PeerLoad(2, trials={"a-1": [2, 2]}))
     gateway.end_launch("a-1", stream)
     await asyncio.sleep(0.05)
     ((_, event),) = gateway.events
-    assert gateway.replays.marks == {"s": 2} and not event.spends
+    assert gateway.marks == {"s": 2} and not event.spends
 
 
 def test_gateways_report_and_avoid_trials() -> None:
     gateway = Gateway()
     lone = gateway.stream("lone")
     other = gateway.stream("other")
-    gateway.replays.marks.update(lone=3, other=1)
-    gateway.replays.update_peers(PeerLoad(2, trials={"b-1": [2]}))
-    assert gateway.replays.find_barred_launches(lone) == ["b-1"] and not gateway.replays.find_barred_launches(other)
-    gateway.replays._trials["a-1"] = {"lone"}
-    assert gateway.replays.trials() == {"a-1": [3]}
+    gateway.mark(lone=3, other=1)
+    gateway.update_peers(PeerLoad(2, trials={"b-1": [2]}))
+    assert gateway.trials.find_barred_launches(lone) == ["b-1"] and not gateway.trials.find_barred_launches(other)
+    gateway.trials.start(lone, ["a-1"])
+    assert gateway.trials.report_trials() == {"a-1": [3]}
 
 
 async def test_marks_survive_a_takeover() -> None:
@@ -236,4 +265,4 @@ async def test_marks_survive_a_takeover() -> None:
     stream.state.committed = 40
     old.end_launch("a-1", stream)
     new.replays.take_over(new.stream("s"), *old.replays.get_crash_marks(stream))
-    assert new.replays.marks == {"s": 1} and new.replays.get_crash_marks(stream) == (1, 40)
+    assert new.marks == {"s": 1} and new.replays.get_crash_marks(new.streams["s"]) == (1, 40)

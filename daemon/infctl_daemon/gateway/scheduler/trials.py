@@ -1,0 +1,239 @@
+"""Keeps the marks of streams that may crash engines, and says where they may run. See `domain.request.poison`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import structlog
+
+from infctl.domain.model import EndpointState
+from infctl.domain.request import events as ev
+from infctl.domain.request.phases import Phase
+from infctl.domain.request.poison import (
+    MARKS_FOR_ISOLATION,
+    MARKS_FOR_SOLO_TRIAL,
+    MARKS_FOR_TRIAL,
+    MAX_RUN_TOKENS,
+    MAX_WAIT_SECONDS,
+    UNMARKED,
+    Engine,
+    Run,
+    Suspect,
+    blame,
+    find_barred,
+    is_cleared,
+    trial_delay,
+)
+from infctl.domain.routing.peer_load import PeerLoad
+from infctl.store.records import FaultNotice
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+
+log = structlog.get_logger()
+REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
+MAX_REMEMBERED_LAUNCHES = 8  # of a suspect; a search takes five at most
+
+
+@dataclass(frozen=True, slots=True)
+class _Crash:
+    at: float
+    load: int
+    trials: list[int]
+
+
+@dataclass(eq=False)
+class Trials(StreamObserver):
+    """`suspects` has the live streams with marks, and `running` those on trial, by launch."""
+
+    context: GatewayContext
+    table: RoutingWatcher
+    launches: LaunchWatch
+    history: CrashHistory
+    suspects: dict[Stream, Suspect] = field(default_factory=dict)
+    running: dict[str, set[Stream]] = field(default_factory=dict)
+    _reserved: dict[Stream, str] = field(default_factory=dict)  # the group whose next launch is kept for a suspect
+    _crashes: dict[str, _Crash] = field(default_factory=dict)  # by launch
+
+    @property
+    def _peers(self) -> PeerLoad:
+        return self.table.cluster_load.peer_load
+
+    def count_marks(self, stream: Stream) -> int:
+        return self.suspects.get(stream, UNMARKED).marks
+
+    def count_untried(self) -> int:
+        return sum(suspect.marks >= MARKS_FOR_TRIAL for suspect in self.suspects.values())
+
+    def mark(self, stream: Stream, suspect: Suspect) -> None:
+        self.suspects[stream] = suspect
+        self._reserved.pop(stream, None)
+        if suspect.marks >= MARKS_FOR_ISOLATION:
+            self._reserved[stream] = suspect.group
+            self._publish()
+
+    def check_history(self, stream: Stream) -> ev.Condemned | None:
+        """Return the refusal of a known poison request. A copy of a suspect gets its marks."""
+        marks = self.count_marks(stream)
+        if (stream.tokens and not marks) or (record := self.history.find(stream)) is None:
+            return None
+        if record.is_refused:
+            return ev.Condemned(
+                f"the same request has crashed engines, and is refused until {record.expires_at} "
+                f"(digest {record.digest})"
+            )
+        if record.marks > marks and not stream.tokens:
+            tokens = min(record.output_tokens, MAX_RUN_TOKENS)
+            self.mark(stream, Suspect(record.marks, tokens, record.group, record.launches))
+        return None
+
+    # crashes
+    def on_launch_ended(self, launch: str, generated: Mapping[Stream, int]) -> dict[Stream, Run]:
+        """Report the streams of an ended launch to our peers, and return their runs."""
+        if generated:
+            self._crashes[launch] = _Crash(self.context.now(), len(generated), self._list_marks(launch))
+        self._publish()
+        on_trial = self.running.pop(launch, ())
+        return {
+            stream: Run(self.suspects.get(stream, UNMARKED), tokens, len(stream.tokens), stream in on_trial)
+            for stream, tokens in generated.items()
+        }
+
+    def judge(self, stream: Stream, run: Run, notice: FaultNotice, *, load: int, on_trial: int) -> ev.Condemned | None:
+        """Mark a stream for a crash among `load` streams, of which so many were `on_trial`. Return its verdict."""
+        marks, is_guilty = blame(run, load=load, on_trial=on_trial)
+        if marks == run.suspect.marks:
+            return None
+        launches = (*run.suspect.launches, notice.launch)[-MAX_REMEMBERED_LAUNCHES:]
+        suspect = Suspect(marks, run.generated, notice.group, launches)
+        self.mark(stream, suspect)
+        if marks >= MARKS_FOR_SOLO_TRIAL:  # its client may be sending copies meanwhile
+            self.history.remember(stream, suspect, is_refused=is_guilty)
+        if not is_guilty:
+            return None
+        why = f"{notice.reason} ({notice.fault_id})"
+        self.context.counters["poison"] += 1
+        log.error("stream.poison", stream=stream.id, ends=len(launches), why=why)
+        return ev.Condemned(f"engines exited again and again on this request, the last one running nothing else: {why}")
+
+    # routing
+    def find_barred_launches(self, stream: Stream) -> Sequence[str]:
+        """Return the launches where it would spoil a trial, or put too much at risk."""
+        suspect = self.suspects.get(stream, UNMARKED)
+        peers = self._peers
+        if suspect.marks < MARKS_FOR_TRIAL and not (self._reserved or peers.reserved_groups):
+            return ()
+        model = stream.job.request.model
+        reserved = peers.reserved_groups.union(self._reserved.values())
+        engines = [
+            Engine(
+                launch=endpoint.launch,
+                role=endpoint.role,
+                is_ready=endpoint.state is EndpointState.READY,
+                is_idle=not (self.table.load.get(endpoint.launch) or peers.load.get(endpoint.launch)),
+                is_reserved=endpoint.group in reserved,
+                trials=[*self._list_marks(endpoint.launch), *peers.trials.get(endpoint.launch, ())],
+            )
+            for endpoint in self.table.endpoints()
+            if endpoint.model == model
+        ]
+        group = self.launches.groups.get(suspect.group)
+        is_coming = self._may_wait(stream) and self.launches.is_coming(model)
+        return find_barred(suspect, engines, self.count_untried(), group.role if group else "", is_coming=is_coming)
+
+    def find_delay(self, stream: Stream) -> float:
+        """Return the seconds until it is this gateway's turn to try the stream."""
+        if self.count_marks(stream) < MARKS_FOR_TRIAL:
+            return 0.0
+        return trial_delay(time.time(), self._peers.number, self._peers.gateways)
+
+    def must_wait(self, stream: Stream) -> bool:
+        """Return whether a stream that found no worker lacks one only because of trials, which will end."""
+        marks = self.count_marks(stream)
+        model = stream.job.request.model
+        if not self._may_wait(stream):
+            return False
+        if marks >= MARKS_FOR_ISOLATION and self.launches.is_coming(model):
+            return True
+        if not self.launches.has_worker(model):
+            return False
+        if marks >= MARKS_FOR_TRIAL and stream.state.phase is Phase.ADMITTED:
+            return True  # a new stream would fail without looking again
+        return marks < MARKS_FOR_ISOLATION and any(self.find_barred_launches(stream))
+
+    def _may_wait(self, stream: Stream) -> bool:
+        since = stream.state.awaiting_since
+        return not since or self.context.now() - since < MAX_WAIT_SECONDS
+
+    def _list_marks(self, launch: str) -> list[int]:
+        return [self.count_marks(stream) for stream in self.running.get(launch, ())]
+
+    # trials
+    def start(self, stream: Stream, launches: Iterable[str]) -> None:
+        if self.count_marks(stream) >= MARKS_FOR_TRIAL:
+            for launch in launches:
+                self.running.setdefault(launch, set()).add(stream)
+            self._publish()
+
+    def check(self, launch: str, held: set[Stream]) -> bool:
+        """End the trials of streams that have left the launch or passed, unless `held`. Return whether none is left."""
+        on_trial = self.running[launch]
+        for stream in on_trial - held:
+            if stream.preparation and launch in stream.preparation.launches:
+                continue
+            suspect = self.suspects[stream]
+            if stream.attempt is None or launch not in stream.attempt.launches:
+                on_trial.discard(stream)
+            elif is_cleared(stream.state.committed - stream.attempt.base, suspect.tokens):
+                on_trial.discard(stream)
+                self.mark(stream, replace(suspect, marks=1, launches=()))
+                self.history.clear(stream)
+        if not on_trial:
+            del self.running[launch]
+            self._publish()
+        return not on_trial
+
+    def announced(self, stream: Stream, event: ev.Announce) -> None:
+        if event.kind == "stream.cancelled":  # its client may try again before it has closed
+            self._remember(stream)
+
+    def closed(self, stream: Stream) -> None:
+        self._remember(stream)
+        self.suspects.pop(stream, None)
+        if self._reserved.pop(stream, None) is not None:
+            self._publish()
+        for on_trial in self.running.values():
+            on_trial.discard(stream)
+
+    def _remember(self, stream: Stream) -> None:
+        if (suspect := self.suspects.get(stream)) is None:
+            return
+        if stream.finish_reason:
+            self.history.clear(stream)
+        elif suspect.launches and stream.placement.launch and stream.state.owned:
+            self.history.remember(stream, suspect)
+
+    # for other gateways
+    def _publish(self) -> None:
+        self.table.endpoints_changed.set()
+
+    def report_trials(self) -> dict[str, list[int]]:
+        """Return the marks of streams on trial by launch, including launches that have just ended."""
+        ended = {launch: crash.trials for launch, crash in self._list_crashes().items() if crash.trials}
+        return ended | {launch: self._list_marks(launch) for launch in self.running}
+
+    def report_crash_loads(self) -> dict[str, int]:
+        return {launch: crash.load for launch, crash in self._list_crashes().items()}
+
+    def report_reserved_groups(self) -> list[str]:
+        return sorted(set(self._reserved.values()))
+
+    def _list_crashes(self) -> dict[str, _Crash]:
+        now = self.context.now()
+        self._crashes = {launch: crash for launch, crash in self._crashes.items() if now - crash.at < REPORT_SECONDS}
+        return self._crashes

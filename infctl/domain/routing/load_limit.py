@@ -1,0 +1,58 @@
+"""Decides how many requests a group gets once crashes have followed load (ADR 29). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
+MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number
+MIN_CRASHES = 3  # two happen by chance, and to every poison request
+MIN_MEMORY_CRASHES = 2  # these name their cause
+CRASHED_SHARE = 0.25  # of the groups; a large pool has a few crashes at any load
+# Between two raises, by the number of crashes that raising has caused. The first verdict may be wrong, so it ends soon.
+RAISE_SECONDS = (30.0, 600.0, 1800.0)
+END_FACTOR = 1.5  # of the load that crashed; gateways round their shares down, so reaching it proves nothing
+
+
+class Crash(NamedTuple):
+    """`launch` exited for no known reason while it had `load` requests."""
+
+    launch: str
+    at: float
+    load: int
+    is_out_of_memory: bool = False
+
+
+def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, *, is_limited: bool) -> list[Crash]:
+    """Return the crashes that call for a lower limit after the last one, or [].
+
+    `sustained` is the most requests that one of the `groups` has lately run for a while.
+    """
+
+    def follows_load(crash: Crash) -> bool:
+        if crash.is_out_of_memory:  # memory grows with the contexts too, so surviving a load proves little
+            return crash.load > max(1, sustained // 2)
+        return crash.load > max(1, sustained) and (is_limited or crash.load >= MIN_LOAD)
+
+    if not follows_load(crashes[-1]):
+        return []
+    if is_limited:
+        return [crashes[-1]]
+    evidence = list(filter(follows_load, crashes))
+    needed = MIN_MEMORY_CRASHES if all(crash.is_out_of_memory for crash in evidence) else MIN_CRASHES
+    return evidence if len(evidence) >= max(needed, CRASHED_SHARE * groups) else []
+
+
+def lower_limit(crash_load: int, sustained: int) -> int:
+    """Return half the load that crashed, or more if that is known to be safe."""
+    return max(crash_load // 2, sustained if sustained < crash_load else 0)
+
+
+def raise_limit(limit: int) -> int:
+    """Add an eighth, so that six steps undo a halving."""
+    return limit + max(1, limit // 8)
+
+
+def seconds_until_raise(setbacks: int) -> float:
+    return RAISE_SECONDS[min(setbacks, len(RAISE_SECONDS) - 1)]

@@ -1,0 +1,85 @@
+"""Engines that crash under load get less of it, and no request is blamed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections import Counter
+
+import pytest
+
+from infctl.store.poison_records import LoadLimitRecord
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.doctor import wait_for_finding, wait_until_clean
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
+
+SAFE_LOAD = 12
+SIM = ("--sim-decode-seconds", "0.05", "--sim-crash-above-running", str(SAFE_LOAD))
+
+
+@contextlib.asynccontextmanager
+async def clients(urls):
+    """Run 32 clients. Yields the count of their outcomes."""
+    outcomes = Counter()
+
+    async def send(number):
+        for turn in itertools.count():
+            request = body(prompt=[20 + number, 20 + turn % 90, 5], tokens=24)
+            seen = await watch(urls[number % len(urls)], request, timeout=300)
+            outcomes[seen.error["type"] if seen.error else "completed"] += 1
+            await asyncio.sleep(0.5 if seen.error else 0)
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(send(number)) for number in range(32)]
+        yield outcomes
+        for task in tasks:
+            task.cancel()
+
+
+async def read_limit(cluster):
+    return await cluster.read_record(cluster.keys.load_limits + "tiny.unified", LoadLimitRecord)
+
+
+async def settle(cluster, outcomes):
+    async def has_safe_limit():
+        return (record := await read_limit(cluster)) and record.limit <= SAFE_LOAD
+
+    await until(has_safe_limit, 200, "the pool has a safe limit")
+    await cluster.healthy("a", "b", timeout=200)
+    assert "poison" not in outcomes
+    outcomes.clear()
+
+
+@pytest.mark.parametrize("gateways", [2, pytest.param(1, marks=pytest.mark.long)])
+async def test_pool_settles_below_the_load_that_crashes_it(tmp_path, gateways):
+    async with running(tmp_path, tp=1, sim=SIM) as cluster:
+        urls = [cluster.url]
+        if gateways > 1:
+            urls.append((await cluster.spawn_gateway("gw2", "gw2"))[0])
+        async with clients(urls) as outcomes:
+            await settle(cluster, outcomes)
+            await until(lambda: outcomes.total() >= 150, 200, "150 more requests")
+            await wait_for_finding(cluster, "pool/tiny", "maxRunning")
+        assert outcomes["completed"] >= 0.95 * outcomes.total() and "poison" not in outcomes, outcomes
+        assert len(await cluster.faults()) <= 6
+        await cluster.apply_groups(("a", "b"), tp=1, sim=SIM, maxRunning=(await read_limit(cluster)).limit)
+        await wait_until_clean(cluster)
+
+
+@pytest.mark.long
+async def test_raising_too_far_costs_one_engine_and_no_request(tmp_path):
+    async with running(tmp_path, tp=1, sim=SIM) as cluster, clients([cluster.url]) as outcomes:
+        await settle(cluster, outcomes)
+        crashes = len(await cluster.faults())
+
+        async def has_gone_too_far():
+            return (await read_limit(cluster)).setbacks
+
+        await until(has_gone_too_far, 400, "the limit has been raised too far", every=1)
+        await cluster.healthy("a", "b")
+        assert SAFE_LOAD - 2 <= (await read_limit(cluster)).limit <= SAFE_LOAD
+        assert len(await cluster.faults()) == crashes + 1 <= 6
+        assert set(outcomes) == {"completed"}

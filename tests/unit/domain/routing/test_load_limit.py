@@ -1,0 +1,22 @@
+"""Which crashes count as following load."""
+
+import pytest
+
+from infctl.domain.routing.load_limit import Crash, find_evidence
+
+
+@pytest.mark.parametrize(
+    ("loads", "is_out_of_memory", "sustained", "groups", "follows_load"),
+    [
+        pytest.param([16, 32, 13], False, 12, 2, True, id="above any sustained load"),
+        pytest.param([16, 32], False, 0, 2, False, id="two by chance"),
+        pytest.param([700, 700, 700], False, 700, 2, False, id="at a load that engines bear"),
+        pytest.param([3, 4, 3], False, 0, 2, False, id="nearly idle"),
+        pytest.param([40, 40, 40], False, 30, 100, False, id="a few in a large pool"),
+        pytest.param([64, 64], True, 64, 2, True, id="out of memory when full"),
+        pytest.param([9, 9], True, 64, 2, False, id="out of memory when nearly empty"),
+    ],
+)
+def test_evidence(loads, is_out_of_memory, sustained, groups, follows_load):
+    crashes = [Crash(str(number), 0.0, load, is_out_of_memory) for number, load in enumerate(loads)]
+    assert bool(find_evidence(crashes, sustained, groups, is_limited=False)) is follows_load
