@@ -233,6 +233,8 @@ class PrefillQueue(StreamObserver):
         """An engine decodes while our next round is on its way, unless other rounds keep it prefilling."""
         if preparation.route.prefill:
             return False
+        if preparation.move.source is not Source.LOST:
+            return True  # a new request could join two rounds into one pause, and this move is in no hurry
         knows_peers = self.table.cluster_load.peer_load.gateways > 0
         has_several_ranks = preparation.choice.replica is not None
         return has_several_ranks or not knows_peers or self._count_gateways(target) > 1
