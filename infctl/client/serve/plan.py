@@ -22,7 +22,7 @@ from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
-ONLY_REPLICA_ATTEMPTS = 10  # one poison request may use four
+ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 _QUEUED = 1024
 _CPU_TOKENS = "32768"

@@ -98,7 +98,7 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         await wait_until_clean(cluster)
         assert len(await cluster.faults()) == 4
 
-        code, _, errors = await cluster.cli("delete", f"poison/{refused.digest}", "--yes")
+        code, _, errors = await cluster.cli("delete", f"verdict/{refused.digest}", "--yes")
         assert code == 0, errors
         cleared = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
         await wait_for_crashes(cluster, 5)
@@ -115,3 +115,16 @@ async def test_only_replica_outlasts_two_poison_requests(tmp_path):
         assert (await watch(cluster.url, body(tokens=4))).error is None
         await wait_for_finding(cluster, "poison", may_be_over=True)
         await wait_until_clean(cluster)
+
+
+@pytest.mark.long
+async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
+    sim = ("--sim-prefill-rate", "20", "--chunked-prefill-size", "-1")
+    health = {"hangSeconds": 14, "warmup": False}
+    async with running(tmp_path, ("a",), tp=1, sim=sim, health=health, **FAST_RESTART) as cluster:
+        request = body(prompt=[5] * 2000)
+        for hangs in range(1, 5):
+            assert (await watch(cluster.url, request)).error["type"] == "poison"
+            await wait_for_crashes(cluster, hangs)
+            await cluster.healthy("a")
+        assert "is refused until" in (await watch(cluster.url, request)).error["message"]

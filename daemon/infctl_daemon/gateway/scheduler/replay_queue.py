@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+import structlog
+
 from infctl.domain.causes import traits
 from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
@@ -27,6 +29,7 @@ from infctl_daemon.gateway.scheduler.trials import Trials
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
+log = structlog.get_logger()
 NOTICE_WAIT = 1.0  # seconds that a marked stream waits for the fault notice
 PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of the same exit
 TRIAL_CHECK_INTERVAL = 0.05
@@ -148,17 +151,25 @@ class ReplayQueue:
         load = self._count_load(launch, runs)
         on_trial = sum(run.is_on_trial for run in runs.values()) + len(self._peers.trials.get(launch, ()))
         verdicts = {
-            stream: self.trials.judge(stream, runs[stream], notice, load=load, on_trial=on_trial)
+            stream: self.trials.judge(stream, runs[stream], notice.group, launch, load=load, on_trial=on_trial)
             for stream in self.in_order(streams)
             if stream.id in self._registry.streams
         }
-        for stream, verdict in verdicts.items():
-            if verdict or launch in (stream.state.launch, stream.state.prefill):
+        for stream, is_poison in verdicts.items():
+            if is_poison:
+                self._condemn(stream, notice)
+            elif launch in (stream.state.launch, stream.state.prefill):
                 # marks bound the crashes of trials, until a suspect has had an engine to itself
                 spends = not on_trial or runs[stream].suspect.marks >= MARKS_FOR_ISOLATION
-                stream.feed(verdict or _describe_loss(notice, spends=spends))
+                stream.feed(_describe_loss(notice, spends=spends))
             elif stream.id in self._registry.streams:
                 self._records.state_changed(stream)  # its next gateway must know its marks
+
+    def _condemn(self, stream: Stream, notice: FaultNotice) -> None:
+        why = f"{notice.reason} ({notice.fault_id})"
+        self._context.counters["poison"] += 1
+        log.error("stream.poison", stream=stream.id, ends=len(self.trials.suspects[stream].launches), why=why)
+        stream.feed(ev.Condemned(f"several engines exited on this request, the last one running nothing else: {why}"))
 
     # starting a replay
     def find_blocker(self, stream: Stream, epoch: Epoch) -> ev.NoWorker | None:

@@ -6,8 +6,6 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-import structlog
-
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
@@ -27,7 +25,6 @@ from infctl.domain.request.poison import (
     trial_delay,
 )
 from infctl.domain.routing.peer_load import PeerLoad
-from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
@@ -35,7 +32,6 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
-log = structlog.get_logger()
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 MAX_REMEMBERED_LAUNCHES = 8  # of a suspect; a search takes five at most
 
@@ -104,22 +100,24 @@ class Trials(StreamObserver):
             for stream, tokens in generated.items()
         }
 
-    def judge(self, stream: Stream, run: Run, notice: FaultNotice, *, load: int, on_trial: int) -> ev.Condemned | None:
-        """Mark a stream for a crash among `load` streams, of which so many were `on_trial`. Return its verdict."""
+    def on_hang(self, stream: Stream, launch: str) -> None:
+        """Mark a stream that fails for a stall, so that sending it again cannot hang one engine after another."""
+        run = Run(self.suspects.get(stream, UNMARKED), 0, len(stream.tokens), stream in self.running.get(launch, ()))
+        load = self.table.load.get(launch, 0) + self._peers.load.get(launch, 0)
+        on_trial = len(self._list_marks(launch)) + len(self._peers.trials.get(launch, ()))
+        self.judge(stream, run, stream.placement.group, launch, load=load, on_trial=on_trial)
+
+    def judge(self, stream: Stream, run: Run, group: str, launch: str, *, load: int, on_trial: int) -> bool:
+        """Mark a stream for a crash among `load` streams, so many of them `on_trial`. Return whether it is poison."""
         marks, is_guilty = blame(run, load=load, on_trial=on_trial)
         if marks == run.suspect.marks:
-            return None
-        launches = (*run.suspect.launches, notice.launch)[-MAX_REMEMBERED_LAUNCHES:]
-        suspect = Suspect(marks, run.generated, notice.group, launches)
+            return False
+        launches = (*run.suspect.launches, launch)[-MAX_REMEMBERED_LAUNCHES:]
+        suspect = Suspect(marks, run.generated, group, launches)
         self.mark(stream, suspect)
         if marks >= MARKS_FOR_SOLO_TRIAL:  # its client may be sending copies meanwhile
             self.history.remember(stream, suspect, is_refused=is_guilty)
-        if not is_guilty:
-            return None
-        why = f"{notice.reason} ({notice.fault_id})"
-        self.context.counters["poison"] += 1
-        log.error("stream.poison", stream=stream.id, ends=len(launches), why=why)
-        return ev.Condemned(f"engines exited again and again on this request, the last one running nothing else: {why}")
+        return is_guilty
 
     # routing
     def find_barred_launches(self, stream: Stream) -> Sequence[str]:
