@@ -81,6 +81,7 @@ class IntentStatus(Record, frozen=True, kw_only=True):
     cut: int = 0
     groups: list[DrainProgress] = msgspec.field(default_factory=list)
     updated_at: str = ""
+    launch: str | None = None  # the one that a restart ends; "" if none ran
 
 
 class Disruption(msgspec.Struct, frozen=True, kw_only=True):

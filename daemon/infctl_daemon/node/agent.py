@@ -36,6 +36,7 @@ from infctl.store.records import (
     NodeStatus,
 )
 from infctl.store.stamp import now_text
+from infctl_daemon.controller.election import first_of
 from infctl_daemon.controller.service import Controller
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
@@ -57,6 +58,7 @@ from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.groups.group_loop import GroupLoop, recorded_policy, restart_policy
 from infctl_daemon.node.groups.members import MemberRegistry
 from infctl_daemon.node.images import Images, ImageSettings
+from infctl_daemon.node.intents.reconciler import Reconciler
 from infctl_daemon.node.launch import hosts
 from infctl_daemon.node.launch.image_pulls import ImagePulls
 from infctl_daemon.node.launch.prepare import why_unsupported
@@ -112,7 +114,7 @@ class Agent:
         self._tasks: list[asyncio.Task[Any]] = []
         self._limits = settings.limits
         self._controller = Controller(
-            self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._run_relay
+            self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._run_leader_tasks
         )
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
@@ -310,8 +312,10 @@ class Agent:
         gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._watch_handler.changed, interval)
         await asyncio.gather(watcher.follow(revision), gateways.run(self._watch_handler.orphans.begin))
 
-    async def _run_relay(self) -> None:
-        await NotificationRelay(self._store, self._keys, self._log).run()
+    async def _run_leader_tasks(self) -> None:
+        relay = NotificationRelay(self._store, self._keys, self._log)
+        reconciler = Reconciler(self._store, self._keys, relay.assignments, self._log)
+        await first_of(relay.run(), reconciler.run())
 
     def _running_groups(self) -> set[str]:
         """Return the groups that have a launch or a member on this node."""

@@ -124,6 +124,7 @@ class WatchHandler:
         holds = self._context.cluster.holds
         if value is None:
             holds.pop(group, None)
+            self.intents.on_hold_lifted(group)
             self.release_group(group)
             return
         holds[group] = decode(Hold, value)

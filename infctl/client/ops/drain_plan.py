@@ -21,6 +21,7 @@ from infctl.ports.store import Store
 from infctl.store.codec import decode
 from infctl.store.intent_records import Disruptions
 from infctl.store.keys import Keys
+from infctl.store.permits import check_permits
 from infctl.store.records import Drain, EndpointRecord
 from infctl.store.stamp import ms_of, now_ms
 from infctl.view.state.drains import executors, groups_on
@@ -114,12 +115,12 @@ def _groups_of(snapshot: Snapshot, address: str) -> list[str]:
 
 
 async def _read_disrupted(store: Store, keys: Keys, snapshot: Snapshot, names: Iterable[str]) -> frozenset[str]:
-    """Return the groups of these pools that are being disrupted, ignoring entries of dead daemons."""
+    """Return the groups of these pools that are being disrupted."""
     groups: set[str] = set()
     for pool in {snapshot.groups[name].pool for name in names}:
         if (kv := await store.get(keys.disruption(pool))) is not None:
-            entries = decode(Disruptions, kv.value).groups
-            groups |= {group for group, entry in entries.items() if entry.node in snapshot.node_leases}
+            permits = await check_permits(store, keys, decode(Disruptions, kv.value))
+            groups.update(permits.valid)
     return frozenset(groups)
 
 

@@ -7,7 +7,7 @@ itself by compare-and-swap, so concurrent drains cannot exceed the budget.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -39,11 +39,20 @@ def count_complete_workers(roles: Iterable[str]) -> int:
 
 
 def judge(
-    group: str, *, pool: str, min_ready: int, budget: int, ready: Set[str], disrupted: Set[str], below_min: bool = False
+    group: str,
+    *,
+    pool: str,
+    min_ready: int,
+    budget: int,
+    ready: Set[str],
+    disrupted: Set[str],
+    below_min: bool = False,
+    holders: Mapping[str, str] | None = None,
 ) -> DisruptionBlock | None:
     """Return what blocks the drain of `group`, or None.
 
     `disrupted` are the groups being drained. `below_min`: the operator allows the pool to fall below its minimum.
+    `holders` describes the operation on each disrupted group.
     """
     if group not in ready:
         return None
@@ -52,6 +61,8 @@ def judge(
     others = disrupted - {group}
     if len(others) >= budget:
         names = ", ".join(f"group/{name}" for name in sorted(others))
+        if holders:
+            names += f" ({'; '.join(sorted({holders[name] for name in others}))})"
         return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows {budget} disrupted at once: {names}")
     ready_after = len(ready - others - {group})
     if ready_after < min_ready and not below_min:

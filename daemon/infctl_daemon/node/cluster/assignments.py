@@ -66,6 +66,11 @@ class Assignments:
             nodes.add(hold.by.removeprefix("node/"))
         return nodes
 
+    def list_draining(self) -> list[str]:
+        """Return the groups that an unfinished drain holds."""
+        holds = (_try_decode(Hold, values.get(("groups", group, "hold"))) for group, values in self.groups.items())
+        return [hold.group for hold in holds if hold and hold.state == "draining"]
+
     def concerns(self, group: str, node: str) -> bool:
         """Check that the node is one of the group's hosts, or that it is unknown whose group or hold this is (R5)."""
         values = self.groups.get(group, {})

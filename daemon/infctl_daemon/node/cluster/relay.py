@@ -24,7 +24,7 @@ class NotificationRelay:
         self._store = store
         self._keys = keys
         self._log = log
-        self._assignments = Assignments()
+        self.assignments = Assignments()
         self._groups: set[str] = set()
         self._intents: set[str] = set()
         self._has_work = asyncio.Event()
@@ -50,18 +50,18 @@ class NotificationRelay:
 
     def _on_change(self, key: str, value: bytes | None, revision: int) -> None:
         parts = self._keys.parts(key)
-        self._assignments.changed(parts, value)
+        self.assignments.changed(parts, value)
         match parts:
             case ("groups", group, "spec" | "hold") | ("groups", group, "launches", _, "plan") if value is not None:
                 self._groups.add(group)
                 self._has_work.set()
-            case ("intents", name) if name in self._assignments.intents:
+            case ("intents", name) if name in self.assignments.intents:
                 self._intents.add(name)
                 self._has_work.set()
 
     async def _notify(self, groups: set[str], intents: set[str]) -> None:
         """Raises StoreError."""
-        assignments = self._assignments
+        assignments = self.assignments
         targets = {f"group/{group}" for group in groups}  # an open intent passes to a group's new owner
         groups_of = defaultdict[str, set[str]](set)
         intents_of = defaultdict[str, set[str]](set)

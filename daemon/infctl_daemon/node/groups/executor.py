@@ -371,16 +371,10 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
         return self._health.kill_at if self._health and self._find_launch(name) else ""
 
-    @property
-    def _is_draining(self) -> bool:
-        """Whether the group is draining, including a drain from a previous run that has not resumed yet."""
-        hold = self._context.cluster.holds.get(self._group)
-        return self.draining or (hold is not None and hold.state == "draining")
-
     async def _publish(self, name: str, generation: int, state: str) -> None:
         launch = self._require_launch(name)
         self.health_state = state
-        self._post(await self._registrar.publish(launch, generation, state, lambda: self._is_draining))
+        self._post(await self._registrar.publish(launch, generation, state, lambda: self.draining))
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         await self._registrar.write_fault(notice)

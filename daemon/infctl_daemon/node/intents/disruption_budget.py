@@ -1,12 +1,12 @@
 """Enforces a pool's minReady and disruption budget for planned stops, by compare-and-swap.
 
-Invariants: two drains never decide on the same view; an entry of a node without a lease does not count; only the intent
-that made an entry removes it.
+Invariants: two drains never decide on the same view; a permit counts only while its operation runs (`check_permits`),
+so a release that is lost blocks nothing.
 """
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 
 import msgspec
 
@@ -18,12 +18,11 @@ from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
 from infctl.store.controller_records import PoolStatus
 from infctl.store.intent_records import Disruption, Disruptions
 from infctl.store.keys import Keys
+from infctl.store.permits import check_permits
 from infctl.store.records import EndpointRecord, PoolSpec
 from infctl.store.stamp import now_text
 
 MAX_TRIES = 8
-RELEASE_TIMEOUT = 600.0
-RETRY_SECONDS = 1.0
 
 
 class DisruptionBudget:
@@ -41,24 +40,22 @@ class DisruptionBudget:
             kv, stored, roles = await self._read_pool(pool.name)
             # minReady applies per role: a decode worker cannot replace a prefill worker
             ready = {name for name, role in roles.items() if role == roles.get(group)}
-            alive = {name: permit for name, permit in stored.record.groups.items() if await self._is_alive(permit.node)}
+            others = await check_permits(self._store, self._keys, stored.record)
             block = judge(
                 group,
                 pool=pool.name,
                 min_ready=pool.min_ready,
                 budget=pool.disruptions,
                 ready=ready,
-                disrupted=alive.keys(),
+                disrupted=others.valid.keys(),
+                holders=others.holders,
                 below_min=below_min,
             )
             if block is not None or group not in ready:
                 return block
-            permits = {**alive, group: Disruption(node=self._node, intent=intent, at=now_text())}
+            permits = {**others.valid, group: Disruption(node=self._node, intent=intent, at=now_text())}
             value = stored.encode(msgspec.structs.replace(stored.record, groups=permits))
-            # retry if one of the dead nodes has come back
-            dead_nodes = {permit.node for name, permit in stored.record.groups.items() if name not in alive}
-            compares = [Compare.unchanged(key, kv.mod_revision if kv else 0)]
-            compares += [Compare.absent(self._keys.node_lease(node)) for node in sorted(dead_nodes)]
+            compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), *others.compares]
             if (await self._store.txn(compares, [Put(key, value)])).succeeded:
                 return None
         raise StoreUnavailable("too many concurrent changes to the pool's disruptions")
@@ -73,11 +70,10 @@ class DisruptionBudget:
             return False
 
     async def release_permit(self, group: str, pool: str, intent: str) -> None:
-        """Release this intent's permit, retrying for up to `RELEASE_TIMEOUT` seconds."""
+        """Release this intent's permit, so that the next drain starts at once."""
         key = self._keys.disruption(pool)
-        deadline = asyncio.get_running_loop().time() + RELEASE_TIMEOUT
-        while asyncio.get_running_loop().time() < deadline:
-            try:
+        with contextlib.suppress(StoreError, BadRecord):
+            for _ in range(MAX_TRIES):
                 kv = await self._store.get(key)
                 if kv is None:
                     return
@@ -89,21 +85,6 @@ class DisruptionBudget:
                 value = stored.encode(msgspec.structs.replace(stored.record, groups=permits))
                 if (await self._store.txn([Compare.unchanged(key, kv.mod_revision)], [Put(key, value)])).succeeded:
                     return
-            except BadRecord:
-                return
-            except StoreError:
-                await asyncio.sleep(RETRY_SECONDS)
-
-    async def release_stale(self, intents: set[str]) -> None:
-        """Release this node's permits that belong to none of `intents`. Raises StoreError."""
-        for kv in (await self._store.range(self._keys.disruptions)).kvs:
-            try:
-                record = decode(Disruptions, kv.value)
-            except BadRecord:
-                continue
-            for group, permit in record.groups.items():
-                if permit.node == self._node and permit.intent not in intents:
-                    await self.release_permit(group, record.pool, permit.intent)
 
     async def _read_pool(self, pool: str) -> tuple[KeyValue | None, Stored[Disruptions], dict[str, str]]:
         """Read the pool's disruptions and the role of each ready group."""
@@ -121,5 +102,13 @@ class DisruptionBudget:
                 ready[endpoint.group] = group_role(endpoint.role)
         return kv, decode_stored(Disruptions, value), ready
 
-    async def _is_alive(self, node: str) -> bool:
-        return node == self._node or await self._store.get(self._keys.node_lease(node)) is not None
+
+async def remove_ended_permits(store: Store, keys: Keys) -> None:
+    """Remove the permits that no longer count; daemons up to 0.3.0 would wait for them. Raises StoreError."""
+    for kv in (await store.range(keys.disruptions)).kvs:
+        with contextlib.suppress(BadRecord):
+            stored = decode_stored(Disruptions, kv.value)
+            permits = await check_permits(store, keys, stored.record)
+            if permits.valid != stored.record.groups:
+                value = stored.encode(msgspec.structs.replace(stored.record, groups=permits.valid))
+                await store.txn([Compare.unchanged(kv.key, kv.mod_revision), *permits.compares], [Put(kv.key, value)])

@@ -1,7 +1,7 @@
 """Executes one group's drain, as decided by the drain state machine.
 
-Invariants: only effects from `step` are executed; every failure becomes an event; a disruption permit is always
-released, even if the drain has finished by then.
+Invariants: only effects from `step` are executed; every failure becomes an event; a disruption permit is released
+even if it comes after the drain has finished, or a previous run took it.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ class DrainRequest:
     """A drain of one group. `began` is on the loop's clock; `resumed`: a previous run started it.
 
     `replace_first`: the group keeps serving while the controller starts its replacement.
+    `old_launch`: the launch that a restart ends, if that is known.
     """
 
     intent: str
@@ -51,6 +52,7 @@ class DrainRequest:
     below_min: bool = False
     resumed: bool = False
     replace_first: bool = False
+    old_launch: str | None = None
 
 
 class GroupDrain:
@@ -90,6 +92,7 @@ class GroupDrain:
             restart=request.restart,
             at_once=request.at_once,
             relaunch=relaunch_seconds,
+            permitted=request.resumed,  # the previous run may have taken a permit
         )
         self.moved = 0
         self.cut = 0
@@ -106,7 +109,9 @@ class GroupDrain:
             await self._loop.caught_up()
             group = self._loop.state
             launch = group.launch if group.phase in ALIVE or group.phase is Phase.ENDING else ""
-            serving = self._request.resumed or group.phase not in _NEVER_SERVED
+            if self._request.resumed and self._request.old_launch not in (None, launch):
+                launch = ""  # it has ended, so the restart only waits for its successor
+            serving = group.phase not in _NEVER_SERVED
             self._context.recorder.initial("drain", name, self.state)
             self._loop.listeners.add(self._on_group_changed)
             self.feed(ev.Began(launch, serving, group.phase is Phase.ENDING))
@@ -153,6 +158,16 @@ class GroupDrain:
     def hosts_left(self) -> list[str]:
         """The other hosts where processes of the stopped launch are still exiting."""
         return hosts.find_remaining(self._context, self.state.launch) if self.state.stage is Stage.STOPPING else []
+
+    @property
+    def relaunch_state(self) -> str:
+        """What a restarted group is doing now, or what keeps it from starting."""
+        if self.state.stage is not Stage.RELAUNCHING:
+            return ""
+        group = self._loop.state
+        if group.phase is Phase.BACKOFF:
+            return f"{group.end_reason}: {group.end_evidence}"
+        return self._loop.hold_reason or self._loop.executor.waiting_for
 
     # inputs
     def _on_gateways_changed(self) -> None:
@@ -240,6 +255,11 @@ class GroupDrain:
         if pool is None:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
             return
+        if self._loop.state.phase is Phase.PUBLISHING:
+            # After a lost lease its endpoint is about to return. Until then it would pass for a group that does not
+            # serve, and be stopped without regard for minReady.
+            self.feed(ev.StoreFailed("AskPermission"))
+            return
         group = self.state.group
         request = self._request
         may_wait = request.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
@@ -311,6 +331,8 @@ def progress_of(drain: GroupDrain, context: NodeContext) -> DrainProgress:
     waits_for = report.waits_for
     if nodes := drain.hosts_left:
         waits_for += ", also on " + ", ".join(f"node/{node}" for node in nodes)
+    if drain.relaunch_state:
+        waits_for += f" ({drain.relaunch_state})"
     return DrainProgress(
         group=drain.state.group,
         stage=str(report.stage),

@@ -7,7 +7,8 @@ drain fails or is undone; each status change is in one transaction with its effe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -29,6 +30,7 @@ from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntr
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 MIN_PROGRESS_INTERVAL = 0.5  # minimum seconds between progress writes
+MAX_PROGRESS_INTERVAL = 5.0  # what a relaunch waits for, such as a download, changes without a step of the drain
 
 
 class IntentRefused(Exception):
@@ -108,13 +110,11 @@ class IntentHandlers:
         controller_drains = self._controller_drains(groups) if by.startswith("node/") else {}
         for group in groups:
             hold = holds.get(group)
-            other_intent = self._drain_of.get(group)
             if group in controller_drains:
                 continue
             if resumed and (hold is None or hold.intent != intent.intent):
                 continue  # undrained in the meantime
-            if other_intent is not None:
-                raise IntentRefused(f"group/{group} is being drained or restarted by intent {other_intent}")
+            self._refuse_if_reserved(group)
             if hold is not None and hold.intent != intent.intent:
                 if by.startswith("group/"):
                     await self.close(entry, State.DONE, "unchanged", f"already {hold.state} by {hold.actor}")
@@ -135,10 +135,11 @@ class IntentHandlers:
             )
             effects.append(Put(keys.node_spec(context.node), stored.encode(spec)))
             compares.append(Compare.unchanged(keys.node_spec(context.node), stored.mod_revision))
-        status = await self.begin(entry, effects if not resumed else [], compares, resumed)
-        for group, hold in hold_of.items():
-            holds.setdefault(group, hold)  # do not wait for the watch
-        drains = await self._run_drains(entry, status, to_drain, resumed=resumed)
+        with self._reserve(to_drain, intent):
+            status = await self.begin(entry, effects, compares, resumed)
+            for group, hold in hold_of.items():
+                holds.setdefault(group, hold)  # do not wait for the watch
+            drains = await self._run_drains(entry, status, to_drain, resumed=resumed)
         if by.startswith("node/"):  # the node is not drained before the controller's drains on it have ended
             controller_drains |= self._controller_drains(groups)
             intents = [drain.intent for drain in controller_drains.values()]
@@ -170,22 +171,39 @@ class IntentHandlers:
 
     async def restart(self, entry: IntentEntry, group: str, resumed: bool) -> None:
         context = self._context
-        if (other_intent := self._drain_of.get(group)) is not None:
-            raise IntentRefused(f"group/{group} is being drained or restarted by intent {other_intent}")
+        self._refuse_if_reserved(group)
         if (hold := context.cluster.holds.get(group)) is not None:
             raise IntentRefused(f"group/{group} is {hold.state} by {hold.actor}: undrain it first")
         if cordoned := self._find_cordoned_host(group):
             raise IntentRefused(f"node/{cordoned} is cordoned, so the group would not start again")
-        if resumed and entry.generation != entry.intent.generation:
-            await self.close(entry, State.DONE, "restarted", f"generation {entry.generation} is registered")
-            return
-        status = await self.begin(entry, [], [], resumed)
-        drains = await self._run_drains(entry, status, [group], restart=True, resumed=resumed)
-        self._release_group(group)
+        launch = ""
+        with self._reserve([group], entry.intent):
+            if (loop := self._loop_of(group)) is not None:
+                await loop.caught_up()
+                launch = loop.state.launch
+            status = await self.begin(entry, [], [], resumed, launch=launch)
+            drains = await self._run_drains(entry, status, [group], restart=True, resumed=resumed)
         await self._close_with_results(entry, drains, "restarted", [])
 
+    @contextlib.contextmanager
+    def _reserve(self, groups: list[str], intent: Intent) -> Iterator[None]:
+        """Keep other intents off the groups. Afterwards, those without a hold run again. Raises IntentRefused."""
+        for group in groups:
+            self._refuse_if_reserved(group)
+        self._drain_of |= dict.fromkeys(groups, intent.intent)
+        try:
+            yield
+        finally:
+            for group in groups:
+                del self._drain_of[group]
+                self._release_group(group)
+
+    def _refuse_if_reserved(self, group: str) -> None:
+        if (other_intent := self._drain_of.get(group)) is not None:
+            raise IntentRefused(f"group/{group} is being drained or restarted by intent {other_intent}")
+
     async def begin(
-        self, entry: IntentEntry, effects: list[Op], compares: list[Compare], resumed: bool
+        self, entry: IntentEntry, effects: list[Op], compares: list[Compare], resumed: bool, launch: str | None = None
     ) -> IntentStatus:
         """Mark the intent running, together with `effects`. Raises IntentRefused on a conflicting write."""
         if resumed and entry.status is not None:
@@ -195,6 +213,7 @@ class IntentHandlers:
             State.RUNNING,
             began_at=text_of(began),
             began_ms=began,
+            launch=launch,
             deadline_at=text_of(began + deadline_of(entry.intent) * 1000.0),
         )
         delay = RETRY_FIRST
@@ -228,13 +247,13 @@ class IntentHandlers:
                 at_once=bool(intent.parameters.get("now")),
                 below_min=bool(intent.parameters.get("below_min")),
                 resumed=resumed,
+                old_launch=status.launch,
                 replace_first=bool(specs[group][0].template_hash) and intent.target.startswith("node/"),
             )
             drains[group] = GroupDrain(
                 self._context, loop, request, self.view, self._budget, progressed.set, self._release_group
             )
         self._drains |= drains
-        self._drain_of |= dict.fromkeys(drains, intent.intent)
         reporter = asyncio.get_running_loop().create_task(self._report_progress(entry, drains, progressed))
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -244,7 +263,6 @@ class IntentHandlers:
             await cancel_and_wait(reporter)
             for group in drains:
                 self._drains.pop(group, None)
-                self._drain_of.pop(group, None)
         return drains
 
     async def _report_progress(
@@ -253,7 +271,9 @@ class IntentHandlers:
         """Write progress whenever it changes, at most every `MIN_PROGRESS_INTERVAL` seconds."""
         reported = None
         while True:
-            await progressed.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(MAX_PROGRESS_INTERVAL):
+                    await progressed.wait()
             progressed.clear()
             progress = [progress_of(drain, self._context) for drain in drains.values()]
             if progress != reported:

@@ -37,10 +37,9 @@ from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drill_faults import DrillFaults
 from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
-from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
+from infctl_daemon.node.intents.status import RETENTION_SECONDS, RETRY_FIRST, RETRY_MAX, IntentEntry
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
-RETENTION_SECONDS = 6 * 3600.0
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
 T = TypeVar("T")
 
@@ -98,31 +97,33 @@ class IntentRunner:
     def begin(self) -> None:
         """Start the open intents, once the store has been listed."""
         self._is_listed = True
-        sweep = asyncio.get_running_loop().create_task(
-            self._release_stale_permits(set(self._open)), name="intents: old disruptions"
-        )
-        self._tasks[""] = sweep
         for group in set(self._context.cluster.holds) - set(self._context.cluster.specs):
             self.on_group_deleted(group)
         self.start_open()
 
     def on_group_deleted(self, group: str) -> None:
         """Delete the hold of a deleted group, so that a new group of that name can start."""
-        name = f"hold of {group}"
+        self._start_once(f"hold of {group}", partial(self._delete_hold, group))
+
+    def on_hold_lifted(self, group: str) -> None:
+        """Route to the group again if the drain that withdrew it has ended without being resumed."""
+        self._start_once(f"endpoint of {group}", partial(self._restore_endpoint, group))
+
+    def _start_once(self, name: str, write: Callable[[], Awaitable[None]]) -> None:
         if self._is_listed and name not in self._tasks:
-            task = asyncio.get_running_loop().create_task(self._delete_hold(group), name=name)
+            task = asyncio.get_running_loop().create_task(_retry(write), name=name)
             self._tasks[name] = task
             task.add_done_callback(partial(self._on_task_done, name))
 
     async def _delete_hold(self, group: str) -> None:
         """Delete the hold if the group has no specification. The compare makes this safe on any node."""
         keys = self._context.keys
-        store = self._context.store
-        await _retry(lambda: store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))]))
+        await self._context.store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))])
 
-    async def _release_stale_permits(self, open_intents: set[str]) -> None:
-        """Release disruption permits from a previous run that no open intent needs."""
-        await _retry(partial(self._budget.release_stale, open_intents))
+    async def _restore_endpoint(self, group: str) -> None:
+        loop = self._loop_of(group)
+        if loop is not None and loop.processes_left and not loop.executor.draining:
+            await self._context.transactions.restate(group, loop.state.launch, loop.executor.health_state)
 
     def start_open(self) -> None:
         """Start every open intent for this node. Also called when the node gains a group."""
@@ -187,15 +188,14 @@ class IntentRunner:
                 return
             case Expire(why):
                 log.warning("intent expired", intent=intent.intent, kind=intent.kind, target=intent.target, why=why)
-                await self._expire(entry, why)
+                await self._abandon(entry, State.EXPIRED, "expired", why)
                 return
             case Begin() | Resume():
                 log.info("intent started", intent=intent.intent, kind=intent.kind, target=intent.target)
         try:
-            if isinstance(verdict, Begin) and (undrain := await _retry(partial(self._find_later_undrain, intent))):
-                await self._handlers.close(
-                    entry, State.DONE, "undrained", f"by {undrain.actor}, before the drain started"
-                )
+            if undrain := await _retry(partial(self._find_later_undrain, intent)):
+                step = "started" if isinstance(verdict, Begin) else "resumed"
+                await self._abandon(entry, State.DONE, "undrained", f"by {undrain.actor}, before the drain {step}")
                 return
             match intent.kind, kind:
                 case IntentKind.DRAIN, "group":
@@ -216,12 +216,10 @@ class IntentRunner:
                 case _:
                     raise IntentRefused(f"a node daemon cannot run {intent.kind} on a {kind}")
         except IntentRefused as refusal:
-            await self._handlers.close(entry, State.FAILED, "refused", str(refusal))
+            await self._abandon(entry, State.FAILED, "refused", str(refusal))
         except Exception as error:
             log.exception("an intent failed", intent=intent.intent)
-            await self._handlers.close(
-                entry, State.FAILED, "failed", f"internal error: {error!r}", self._build_hold_deletes(intent)
-            )
+            await self._abandon(entry, State.FAILED, "failed", f"internal error: {error!r}")
         finally:
             if entry.closed:
                 self._closed.add(intent.intent)
@@ -234,18 +232,17 @@ class IntentRunner:
                 await loop.caught_up()
         return not any(loop is not None and loop.processes_left for loop in loops)
 
-    async def _expire(self, entry: IntentEntry, why: str) -> None:
-        await self._handlers.close(entry, State.EXPIRED, "expired", why, self._build_hold_deletes(entry.intent))
-
-    def _build_hold_deletes(self, intent: Intent) -> list[Op]:
-        """Return deletes for the intent's holds, so that an abandoned drain does not hold its groups forever."""
+    async def _abandon(self, entry: IntentEntry, state: State, outcome: str, message: str) -> None:
+        """Close an unfinished intent, and lift its holds in the same transaction."""
+        intent = entry.intent
         holds = self._context.cluster.holds.items()
         groups = [
             group
             for group, hold in holds
             if hold.intent == intent.intent and self._handlers.may_lift_hold(group, intent)
         ]
-        return [Delete(self._context.keys.group_hold(group)) for group in groups]
+        deletes: list[Op] = [Delete(self._context.keys.group_hold(group)) for group in groups]
+        await self._handlers.close(entry, state, outcome, message, deletes)
 
     async def _find_later_undrain(self, drain: Intent) -> Intent | None:
         """Find a later undrain of the same target; both may have been queued while the daemon was down."""

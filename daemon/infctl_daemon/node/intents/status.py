@@ -22,6 +22,7 @@ from infctl.store.records import Generation
 from infctl.store.stamp import now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
 
+RETENTION_SECONDS = 6 * 3600.0  # as long as events
 RETRY_FIRST = 0.2
 RETRY_MAX = 5.0
 
@@ -51,6 +52,8 @@ class IntentEntry:
         self, status: IntentStatus, effects: Sequence[Op] = (), compares: Sequence[Compare] = (), *, close: bool = False
     ) -> bool:
         """Write the status together with its effects. Return False if a compare failed. Raises StoreError."""
+        if self.closed:  # perhaps by the leader, while this daemon was cut off
+            return False
         value = msgspec.json.encode(status)
         guards = [Compare.present(self._key), Compare.unchanged(self._status_key, self._revision)]
         lease = 0

@@ -13,11 +13,11 @@ import msgspec
 
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
+from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
 from infctl.store.controller_records import PoolStatus
-from infctl.store.intent_records import Hold
 from infctl.store.pool_revisions import pool_for_revision
-from infctl.store.records import FaultNotice, GroupSpec, PoolSpec, Secret
+from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, PoolSpec, Secret
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
 from infctl_daemon.node.cluster.transactions import ClaimRejected
@@ -151,7 +151,7 @@ class Registrar:
             was_draining = await self._was_draining()
 
             def is_withdrawn() -> bool:
-                return draining() or (was_draining and not self._context.cluster.listed)
+                return draining() or (was_draining and self._may_be_held())
 
             while True:
                 as_draining = is_withdrawn()
@@ -162,12 +162,21 @@ class Registrar:
         crash.point("published")
         return ev.ClaimRefused(name, rejection.why) if rejection else ev.EndpointPublished(name, generation, state)
 
+    def _may_be_held(self) -> bool:
+        cluster = self._context.cluster
+        return not cluster.listed or self._group in cluster.holds
+
     async def _was_draining(self) -> bool:
-        """Check for a previous run's drain directly, since the lease may be held before the store is listed."""
-        if self._context.cluster.listed:
+        """Check whether a previous run's drain has withdrawn the endpoint; it may not have resumed yet.
+
+        A hold alone does not show that: its drain may be waiting for a permit, or have lost that with the lease.
+        """
+        if not self._may_be_held():
             return False
-        kv = await self._context.store.get(self._context.keys.group_hold(self._group))
-        return kv is not None and decode(Hold, kv.value).state == "draining"
+        keys = self._context.keys
+        txn = await self._context.store.txn([], [Get(keys.group_hold(self._group)), Get(keys.endpoint(self._group))])
+        hold, endpoint = txn.gets
+        return bool(hold and endpoint) and decode(EndpointRecord, endpoint[0].value).state == "draining"
 
     def notice(self, name: str, current: Launch | None, reason: str, evidence: str, fault: str = "") -> FaultNotice:
         """Return the launch's fault notice; `current` is its local state."""

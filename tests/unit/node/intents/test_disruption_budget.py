@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from infctl.domain.operations.disruption import Rule
 from infctl.ports.store import Delete, TxnResult
 from infctl.store.codec import decode, encode
-from infctl.store.intent_records import Disruption, Disruptions
+from infctl.store.intent_records import Disruption, Disruptions, DrainProgress, Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, NodeLease, PoolSpec
-from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
+from infctl.store.records import EndpointRecord, GroupSpec, NodeLease, PoolSpec
+from infctl_daemon.node.intents.disruption_budget import DisruptionBudget, remove_ended_permits
 from tests.support.store.memory_store import MemoryStore
 
 K = Keys()
@@ -41,6 +43,14 @@ async def pool_of(*groups: str, nodes: tuple[str, ...] = ("n1", "n2")) -> Memory
     return store
 
 
+async def start_drain(store: MemoryStore, group: str, node: str, name: str, **status: Any) -> None:
+    spec = GroupSpec(name=group, pool="p", node=node, model_path="/m", max_running=1, max_queued=1)
+    await store.put(K.group_spec(group), encode(spec))
+    await store.put(K.intent(name), encode(Intent(intent=name, kind="drain", target=f"group/{group}", actor="amy")))
+    fields = {"intent": name, "executor": f"node/{node}", "state": "running", **status}
+    await store.put(K.intent_status(name, node), encode(IntentStatus(**fields)))
+
+
 async def read_permits(store: MemoryStore) -> set[str]:
     kv = await store.get(K.disruption("p"))
     return set(decode(Disruptions, kv.value).groups) if kv else set()
@@ -49,6 +59,8 @@ async def read_permits(store: MemoryStore) -> set[str]:
 async def test_concurrent_drains_respect_min_ready() -> None:
     store = await pool_of("a", "b")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=2)
+    await start_drain(store, "a", "n1", "i-a")
+    await start_drain(store, "b", "n2", "i-b")
     drains = [("a", DisruptionBudget(store, K, "n1")), ("b", DisruptionBudget(store, K, "n2"))]
     blocks = await asyncio.gather(
         *(budget.acquire(group, pool, f"i-{group}", below_min=False) for group, budget in drains)
@@ -64,6 +76,8 @@ async def test_concurrent_drains_respect_min_ready() -> None:
 async def test_the_budget_counts_living_holders_only() -> None:
     store = await pool_of("a", "b", "c", "d", nodes=("n1", "n2"))
     pool = PoolSpec(name="p", model="m", min_ready=1)
+    await start_drain(store, "b", "n2", "i1")
+    await start_drain(store, "c", "gone", "i0")
     held = {"b": Disruption(node="n2", intent="i1"), "c": Disruption(node="gone", intent="i0")}
     await store.put(K.disruption("p"), encode(Disruptions(pool="p", groups=held)))
     budget = DisruptionBudget(store, K, "n1")
@@ -84,16 +98,28 @@ async def test_unready_group_needs_no_permit() -> None:
     assert await read_permits(store) == set()
 
 
-async def test_permit_is_released_by_own_intent_or_sweep() -> None:
+ENDINGS = {
+    "closed": lambda store: start_drain(store, "a", "n1", "i1", state="expired"),
+    "group done": lambda store: start_drain(
+        store, "a", "n1", "i1", groups=[DrainProgress(group="a", stage="over", outcome="drained")]
+    ),
+    "group moved": lambda store: start_drain(store, "a", "n2", "i9"),
+    "group deleted": lambda store: store.txn([], [Delete(K.group_spec("a"))]),
+    "intent deleted": lambda store: store.txn([], [Delete(K.intents, prefix=True)]),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_permit_ends_with_its_operation(ending: str) -> None:
     store = await pool_of("a", "b", "c")
-    pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=5)
+    pool = PoolSpec(name="p", model="m")
     budget = DisruptionBudget(store, K, "n1")
-    other = DisruptionBudget(store, K, "n2")
+    await start_drain(store, "a", "n1", "i1")
     assert await budget.acquire("a", pool, "i1", below_min=False) is None
-    assert await other.acquire("b", pool, "i2", below_min=False) is None
     await budget.release_permit("a", "p", "another")
-    assert await read_permits(store) == {"a", "b"}
-    await budget.release_stale({"i1"})
-    assert await read_permits(store) == {"a", "b"}
-    await budget.release_stale(set())
-    assert await read_permits(store) == {"b"}, "another node's entry is its own affair"
+    await remove_ended_permits(store, K)
+    block = await budget.acquire("b", pool, "i2", below_min=False)
+    assert block is not None and "group/a (drain of group/a by amy, intent i1)" in block.why
+    await ENDINGS[ending](store)
+    assert await budget.acquire("b", pool, "i2", below_min=False) is None
+    assert await read_permits(store) == {"b"}

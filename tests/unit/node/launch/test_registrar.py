@@ -25,15 +25,15 @@ MODEL = ModelIdentity("r", "", "", 1, 1, ())
 
 
 @pytest.mark.parametrize(
-    ("held", "listed", "state"),
+    ("held", "before", "listed", "state"),
     [
-        ("draining", False, "draining"),
-        ("drained", False, "ready"),  # nothing runs then; the machine ends what should not
-        ("", False, "ready"),
-        ("draining", True, "ready"),  # what was listed is in the world, and the world says nothing of a drain
+        ("draining", "draining", False, "draining"),
+        ("draining", "ready", False, "ready"),  # the drain has no permit yet
+        ("", "draining", False, "ready"),
+        ("draining", "draining", True, "ready"),  # the watch has seen the hold lifted
     ],
 )
-async def test_publish_reads_hold_before_listing(held: str, listed: bool, state: str) -> None:
+async def test_publish_reads_hold_before_listing(held: str, before: str, listed: bool, state: str) -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
     await store.put(KEYS.node_lease("n1"), encode(NodeLease(node="n1", boot_id="b", incarnation="i")), lease=lease)
@@ -54,6 +54,7 @@ async def test_publish_reads_hold_before_listing(held: str, listed: bool, state:
         prefix_cache=True,
     )  # fmt: skip
 
+    await Registrar(context, "a").publish(launch, claim.generation, before, lambda: False)
     event = await Registrar(context, "a").publish(launch, claim.generation, "ready", lambda: False)
 
     assert event == ev.EndpointPublished(claim.launch, claim.generation, "ready")
