@@ -15,7 +15,7 @@ CONTROLLER = "controller"  # the actor of its intents and events
 class Leader(Record, frozen=True, kw_only=True):
     """`nodes/@controller/leader`, leased: the daemon that runs the controller. All its writes compare this key.
 
-    `blocked` says why it currently replaces nothing, such as many nodes lost at once.
+    `blocked` says why it currently holds back, such as many nodes missing at once.
     """
 
     node: str
@@ -115,3 +115,5 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     evidence: str = ""  # what the new and the old groups served in a minute, when the target was last judged
     previous: str = ""  # the template hash to revert to if the groups fail soon after their rollout
     host_failures: list[HostFailure] = msgspec.field(default_factory=list)
+    retry_after: float = 0.0  # seconds from the newest revision's last failure to its next try; 0: none is planned
+    failed_to_start: bool = False  # that failure came before its groups served

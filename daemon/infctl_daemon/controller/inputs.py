@@ -116,6 +116,7 @@ def _build_group(
         restarts=generation.restarts if generation and generation.created_at == spec.created_at else 0,
         message=status.message if status else "",
         drained_by=_drained_by(snapshot, spec, drains),
+        operation=_describe_operation(snapshot, spec, drains),
         stopped=hold is not None and hold.state == "drained",
         fenced=target is None or target.generation.fenced,
         load=_merge_loads(loads.get(endpoint.launch, ()) if endpoint else ()),
@@ -142,6 +143,21 @@ def _drained_by(snapshot: Snapshot, spec: GroupSpec, drains: dict[str, Intent]) 
     if cause.actor == CONTROLLER:
         return DrainedBy.CONTROLLER
     return DrainedBy.OPERATOR if isinstance(cause, Intent) or cause.by.startswith("group/") else DrainedBy.NODE
+
+
+def _describe_operation(snapshot: Snapshot, spec: GroupSpec, drains: dict[str, Intent]) -> str:
+    targets = (f"group/{spec.name}", *(f"node/{host.node}" for host in spec.placement))
+    intent = next((drains[target] for target in targets if target in drains), None)
+    if intent is None:
+        return ""
+    operation = f"{intent.kind} by {intent.actor}"
+    status = snapshot.intent_status.get(intent.intent, {}).get(spec.node)
+    if status is None or not snapshot.is_alive(spec.node):
+        return f"{operation}, waiting for the daemon of node/{spec.node}"
+    for drain in status.groups:
+        if drain.group == spec.name and drain.waits_for:
+            return f"{operation}, waiting for {drain.waits_for}"
+    return operation
 
 
 def _merge_loads(reports: Sequence[LaunchLoad]) -> Load:

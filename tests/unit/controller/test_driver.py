@@ -149,16 +149,17 @@ async def test_a_group_on_a_lost_node_is_fenced_and_replaced(monkeypatch: pytest
         assert [status.state for status in cluster.all(IntentStatus, K.intents).values()] == ["expired"]
 
 
-async def test_many_lost_nodes_block_replacement(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_lost_nodes_are_replaced_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "LOST_AFTER", 0.0)
     async with memory_cluster(monkeypatch, 0, 1, 1) as cluster:
         await scale_and_settle(cluster, 2)
         await cluster.add_node("n4", 2)
-        await cluster.store.txn([], [Delete(K.node_lease("n2")), Delete(K.node_lease("n3"))])
+        for node in ("n2", "n3"):
+            cluster.store.expire(cluster.leases[node])
         await cluster.until(lambda: cluster.events()["controller.blocked"], "it says so")
         await cluster.plans("n1")
         assert cluster.all(Leader, K.controller_leader)[""].blocked
-        assert cluster.events()["group.created"] == 2
+        assert [cluster.events()[f"group.{kind}"] for kind in ("created", "fenced", "removed")] == [3, 0, 0]
 
 
 async def test_no_placement_on_0_1_0_daemon(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,8 @@ class Availability:
         self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
         draining = [group for group in groups if group.drained_by and not group.stopped]
         self._refusals: dict[tuple[object, ...], str] = {}  # large pools ask about thousands of equal groups
-        self.budget = spec.disruptions - sum(group.hosts[0].node not in nodes.missing for group in draining)
+        self.disrupted = [group for group in draining if group.hosts[0].node not in nodes.missing]
+        self.budget = spec.disruptions - len(self.disrupted)
 
     def __contains__(self, group: Group) -> bool:
         return group.name in self._healthy and _is_paired(self._counts, group.role, group.template_hash)

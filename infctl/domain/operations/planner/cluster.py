@@ -92,6 +92,7 @@ class Group:
     restarts: int = 0
     message: str = ""  # of its status
     drained_by: DrainedBy = DrainedBy.NOBODY
+    operation: str = ""  # its drain or restart in progress: whose it is, and what it waits for
     stopped: bool = False  # its hold is `drained`
     fenced: bool = False  # its generation is fenced, or it has no launch to fence
     load: Load = Load()

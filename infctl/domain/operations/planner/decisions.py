@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from infctl.domain.operations.planner import history, host_failures
+from infctl.domain.operations.planner import history, host_failures, retry
 from infctl.domain.operations.planner.assessment import Assessment
 from infctl.domain.operations.planner.autoscale import autoscale, measure_load_time
 from infctl.domain.operations.planner.placement import Placer
@@ -23,8 +23,8 @@ def decide(rollout: Assessment) -> PoolStatus:
     """Return the status with any retry, failure, promotion or new replica count."""
     status = rollout.status
     pool = rollout.pool
-    if rollout.is_retrying:
-        if rollout.find_broken():
+    if rollout.is_retrying or retry.is_due(rollout):
+        if rollout.is_retrying and rollout.find_broken():
             return status
         retries = pool.control.retries
         status = replace(status, target=pool.template_hash, retries=retries, host_failures=(), evidence="")
@@ -57,7 +57,7 @@ def _watch_after_rollout(rollout: Assessment) -> PoolStatus | None:
         groups += [group for group in replicas.evicted if group.name in moved]
         if why := find_late_failure(groups, rollout.pool.poison, timers, rollout.key):
             reverted = replace(status, target=status.previous, stable=status.previous, previous="", promoted=False)
-            return history.mark(reverted, State.REVERTING, why)
+            return history.mark(retry.schedule(reverted, failed_to_start=False), State.REVERTING, why)
     return None
 
 
@@ -66,7 +66,8 @@ def _assign_blame(rollout: Assessment) -> PoolStatus | None:
     groups = [group for group in rollout.old if group.template_hash == rollout.status.stable]
     if rollout.is_judged or not rollout.on_trial:
         groups += rollout.new
-    regressions = [*find_start_failures(groups, rollout.context.timers), *rollout.regressions]
+    start_failures = list(find_start_failures(groups, rollout.context.timers))
+    regressions = [*start_failures, *rollout.regressions]
     status = rollout.status
     given_up = set()
     moved: set[str] = set()
@@ -80,7 +81,7 @@ def _assign_blame(rollout: Assessment) -> PoolStatus | None:
         blamed = host_failures.record(status, regression)
         why_not = host_failures.why_not_move(blamed, group, replicas, rollout.context.inventory)
         if why_not and rollout.on_trial and group.template_hash == status.target:
-            return _fail(rollout, f"{regression.why} ({why_not})")
+            return _fail(rollout, f"{regression.why} ({why_not})", failed_to_start=regression in start_failures)
         if why_not and not host_failures.working_hosts(blamed, group, replicas):
             given_up.add((group.role, group.template_hash))
         else:
@@ -103,8 +104,9 @@ def _scale(rollout: Assessment, replicas: Replicas) -> RoleStatus:
     return replace(role_status, desired=desired, load_seconds=load_seconds)
 
 
-def _fail(rollout: Assessment, why: str) -> PoolStatus:
+def _fail(rollout: Assessment, why: str, *, failed_to_start: bool = False) -> PoolStatus:
     status = replace(rollout.status, promoted=False, evidence=rollout.evidence)
+    status = retry.schedule(status, failed_to_start=failed_to_start)
     if rollout.policy.auto_revert and history.revision(status, status.stable):
         return history.mark(replace(status, target=status.stable), State.REVERTING, why)
     return history.mark(status, State.FAILED, why)

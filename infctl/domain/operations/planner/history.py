@@ -1,7 +1,7 @@
 """Keeps a pool's revisions, and which of them its groups converge to.
 
 Invariants: the newest revision is the spec's; the stable one is never dropped; a failed revision stays failed until the
-template changes or the operator retries it.
+template changes or it is retried.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ def record_spec(pool: Pool, stamp: str) -> PoolStatus:
         target=pool.template_hash,
         promoted=False,
         evidence="",
+        retry_after=0.0,
         retries=pool.control.retries,
         history=tuple(history),
     )

@@ -1,26 +1,35 @@
 """Decides which nodes are lost.
 
 Invariants: a node is lost only after it was seen without a lease for `LOST_AFTER` seconds on end; while many nodes are
-missing at once, only those that an operator has cordoned become lost.
+missing at once, their groups may still serve behind a partition, so they are replaced but not fenced or removed.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import ceil
 
 from infctl.domain.operations.planner.cluster import Cluster, Node
 from infctl.domain.operations.planner.timers import Timers
 
 LOST_AFTER = 60.0  # longer than a daemon's restart, and than gateways route to an endpoint without a lease (ADR 4)
+PARTITION_SECONDS = 3600.0  # then many missing nodes are lost like any other; a stream on them has finished by then
+# A partition that heals soon should waste few loads, and these should not all read the model store at once.
+WAVE_SECONDS = 30.0
+MAX_WAVES = 20  # so that the last replacement in a large cluster starts within ten minutes
 
 
 @dataclass(frozen=True, slots=True)
 class Nodes:
-    """`missing` nodes have replicas but no lease; some of them are `lost`. `blocked` says why the others are not."""
+    """`missing` nodes have replicas but no lease; some of them are `lost`. `blocked` says why the others are not.
+
+    The groups of `overdue` nodes get replacements, even while those nodes are not lost.
+    """
 
     by_name: dict[str, Node]
     missing: frozenset[str]
     lost: frozenset[str]
+    overdue: frozenset[str]
     blocked: str
 
 
@@ -35,14 +44,25 @@ def assess_nodes(cluster: Cluster, timers: Timers) -> Nodes:
         group for group in replicas if not group.stopped and not (group.fenced and group.hosts[0].node in missing)
     )
     unfenced = {host.node for group in open_groups for host in group.hosts}
-    vanished = {name for name in missing & unfenced if not by_name[name].cordoned}
+    absent_for = {name: timers.age("absent", name) for name in missing & unfenced}
+    vanished = {name for name, age in absent_for.items() if age < PARTITION_SECONDS and not by_name[name].cordoned}
     total = len(vanished) + sum(node.alive for node in cluster.nodes)
     blocked = ""
     if len(vanished) > max(1, total / 3):
         blocked = (
-            f"{len(vanished)} of {total} nodes are missing at once, so their groups are not replaced and rollouts "
-            "wait; check the network, or run `infctl cordon node/NAME` for those that are gone"
+            f"{len(vanished)} of {total} nodes are missing at once, so their groups are replaced slowly and not "
+            "removed, and rollouts wait for up to an hour; check the network, or run `infctl cordon node/NAME` for "
+            "those that are gone"
         )
     candidates = missing - vanished if blocked else missing
     lost = frozenset(name for name in candidates if timers.age("missing", name) >= LOST_AFTER)
-    return Nodes(by_name, frozenset(missing), lost, blocked)
+    return Nodes(by_name, frozenset(missing), lost, _find_overdue(absent_for), blocked)
+
+
+def _find_overdue(absent_for: dict[str, float]) -> frozenset[str]:
+    """Return the nodes whose wave of replacements has begun. Those that left first come first."""
+    names = sorted(absent_for, key=lambda name: (-absent_for[name], name))
+    wave_size = ceil(len(names) / MAX_WAVES)
+    return frozenset(
+        name for index, name in enumerate(names) if absent_for[name] >= LOST_AFTER + index // wave_size * WAVE_SECONDS
+    )

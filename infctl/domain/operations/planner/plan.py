@@ -23,7 +23,7 @@ from infctl.domain.operations.planner.timers import Memory, Timers
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`statuses` has every pool that should have one. `blocked` says why lost nodes' groups are not replaced."""
+    """`statuses` has every pool that should have one. `blocked` says why missing nodes' groups are not removed."""
 
     actions: tuple[Action, ...]
     statuses: Mapping[str, PoolStatus]

@@ -43,6 +43,7 @@ class Relocation:
         self._cluster = cluster
         self._inventory = context.inventory
         self._timers = context.timers
+        self._nodes = context.nodes
         self._specs = {pool.spec.name: pool.spec for pool in cluster.pools}
         self._roles = {
             (pool, role): counts for pool, status in statuses.items() for role, counts in status.roles.items()
@@ -58,7 +59,7 @@ class Relocation:
         if self._unplaced and not self._inventory.moves.reserved:
             if self._creates:
                 moves = self._repack_new_groups() | moves
-            elif due:
+            elif due and not self._nodes.blocked:  # what still serves is not disturbed for groups that may return
                 key = min(due, key=searched_at.__getitem__)
                 self._timers.remember(("searched", key), self._timers.now)
                 moves[key] = self._search(key)
@@ -81,7 +82,9 @@ class Relocation:
             return []
         due = [move for move in moves if any(move is other for other in self._inventory.moves.due)]
         groups = (group for group in self._cluster.groups if (group.pool, group.role) in involved)
-        is_advancing = any(group.is_starting or group.drained_by is DrainedBy.CONTROLLER for group in groups)
+        # the last status of a group on a dead node would keep the GPUs reserved for good
+        supervised = (group for group in groups if group.hosts[0].node not in self._nodes.missing)
+        is_advancing = any(group.is_starting or group.drained_by is DrainedBy.CONTROLLER for group in supervised)
         if due and not is_advancing and self._timers.age("moves stalled", key, len(moves)) >= STALLED_FOR:
             return []
         find_group = self._inventory.moves.find_group

@@ -78,6 +78,8 @@ def sort_replicas(
         why, due = _find_trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
         if not why and group.name in failures:
             why = f"on node/{group.hosts[0].node}, {failures[group.name].why}"
+            if group.is_starting:  # the cause of that failure may be gone
+                why = f"it failed on node/{group.hosts[0].node}, and is starting there again"
             due = True
         if why:
             replicas.trouble[group.name] = why
@@ -104,7 +106,7 @@ def _find_trouble(group: Group, spec: RoleSpec | None, context: Context) -> tupl
         return "its node is drained", True
     for node in hosts:
         if not node.alive:
-            return f"the daemon of node/{node.name} is down", False
+            return f"the daemon of node/{node.name} is down", not group.ready and node.name in context.nodes.overdue
         if spec and not matches(node, spec):
             return f"node/{node.name} does not match the node selector", True
     if reason := context.inventory.moves.reasons.get(group.name):

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.availability import Availability
+from infctl.domain.operations.planner.cluster import DrainedBy, Group
 from infctl.domain.operations.planner.replicas import Replicas
 from infctl.domain.operations.planner.spec import Move, PoolStatus, RoleStatus
 from infctl.domain.operations.planner.steps import Outcome
@@ -96,16 +97,29 @@ def describe_moves(status: PoolStatus, moves: Sequence[Move]) -> PoolStatus:
     return status
 
 
+def describe_budget(available: Availability) -> str:
+    """Say which operators' drains and restarts use up the disruption budget, or return ""."""
+    holders = [group for group in available.disrupted if group.drained_by is not DrainedBy.CONTROLLER]
+    if not holders:
+        return ""
+    return f"waiting for budgets.disruptions, in use by {', '.join(map(_name_with_operation, holders[:3]))}"
+
+
+def _name_with_operation(group: Group) -> str:
+    return f"group/{group.name} ({group.operation})" if group.operation else f"group/{group.name}"
+
+
 def _describe_wait(replicas: Replicas, available: Availability) -> str:
-    for group in replicas.evicted:
-        return f"replacing group/{group.name}: {replicas.trouble[group.name]}"
+    """Name what has to happen next. Why a group is replaced comes last, because that may be long past."""
     for group in replicas.leaving:
-        return f"draining group/{group.name}"
+        return f"draining {_name_with_operation(group)}"
     for group in replicas.new:
         if not group.ready:
-            why = replicas.trouble.get(group.name) or group.message
+            why = replicas.trouble.get(group.name) or group.operation or group.message
             details = f": {why}" if why else ""
             return f"waiting for group/{group.name}{details}"
+    for group in replicas.evicted:
+        return f"replacing {_name_with_operation(group)}: {replicas.trouble[group.name]}"
     for group in replicas.new:
         if group not in available and len(replicas.new) <= replicas.wanted:
             return f"waiting for group/{group.name} to prove healthy"

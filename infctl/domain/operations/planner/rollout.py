@@ -10,13 +10,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from infctl.domain.group.state import Phase
-from infctl.domain.operations.planner import history, host_failures
+from infctl.domain.operations.planner import history, host_failures, retry
 from infctl.domain.operations.planner.actions import Action
 from infctl.domain.operations.planner.assessment import Assessment
 from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.decisions import decide
 from infctl.domain.operations.planner.replicas import Context
-from infctl.domain.operations.planner.report import RETRY_HINT, describe, describe_progress, role_status
+from infctl.domain.operations.planner.report import (
+    RETRY_HINT,
+    describe,
+    describe_budget,
+    describe_progress,
+    role_status,
+)
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
 from infctl.domain.operations.planner.steps import Stage, Steps
 
@@ -105,20 +111,26 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
     newest = status.history[0]
     name = f"pool/{status.pool}"
     waiting, hint = describe(status.pool, rollout.roles, steps.outcomes, rollout.available)
+    if steps.lacks_budget and (holders := describe_budget(rollout.available)):
+        waiting = f"{describe_progress(rollout.roles)}; {holders}"
     if rollout.is_retrying:
         return State.PROGRESSING, "removing the failed groups, to try again", ""
     if rollout.has_failed:
-        return State.FAILED, f"revision {newest.number} failed: {newest.message}", RETRY_HINT.format(name)
+        message = f"revision {newest.number} failed: {newest.message}"
+        if status.failed_to_start and any(group.is_starting for group in rollout.new):
+            message = f"revision {newest.number} failed to start, and is being tried again: {waiting}"
+        return State.FAILED, message, RETRY_HINT.format(name)
     stable = history.revision(status, status.stable)
     if stable and newest.state in (State.REVERTING, State.REVERTED):
         verb = "reverting" if newest.state == State.REVERTING else "reverted"
         message = f"{verb} to revision {stable.number}, because revision {newest.number} failed: {newest.message}"
-        return State(newest.state), "; ".join(filter(None, (message, waiting))), RETRY_HINT.format(name)
+        hint = "; otherwise ".join(filter(None, (RETRY_HINT.format(name), retry.describe(status))))
+        return State(newest.state), "; ".join(filter(None, (message, waiting))), hint
     rolling = status.stable != status.target or rollout.has_old
     if not waiting and not rolling:
         return State.COMPLETE, describe_progress(rollout.roles), hint
     if rollout.context.nodes.blocked:
-        return State.PROGRESSING, rollout.context.nodes.blocked, ""
+        return State.PROGRESSING, "; ".join(filter(None, (waiting, rollout.context.nodes.blocked))), ""
     if not rollout.pool.spec.disruptions and (rollout.is_waiting or steps.lacks_budget):
         return State.PROGRESSING, NO_BUDGET, "raise budgets.disruptions and apply the pool"
     if rollout.is_waiting:

@@ -196,3 +196,5 @@ class PoolStatus:
     evidence: str = ""
     previous: str = ""
     host_failures: Sequence[HostFailure] = ()
+    retry_after: float = 0.0
+    failed_to_start: bool = False

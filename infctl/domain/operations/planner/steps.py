@@ -164,7 +164,8 @@ class Steps:
         return replicas.wanted + surge
 
     def _count_groups(self, replicas: Replicas) -> int:
-        leaving = sum(group.template_hash != self._status.target for group in replicas.leaving)
+        draining = (group for group in replicas.leaving if group.hosts[0].node not in self._context.nodes.overdue)
+        leaving = sum(group.template_hash != self._status.target for group in draining)
         return len(replicas.new) + len(replicas.old) + leaving + self.outcomes[replicas.role].created
 
     def _placer(self, replicas: Replicas, template_hash: str, spec: RoleSpec) -> Placer:

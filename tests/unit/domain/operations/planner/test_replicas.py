@@ -124,11 +124,39 @@ def test_replacement_reuses_surviving_host(lost):
     assert {host.node for host in group.hosts} == set("abc") - {lost}
 
 
-def test_many_missing_nodes_block_replacement_until_they_are_cordoned():
+def without_two_of_five_nodes():
     cluster = running(role(3), "abcde")
     for name in "ab":
         cluster.set_node(name, alive=False)
-    assert cluster.run(600).log == []
+    return cluster
+
+
+def test_many_missing_nodes_are_lost_after_an_hour():
+    cluster = without_two_of_five_nodes()
+    assert cluster.run(3500).did(Fence, Drain, Remove) == []
+    assert (len(cluster.run(300).groups), cluster.blocked, cluster.status.state) == (3, "", "complete")
+    assert len(cluster.did(Create)) == 2
+
+
+def test_nodes_that_return_one_by_one_are_not_fenced():
+    cluster = without_two_of_five_nodes().run(600)
+    for name in "ab":
+        cluster.set_node(name, alive=True)
+        cluster.run(30)
+    assert (len(cluster.run(60).groups), cluster.did(Fence), cluster.status.state) == (3, [], "complete")
+
+
+def test_new_leader_keeps_the_replacements_of_many_missing_nodes():
+    cluster = without_two_of_five_nodes().run(600)
+    cluster.memory = Memory()
+    assert steps(cluster.run(600)) == [(Create, "chat-3"), (Create, "chat-4")]
+
+
+def test_many_missing_nodes_are_replaced_slowly_and_removed_once_cordoned():
+    cluster = without_two_of_five_nodes()
+    assert cluster.run(55).log == []
+    assert steps(cluster.run(25)) == [(Create, "chat-3")]
+    assert steps(cluster.run(600)) == [(Create, "chat-3"), (Create, "chat-4")]
     assert "2 of 5 nodes are missing" in cluster.blocked
     assert "infctl cordon" in cluster.status.message
     for name in "ab":
