@@ -53,6 +53,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     incarnation: str
     url: str
     peer: str = ""
+    loopback: str = ""  # identifies its loopback interface, in case `peer` is on it
     version: str = ""
     streams: int = 0
     queued: int = 0

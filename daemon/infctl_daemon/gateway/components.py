@@ -45,6 +45,7 @@ from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.valkey import ValkeyBackend
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.request.images import ImageLoader
+from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
 from infctl_daemon.gateway.resume.peers import PeerKey, Peers
@@ -380,12 +381,11 @@ class Components:
         routes = ClientRoutes(
             context=context,
             table=table,
-            registry=registry,
             auth=auth,
             pipeline=self.pipeline,
             launch_queue=launch_queue,
             takeover=self.takeover,
-            canceller=canceller,
+            canceller=Canceller(requests, peers, canceller, self.takeover.is_after_outage),
             max_body=settings.max_body,
             media_hosts=settings.media_hosts,
             images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import time
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from infctl.domain.errors import ConfigError
+from infctl.domain.ids import stream_id
 from infctl.domain.model import Limits
 from infctl.domain.routing.peer_load import Recovery
 from infctl.store.keys import Keys
@@ -21,6 +23,7 @@ from infctl_daemon.runtime.tasks import TaskSet
 CAP = "limits.requestDeadlineSeconds"
 NO_PROGRESS = "limits.noProgressSeconds"
 MAX_TIMEOUT_SECONDS = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
+MAX_ID_TRIES = 32  # with half of the shards down, all fail for one request in four billion
 
 
 def replaced_name(name: str, incarnation: int) -> str:
@@ -49,6 +52,8 @@ class GatewayContext:
         self.valkey_url = ""  # of the request store, unless that is etcd
         self.old_peer_seen_at = float("-inf")  # of a gateway that cannot read split records
         self.sibling_peers: dict[str, str] = {}  # the peer addresses of this gateway's other workers, by name
+        self.other_peers: dict[str, str] = {}  # those of all other gateway processes that we can reach
+        self.is_shard_down: Callable[[str], bool] = lambda key: False  # of the request store, while others work
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")
         self.counters: dict[str, int] = defaultdict(int)
@@ -78,6 +83,14 @@ class GatewayContext:
         if cap:
             return min(cap, MAX_TIMEOUT_SECONDS), CAP
         return min(self.limits.no_progress, MAX_TIMEOUT_SECONDS), NO_PROGRESS
+
+    def make_request_id(self, ending: bytes = b"") -> str:
+        """Return an id whose keys are on a working shard. `ending` replaces the last of its 11 random bytes."""
+        for _ in range(MAX_ID_TRIES):
+            request_id = stream_id(int(time.time() * 1000), os.urandom(11 - len(ending)) + ending)
+            if not self.is_shard_down(self.keys.stream(request_id)):
+                break
+        return request_id
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""

@@ -113,6 +113,7 @@ class GatewayStatus:
             incarnation=self._incarnation,
             url=context.url,
             peer=context.peer,
+            loopback=context.loopback,
             version=__version__,
             streams=len(self.registry.streams),
             snapshot_revision=table.revision,

@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import os
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 
 import structlog
 from aiohttp import web
@@ -32,18 +30,11 @@ from infctl_daemon.gateway.journal.wait import wait_for_change
 from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.resume.takeover import LookupFailed, Takeover
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
+from infctl_daemon.gateway.streams.request_registry import IdempotencyBinding
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 START_TIMEOUT = 3.0
 log = structlog.get_logger()
-
-
-@dataclass(frozen=True, slots=True)
-class IdempotencyBinding:
-    """A key that we bound to a request, and the revision of that write."""
-
-    key: str
-    revision: int
 
 
 class IdempotencyKeys:
@@ -64,15 +55,15 @@ class IdempotencyKeys:
         self._lease = lease
         self._max_admission_wait = max_admission_wait
 
-    def make_entropy(self, request: web.Request, caller: RequestContext) -> bytes:
-        """Return the 11 bytes with which a new request's id ends.
+    def make_request_id(self, request: web.Request, caller: RequestContext) -> str:
+        """Return a new request's id.
 
         Valkey may lose a binding. All runs of a key and body then have the same ending, by which the ledger knows them.
         """
         if not (caller.options.key and self._context.valkey_url):
-            return os.urandom(11)
+            return self._context.make_request_id()
         key = idempotency_key(self._context, caller.principal.name, caller.options.key)
-        return os.urandom(2) + hashlib.sha256((key + _hash_body(request)).encode()).digest()[:9]
+        return self._context.make_request_id(hashlib.sha256((key + _hash_body(request)).encode()).digest()[:9])
 
     async def join(
         self,
@@ -154,16 +145,19 @@ class IdempotencyKeys:
         try:
             if not (lease := self._lease()):
                 raise StoreError("no lease yet")
-            # a comparison in Valkey would miss a binding that is still in etcd
-            if self._context.valkey_url and failed is None and (holder := await self._store.get(key)):
-                return holder
+            if self._context.valkey_url and failed is None:
+                if holder := await self._store.get(key):  # a comparison would miss a binding that is still in etcd
+                    return holder
+                # Clients that retry through an outage are back before the first gateway has written its keys again.
+                if lost := await self._takeover.find_lost_binding(key):
+                    await self._store.txn([is_free], [Put(key, lost, lease)])
             reply = await self._store.txn([is_free], [Put(key, encode(record), lease)], [Get(key)])
         except StoreError as error:
             store = "the request store" if self._context.valkey_url else "etcd"
             message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
         if reply.succeeded:
-            return IdempotencyBinding(key, reply.revision)
+            return IdempotencyBinding(key, encode(record), reply.revision)
         if not reply.gets[0]:
             return await self._bind(key, record, None)  # it has just expired
         return reply.gets[0][0]

@@ -10,7 +10,9 @@ import asyncio
 import contextlib
 import hmac
 import os
-from collections.abc import Awaitable, Callable
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
@@ -18,14 +20,14 @@ import structlog
 from aiohttp import web
 
 from infctl.domain.errors import StoreError
-from infctl.domain.ids import request_of
+from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.takeover import OwnerProbe
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.stream_records import ResponseRecord
-from infctl_daemon.gateway.auth.principal import Principal, principal_of, set_principal
+from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of, set_principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import (
     UNBUFFERED,
@@ -43,12 +45,14 @@ from infctl_daemon.gateway.request.options import STREAM_IDS
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.tasks import TaskSet
 
 PROBE_TIMEOUT = 1.0
 FLUSH_TIMEOUT = 0.3
 RECORD_TIMEOUT = 10.0  # the owner may wait for a worker to parse the output
 RELAY_READ_TIMEOUT = 90.0  # seconds; an owner sends keep-alives more often
 RETRY_SECONDS = 0.5
+MAX_ASKED = 64  # other processes in one search, which bounds what an unknown id costs a large fleet
 OWNER_GONE = frozenset({OwnerProbe.REFUSED, OwnerProbe.ANOTHER, OwnerProbe.SILENCE})  # true for all its streams
 PRINCIPAL = "x-infctl-principal"
 OPERATOR = "x-infctl-operator"
@@ -86,7 +90,10 @@ class PeerKey:
 
 
 class Peers:
-    """`app` serves other gateways; `probe_owner` and `relay` call them."""
+    """`app` serves other gateways; `probe_owner` and `relay` call them.
+
+    The `find_` methods and `cancel` need no store: they ask `siblings` or `others` what these have in memory.
+    """
 
     def __init__(
         self,
@@ -110,11 +117,15 @@ class Peers:
         self._http = http
         self.on_response_deleted: Callable[[str], Awaitable[None]] | None = None
         self.find_in_memory: Callable[[str], Awaitable[ResponseRecord | None]] | None = None
+        self._calls = TaskSet()
         self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[typed_errors, self._authenticate])
         app.router.add_get("/v1/has/{id}", self._answer_probe)
+        app.router.add_get("/v1/requests/{id}", self._confirm_request)
+        app.router.add_delete("/v1/requests/{id}", self._cancel_request)
+        app.router.add_get("/v1/idempotency-keys", self._serve_binding)
         app.router.add_get("/v1/streams/{id}", self._serve_stream, allow_head=False)
         app.router.add_get("/v1/responses/{id}", self._serve_cached_response)
         app.router.add_post("/v1/responses/{id}", self._serve_response)
@@ -162,21 +173,82 @@ class Peers:
             return json_response(record)
         return web.Response(status=404)
 
-    async def find_at_siblings(self, request_id: str) -> ResponseRecord | None:
-        """Return a finished response from the memory of this gateway's other workers."""
-        timeout = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
+    async def _confirm_request(self, request: web.Request) -> web.Response:
+        client_request = self._requests.find(request.match_info["id"])
+        if client_request is not None and principal_of(request).may_access(client_request.principal.name):
+            return web.Response()
+        return web.Response(status=404)
 
-        async def fetch(peer: str) -> ResponseRecord | None:
-            url = f"{peer}/v1/responses/{request_id}"
-            tls = self._tls.make_request_args(peer)
+    async def _cancel_request(self, request: web.Request) -> web.Response:
+        if state := self._requests.cancel(request.match_info["id"], principal_of(request)):
+            return web.Response(text=state)
+        return web.Response(status=404)
+
+    async def _serve_binding(self, request: web.Request) -> web.Response:
+        if binding := self._requests.find_binding(request.query.get("key", "")):
+            return web.Response(body=binding.value)
+        return web.Response(status=404)
+
+    @property
+    def siblings(self) -> list[str]:
+        """The other workers of this gateway."""
+        return list(self._context.sibling_peers.values())
+
+    @property
+    def others(self) -> list[str]:
+        """The processes of other gateways. Of too many, a random sample, so that a client's retry asks new ones."""
+        peers = list(self._context.other_peers.values())
+        return random.sample(peers, min(len(peers), MAX_ASKED))
+
+    async def find_owner(self, peers: Sequence[str], request_id: str, principal: Principal) -> str:
+        """Return the peer that has the principal's request, or ""."""
+        if not is_stream_id(request_id):
+            return ""
+        owner, _ = await self._ask(peers, "GET", f"/v1/requests/{request_id}", principal)
+        return owner
+
+    async def cancel(self, peers: Sequence[str], name: str, principal: Principal) -> str:
+        """Cancel a request or a choice at the peer that has it. Return its state, or ""."""
+        if not is_stream_id(name):
+            return ""
+        _, state = await self._ask(peers, "DELETE", f"/v1/requests/{name}", principal)
+        return state.decode()
+
+    async def find_response(self, peers: Sequence[str], request_id: str) -> ResponseRecord | None:
+        """Return a finished response of any principal."""
+        _, body = await self._ask(peers, "GET", f"/v1/responses/{request_id}", ANYONE)
+        return decode(ResponseRecord, body) if body else None
+
+    async def find_binding(self, key: str) -> bytes:
+        """Return the value that this or any other process has written for an idempotency key, or b""."""
+        if binding := self._requests.find_binding(key):
+            return binding.value
+        path = f"/v1/idempotency-keys?{urlencode({'key': key})}"
+        _, value = await self._ask(self.siblings + self.others, "GET", path, ANYONE)
+        return value
+
+    async def _ask(self, peers: Sequence[str], method: str, path: str, principal: Principal) -> tuple[str, bytes]:
+        """Return the first peer that answers 200, and its body. Both are empty if none does."""
+
+        async def ask(peer: str) -> tuple[str, bytes] | None:
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                async with self._http.get(url, headers=self._headers(), timeout=timeout, **tls) as reply:
+                async with self._http.request(
+                    method,
+                    peer + path,
+                    headers=self._headers_for(principal),
+                    timeout=aiohttp.ClientTimeout(total=PROBE_TIMEOUT),
+                    **self._tls.make_request_args(peer),
+                ) as reply:
                     if reply.status == 200:
-                        return decode(ResponseRecord, await reply.read())
+                        return peer, await reply.read()
             return None
 
-        records = await asyncio.gather(*map(fetch, self._context.sibling_peers.values()))
-        return next(filter(None, records), None)
+        # The other calls run on after the first answer, because cancelling them would close their connections.
+        for call in asyncio.as_completed([self._calls.start(ask(peer), name="peer") for peer in peers]):
+            answer: tuple[str, bytes] | None = await call
+            if answer is not None:
+                return answer
+        return "", b""
 
     async def _forget_response(self, request: web.Request) -> web.Response:
         if self.on_response_deleted is not None:

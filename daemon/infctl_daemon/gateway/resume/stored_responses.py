@@ -25,7 +25,7 @@ from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.protocols.responses.ids import request_of_response
 from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseStore
-from infctl_daemon.gateway.resume.takeover import Takeover
+from infctl_daemon.gateway.resume.takeover import Takeover, unknown_stream_error
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -71,7 +71,7 @@ class StoredResponses(StreamObserver):
     async def find_history(self, response: str, principal: Principal) -> ResponseRecord:
         """As `find`, but a response in the memory of any of the gateway's workers does not wait for the store."""
         if request := request_of_response(response):
-            record = await self.find_in_memory(request) or await self.peers.find_at_siblings(request)
+            record = await self.find_in_memory(request) or await self.peers.find_response(self.peers.siblings, request)
             if record is not None:
                 if not principal.may_access(record.principal):
                     raise self._not_found(response)
@@ -103,7 +103,7 @@ class StoredResponses(StreamObserver):
                     record = await self.store.get(request)
                 except StoreError as error:
                     outage = error
-                record = record or await self._fetch_from_owner(request, principal, cancel=cancel)
+                record = record or await self._fetch_from_gateways(request, principal, cancel=cancel)
         if record is not None and principal.may_access(record.principal):
             return record
         if outage is not None:
@@ -114,6 +114,20 @@ class StoredResponses(StreamObserver):
         retention = self.store.settings.retention
         message = f"response {response[:80]!r} not found: responses with store: true are kept for up to {retention:g} s"
         return ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
+
+    async def _fetch_from_gateways(self, request: str, principal: Principal, *, cancel: bool) -> ResponseRecord | None:
+        """Fetch a response that the store did not give us. Its gateway keeps it for longer than its request."""
+        peers = self.peers.siblings + self.peers.others
+        try:
+            record = await self._fetch_from_owner(request, principal, cancel=cancel)
+        except ClientError:
+            if record := await self.peers.find_response(peers, request):
+                return record
+            raise
+        record = record or await self.peers.find_response(peers, request)
+        if record is None and self.takeover.is_after_outage():
+            raise unknown_stream_error(request, after_outage=True)
+        return record
 
     async def _fetch_from_owner(self, request: str, principal: Principal, *, cancel: bool) -> ResponseRecord | None:
         try:
@@ -127,9 +141,10 @@ class StoredResponses(StreamObserver):
         except ClientError as error:
             if error.status != 404:
                 raise
-        with contextlib.suppress(StoreError):
+        try:
             return await self.store.get(request)  # it may have ended since the first look
-        return None
+        except StoreError as error:
+            raise _unavailable(error) from None
 
     async def delete(self, response: str, principal: Principal) -> None:
         """Cancel and delete a response. Raises ClientError."""

@@ -99,6 +99,10 @@ class Takeover:
         """Return whether other gateways may still be writing what a store outage held up."""
         return asyncio.get_running_loop().time() < self._last_outage() + CATCH_UP_SECONDS
 
+    async def find_lost_binding(self, key: str) -> bytes:
+        """Return the value of an idempotency key that its gateway has yet to write again after an outage, or b""."""
+        return await self._peers.find_binding(key) if self.is_after_outage() else b""
+
     async def reconnect(
         self, request: web.Request, request_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
@@ -126,8 +130,20 @@ class Takeover:
                 ErrorType.UNAVAILABLE, "gateway is shutting down; resume on another gateway", code="moved"
             )
         lock = self._locks.setdefault(request_id, asyncio.Lock())
+        peers = self._peers
         async with lock:
-            return None if self._requests.find(request_id) else await self._resolve_owner(request_id, principal)
+            if self._requests.find(request_id):
+                return None
+            if sibling := await peers.find_owner(peers.siblings, request_id, principal):
+                return sibling
+            try:
+                return await self._resolve_owner(request_id, principal)
+            except ClientError as error:
+                # The store is down or has lost the record, and the owner cancels a stream that no reader reaches.
+                is_unknown = isinstance(error, LookupFailed) or error.status == 404
+                if is_unknown and (owner := await peers.find_owner(peers.others, request_id, principal)):
+                    return owner
+                raise
 
     async def _resolve_owner(self, request_id: str, principal: Principal) -> str | None:
         """Return the owner's peer URL, or None once the request is ours. Raises ClientError."""
@@ -137,7 +153,7 @@ class Takeover:
             after_outage = self.is_after_outage()
             stored = await read_patiently(request_id, lambda: self._read(request_id), after_outage=after_outage)
             if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
-                raise unknown_stream_error(request_id, after_outage=after_outage)
+                raise unknown_stream_error(request_id, after_outage=after_outage or self.is_after_outage())
             lead = stored.lead
             is_own = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
             probe = OwnerProbe.WITHOUT if is_own else await self._probe_owner(lead)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import structlog
 
+from infctl.config.host_address import within_reach
 from infctl.domain.routing.peer_load import PeerReport, Recovery, combine_reports
 from infctl.domain.routing.slots import Demand
 from infctl.ports.store import KeyValue, Store, WatchEvent
@@ -53,15 +54,17 @@ class PeerState:
     def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
         self._reports.clear()
         self._context.sibling_peers.clear()
+        self._context.other_peers.clear()
         for kv in kvs:
             self._apply_record(kv.key, kv.value)
         self.refresh()
 
     def _apply_record(self, key: str, value: bytes | None) -> None:
         name = key.removeprefix(self._context.keys.gateways)
+        self._context.sibling_peers.pop(name, None)
+        self._context.other_peers.pop(name, None)
         if value is None:
             self._reports.pop(name, None)
-            self._context.sibling_peers.pop(name, None)
         elif name in self._reports or len(self._reports) < MAX_PEERS:
             try:
                 record = decode(GatewayRecord, value)
@@ -72,6 +75,8 @@ class PeerState:
                 return
             if record.worker_of and record.worker_of == self._context.worker_of and name != self._context.name:
                 self._context.sibling_peers[name] = record.peer
+            elif name != self._context.name and within_reach(record.peer, record.loopback, self._context.loopback):
+                self._context.other_peers[name] = record.peer
             load = {launch: status.streams + status.preparing for launch, status in record.launches.items()}
             preparing = {launch: status.preparing for launch, status in record.launches.items() if status.preparing}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}

@@ -74,7 +74,8 @@ async def prepare(
         raise invalid(message, "recovery", code="recovery_impossible")
     if batch.background:
         caller = dataclasses.replace(caller, options=dataclasses.replace(caller.options, resume=True))
-    mode = caller.options.journal or (journal if caller.options.resume else JournalMode.OFF)
+    may_come_back = caller.options.resume or caller.options.key
+    mode = caller.options.journal or (journal if may_come_back else JournalMode.OFF)
     if batch.numbered and mode is JournalMode.INTERVAL:
         mode = JournalMode.SYNC  # a sequence number has no checksum to show that regenerated tokens differ
     why_not = "journal-off" if mode is JournalMode.OFF else blocker(batch, jobs, contract)

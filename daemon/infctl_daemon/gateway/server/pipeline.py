@@ -12,7 +12,6 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
-from infctl.domain.ids import stream_id
 from infctl.domain.model import Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
@@ -31,7 +30,7 @@ from infctl_daemon.gateway.request.embedding import check_route
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
-from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, IdempotencyKeys
+from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
@@ -40,7 +39,7 @@ from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.prepare import PreparedVariants, pin, prepare, recovery_header
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.model_names import ResolvedModel
-from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
+from infctl_daemon.gateway.streams.request_registry import ClientRequest, IdempotencyBinding, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.usage import CLIENT_REQUEST
 from infctl_daemon.gateway.tools.rewind_guard import REPLACES, RewindGuard
@@ -117,7 +116,7 @@ class Pipeline:
     ) -> web.StreamResponse:
         """Admit the request, start it and respond; or respond from an earlier one with the same idempotency key."""
         caller = prepared.caller
-        request_id = stream_id(int(time.time() * 1000), self.idempotency.make_entropy(request, caller))
+        request_id = self.idempotency.make_request_id(request, caller)
         self._check_journal(prepared)
         binding: IdempotencyBinding | None = None
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
@@ -164,6 +163,7 @@ class Pipeline:
                 headers,
                 streams,
                 retained=retained,
+                binding=binding,
             )
             client_request.switch = partial(self._switch_variant, variants, created)
             self.requests.add(client_request)

@@ -12,7 +12,6 @@ from typing import TypeVar
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import principal_of
@@ -34,7 +33,7 @@ from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS, body_limits, check_json, too_large
-from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
+from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue, errors_as_events
@@ -45,7 +44,6 @@ from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
-from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
 
@@ -60,12 +58,11 @@ class ClientRoutes:
 
     context: GatewayContext
     table: RoutingWatcher
-    registry: StreamRegistry
     auth: AuthMiddleware
     pipeline: Pipeline
     launch_queue: LaunchQueue
     takeover: Takeover
-    canceller: RemoteCanceller
+    canceller: Canceller
     max_body: int | None
     media_hosts: AllowedHosts
     images: ImageLoader
@@ -221,16 +218,7 @@ class ClientRoutes:
 
     async def cancel(self, request: web.Request) -> web.Response:
         """End a stream, whichever gateway has it."""
-        name = request.match_info["id"]
-        principal = principal_of(request)
-        if not (streams := self.registry.find(name)):
-            after_outage = self.takeover.is_after_outage()
-            return json_response(await self.canceller.cancel(name, principal, after_outage=after_outage))
-        if not all(principal.may_access(stream.caller.principal.name) for stream in streams):
-            raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
-        for stream in streams:
-            stream.feed(ev.CancelRequested("client"))
-        return json_response({"id": name, "state": streams[0].state.phase.value})
+        return json_response(await self.canceller.cancel(request.match_info["id"], principal_of(request)))
 
     async def resume(self, request: web.Request) -> web.StreamResponse:
         """Reconnect a client to a stream, whichever gateway has it."""

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.model import Variant
+from infctl.domain.request.events import CancelRequested
 from infctl.domain.request.machine import Phase
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
@@ -29,6 +30,15 @@ class OpenResponse(Protocol):
     def restart(self, encoder: ResponseEncoder, jobs: Sequence[tuple[str, GenerationJob]]) -> None: ...
 
 
+@dataclass(frozen=True, slots=True)
+class IdempotencyBinding:
+    """A key that we bound to a request, and the value and revision of that write."""
+
+    key: str
+    value: bytes
+    revision: int
+
+
 @dataclass(slots=True, eq=False)
 class ClientRequest:
     """One client request. `encoder` creates an encoder for each response, all with the same response id.
@@ -43,6 +53,7 @@ class ClientRequest:
     headers: dict[str, str]
     streams: list[Stream]
     retained: bool = False
+    binding: IdempotencyBinding | None = None
     api: str = ""  # set after a takeover
     responses: list[OpenResponse] = field(default_factory=list)
     switch: Callable[[ClientRequest, Variant], None] | None = None
@@ -80,10 +91,13 @@ class RequestRegistry(StreamObserver):
         self._window = window
         self._requests: dict[str, ClientRequest] = {}
         self._ended: dict[str, tuple[int, asyncio.TimerHandle]] = {}
+        self._by_key: dict[str, ClientRequest] = {}  # the latest request of each idempotency key
         self._size = 0
 
     def add(self, client_request: ClientRequest) -> None:
         self._requests[client_request.id] = client_request
+        if client_request.binding is not None:
+            self._by_key[client_request.binding.key] = client_request
         if client_request.streams[0].ended.is_set():
             self.stream_ended(client_request.id)
 
@@ -93,6 +107,26 @@ class RequestRegistry(StreamObserver):
         if client_request is None and is_stream_id(request_id):
             client_request = self._requests.get(request_of(request_id))
         return client_request
+
+    def find_binding(self, key: str) -> IdempotencyBinding | None:
+        """Return the binding of an idempotency key, unless its request failed and so may have been replaced."""
+        client_request = self._by_key.get(key)
+        if client_request is None or any(stream.error for stream in client_request.streams):
+            return None
+        return client_request.binding
+
+    def cancel(self, name: str, principal: Principal) -> str:
+        """Cancel the principal's request, or one of its choices. Return its state, or "" if it is not here."""
+        client_request = self.find(name)
+        if client_request is None or not principal.may_access(client_request.principal.name):
+            return ""
+        streams = [stream for stream in client_request.streams if name in (client_request.id, stream.id)]
+        if not streams or not all(stream.state.owned for stream in streams):
+            return ""
+        running = [stream for stream in streams if not stream.ended.is_set()]
+        for stream in running:
+            stream.feed(CancelRequested("client"))
+        return (running or streams)[0].state.phase.value
 
     def resumable(self) -> list[ClientRequest]:
         """Return the running requests that a client may come back to."""
@@ -108,7 +142,7 @@ class RequestRegistry(StreamObserver):
             return
         client_request.switch = None  # frees the request's text
         if not client_request.retained or not all(stream.state.owned for stream in client_request.streams):
-            del self._requests[client_request.id]
+            self._remove(client_request.id)
             return
         timer = asyncio.get_running_loop().call_later(self._window(), self._drop, client_request.id)
         size = client_request.size
@@ -121,4 +155,9 @@ class RequestRegistry(StreamObserver):
         size, timer = self._ended.pop(request_id)
         timer.cancel()
         self._size -= size
-        del self._requests[request_id]
+        self._remove(request_id)
+
+    def _remove(self, request_id: str) -> None:
+        client_request = self._requests.pop(request_id)
+        if (binding := client_request.binding) is not None and self._by_key.get(binding.key) is client_request:
+            del self._by_key[binding.key]

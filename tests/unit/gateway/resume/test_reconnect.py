@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -49,7 +50,7 @@ def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
         return OwnerProbe.REFUSED
 
     requests = SimpleNamespace(find=lambda _: None)
-    peers = SimpleNamespace(probe_owner=probe)
+    peers = SimpleNamespace(probe_owner=probe, siblings=[], others=[], find_owner=AsyncMock(return_value=""))
     return Takeover(context(loopback=loopback), store, store, requests, None, None, peers, None, lambda _: None, None)
 
 
