@@ -76,6 +76,15 @@ async def test_record_guards_all_keys_of_its_request(store, lease):
     assert (await store.txn([], [Get(key) for key in keys])).gets == ((), (), ())
 
 
+@pytest.mark.parametrize("failing", range(3))
+async def test_every_comparison_must_hold(store, lease, failing):
+    request = new_request()
+    keys = [KEYS.stream(f"{request}0{number}") for number in range(3)]
+    await store.txn([], [Put(keys[failing], b"x", lease)])
+    result = await store.txn([Compare.absent(key) for key in keys], [Put(KEYS.prompt(request), b"x", lease)])
+    assert not result.succeeded and await store.get(KEYS.prompt(request)) is None
+
+
 async def test_revision_is_not_reused(store, lease):
     key = KEYS.stream(new_request())
     first = await store.txn([], [Put(key, b"x", lease)])
@@ -211,6 +220,22 @@ async def test_failover(tmp_path, mode, fault):
         assert not await write()
         await until(write, 60, "the new primary takes writes", every=0.2)
         await store.close()
+
+
+async def test_a_dead_shard_ends_only_its_own_leases(tmp_path):
+    async with running_valkey(tmp_path, "cluster") as valkey, contextlib.AsyncExitStack() as stack:
+        store = valkey.connect()
+        stack.push_async_callback(store.close)
+        quota = (await store.status()).quota
+        leases = [(await store.grant(60)).id for _ in range(40)]
+        on_shard = {int(name.split(b":")[-1], 16) for name in valkey.servers[3].client.keys("*lease*")}
+        valkey.servers[3].kill()
+        assert (await store.status()).quota == quota
+        key = next(key for key in map(KEYS.stream, iter(new_request, "")) if not store.is_shard_down(key))
+        for lease in leases + [(await store.grant(60)).id for _ in range(40)]:
+            await store.txn([], [Put(key, b"x", lease)])
+            with pytest.raises(LeaseLost) if lease in on_shard else contextlib.nullcontext():
+                await store.keep_alive(lease)
 
 
 async def test_lost_takeover_fences_its_gateway(tmp_path):

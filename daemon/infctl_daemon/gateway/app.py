@@ -163,7 +163,7 @@ class Gateway(Components):
         """Let streams finish within `grace` seconds, and hand over the rest."""
         self.context.stopping = True
         self._client_port.stop_accepting()
-        await drain_streams(self.registry, self.token_log, self.journal, grace)
+        await drain_streams(self.registry, self.token_log, self.journal, self.renewal, grace)
         await asyncio.gather(self.responses.drain(DRAIN / 2), self.etcd_writer.drain(DRAIN / 2))
 
     async def close(self) -> None:

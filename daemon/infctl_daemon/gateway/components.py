@@ -185,7 +185,15 @@ class Components:
         store = self.store
         self._valkey: ValkeyBackend | None = None
         if (target := self.settings.request_store) is not None:
-            self._valkey = ValkeyBackend(*target, etcd=store, keys=context.keys, ttl=_retention(context.limits))
+            self._valkey = ValkeyBackend(
+                *target,
+                etcd=store,
+                keys=context.keys,
+                ttl=_retention(context.limits),
+                on_loss=self._on_store_loss,
+                on_shards_changed=lambda: self.renewal.mark_all_lost(),
+            )
+            context.is_shard_down = self._valkey.is_shard_down
             context.valkey_url = target[0].url
         self.request_store: RequestStore = self._valkey.store if self._valkey else store
         self.own_lease = HeldLease(store, context.limits.lease_ttl)
@@ -194,7 +202,9 @@ class Components:
         self._impact_lease = RotatingLease(store, ttl=RETENTION, interval=LEASE_EVERY)
         etcd_lease = self._valkey.etcd_lease if self._valkey else self.expiring_lease
         leases = self._leases = Leases(self._live_lease, self.expiring_lease.current, etcd_lease.current)
-        self.journal = JournalWriter(self.request_store, fence_all=self._valkey is not None)
+        self.journal = JournalWriter(
+            self.request_store, fence_all=self._valkey is not None, is_shard_down=context.is_shard_down
+        )
         self.etcd_writer = self._valkey.etcd_writer if self._valkey else self.journal
         self._build_budgets()
         self.token_log = TokenLog(
@@ -204,7 +214,11 @@ class Components:
             context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
             token_log=self.token_log, leases=leases, get_crash_marks=self._held_against,
         )  # fmt: skip
-        self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
+        self.renewal = JournalRenewal(
+            context=context, store=self.request_store, requests=self.requests, lease=leases.expiring,
+            token_log=self.token_log, journal=self.journal,
+            may_return_empty=lambda: self._valkey is not None and self._valkey.is_down,
+        )  # fmt: skip
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
 
@@ -228,6 +242,7 @@ class Components:
             self.budget,
             lambda: context.now() - context.old_peer_seen_at < OLD_PEER_SECONDS,
             min_revision=FIRST_VALKEY_REVISION if self._valkey else 0,
+            is_shard_down=context.is_shard_down,
         )
 
     def _build_scheduler(self) -> None:
@@ -352,7 +367,7 @@ class Components:
         self.takeover = Takeover(
             context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
             restorer=self.restorer, peers=peers, leases=self._leases, on_taken=self._intents.recheck, guard=guard,
-            last_outage=lambda: max(self.journal.failed_at, self.table.interrupted_at),
+            last_outage=self._find_last_outage,
         )  # fmt: skip
         keys = IdempotencyKeys(
             context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
@@ -420,8 +435,19 @@ class Components:
             "--listen": (self._client_port, Address(*settings.listen, settings.share_port)),
         }
 
+    def _find_last_outage(self) -> float:
+        if self._valkey:
+            return max(self.journal.failed_at, self.table.interrupted_at, self._valkey.disturbed_at)
+        return max(self.journal.failed_at, self.table.interrupted_at)
+
+    def _on_store_loss(self) -> None:
+        self.budget.reset()
+        self._record_all()
+        self.renewal.mark_all_lost()
+        self.response_store.write_all_again()
+
     def _record_all(self) -> None:
-        """Write the records of running streams again, because they expired with their lease."""
+        """Write the records of running streams again, because the store may no longer have them."""
         for stream in self.registry.streams.values():
             self.records.state_changed(stream)
 

@@ -58,7 +58,7 @@ async def run_service(
             tasks = [*map(group.create_task, service.tasks()), background]
             await stop.wait()
             grace = service.settings.stop_grace if serving.cancel() else 0.0
-            notify.stopping(grace + 2 * DRAIN + 1)
+            notify.stopping(grace + 3 * DRAIN + 1)
             await service.stop(grace)
             for task in tasks:
                 task.cancel()

@@ -13,6 +13,7 @@ import structlog
 
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.journal.renewal import JournalRenewal
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -26,7 +27,9 @@ async def streams_ended(registry: StreamRegistry) -> None:
         await next(iter(registry.streams.values())).ended.wait()
 
 
-async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: JournalWriter, grace: float) -> None:
+async def drain_streams(
+    registry: StreamRegistry, token_log: TokenLog, journal: JournalWriter, renewal: JournalRenewal, grace: float
+) -> None:
     """Wait up to `grace` seconds for running streams, then hand over or end the rest."""
     log.info("gateway.stopping", streams=len(registry.streams))
     with contextlib.suppress(TimeoutError):
@@ -37,8 +40,10 @@ async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: 
     for stream in unfinished:
         stream.pause()
     token_log.flush()
+    await renewal.verify(unfinished, DRAIN)
     await journal.drain(DRAIN)
-    for stream in unfinished:
+    movable = [stream for stream in unfinished if renewal.can_be_taken_over(stream)]
+    for stream in movable:
         stream.hand_over()
     for stream in list(registry.streams.values()):
         for subscriber in list(stream.subscribers):  # the client did not cancel, so it gets a retryable error
@@ -46,5 +51,5 @@ async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: 
                 ErrorType.UNAVAILABLE, "gateway is shutting down and this request cannot be resumed; retry it"
             )
         stream.feed(ev.CancelRequested("gateway shutdown"))
-    log.info("gateway.left", streams=len(unfinished))
+    log.info("gateway.left", streams=len(movable), not_stored=len(unfinished) - len(movable))
     await journal.drain(DRAIN)

@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -58,6 +58,7 @@ class Connection:
         self._tls = credentials.tls or TlsFiles()
         self._calls = asyncio.Semaphore(MAX_CALLS)
         self._sentinels: list[Redis] = []
+        self.down_shards: frozenset[str] = frozenset()  # by address, as `read_info` last found them
         self.client: Any
         self._build_client()
 
@@ -80,10 +81,10 @@ class Connection:
             self.client = Redis(host=host, port=port, db=address.database, **options)
 
     @asynccontextmanager
-    async def deadline(self, seconds: float) -> AsyncIterator[None]:
+    async def deadline(self, seconds: float, *, skips_queue: bool = False) -> AsyncIterator[None]:
         """Raises RequestStoreUnavailable and StoreFull."""
         try:
-            async with asyncio.timeout(seconds), self._calls:
+            async with asyncio.timeout(seconds), nullcontext() if skips_queue else self._calls:
                 yield
         except exceptions.OutOfMemoryError:
             raise StoreFull(f"{self._url} is full", hint="raise its maxmemory") from None
@@ -107,8 +108,25 @@ class Connection:
         self._build_client()
         await asyncio.gather(*(client.aclose() for client in old_clients), return_exceptions=True)
 
+    def is_shard_down(self, name: str) -> bool:
+        """Return whether a key is on a shard that does not respond, although others do."""
+        if not self.down_shards:
+            return False
+        try:
+            return self.client.get_node_from_key(name).name in self.down_shards
+        except exceptions.SlotNotCoveredError:
+            return True
+
     async def execute(self, commands: Sequence[Command]) -> list[Any]:
-        """Send independent commands in one round trip. A script's text is sent only if its server lacks it."""
+        """Send independent commands in one round trip. A script's text is sent only if its server lacks it.
+
+        Those for a shard that is down fail at once, or the calls that wait for it would leave no room for any other.
+        """
+        if self.down_shards:
+            reachable = [command for command in commands if not self.is_shard_down(_key_of(command))]
+            if len(reachable) < len(commands):
+                await self.execute(reachable)
+                raise self.make_shard_error()
         replies = await self._send([_refer_by_digest(command) for command in commands])
         missing = [number for number, reply in enumerate(replies) if isinstance(reply, exceptions.NoScriptError)]
         for number, reply in zip(missing, await self._send([commands[number] for number in missing]), strict=True):
@@ -126,12 +144,25 @@ class Connection:
             pipeline.execute_command(*command)
         return list(await pipeline.execute(raise_on_error=False))  # raising would quote the command, with its prompt
 
-    async def read_info(self) -> list[dict[str, Any]]:
-        """Return INFO of every primary."""
+    def make_shard_error(self) -> RequestStoreUnavailable:
+        return RequestStoreUnavailable(
+            f"{self._url}: the shard at {', '.join(sorted(self.down_shards))} does not respond",
+            hint="start that server, or fail over to its replica",
+        )
+
+    async def read_info(self, *sections: str) -> dict[str, dict[str, Any]]:
+        """Return INFO of every primary that responds, by address, and note the others in `down_shards`."""
         if not isinstance(self.client, RedisCluster):
-            return [await self.client.info()]
+            return {self._url: await self.client.info(*sections)}
         await self.client.initialize()
-        return [await self.client.info(target_nodes=node) for node in self.client.get_primaries()]
+        calls = {node.name: self.client.info(*sections, target_nodes=node) for node in self.client.get_primaries()}
+        replies = await asyncio.gather(*calls.values(), return_exceptions=True)
+        infos = {name: reply for name, reply in zip(calls, replies, strict=True) if isinstance(reply, dict)}
+        if not infos:  # the trouble may well be ours
+            self.down_shards = frozenset()
+            raise exceptions.ConnectionError(str(replies[0]) if replies else "the Cluster has no primary")
+        self.down_shards = frozenset(calls.keys() - infos.keys())
+        return infos
 
     async def close(self) -> None:
         for client in (self.client, *self._sentinels):
@@ -152,6 +183,11 @@ def _build_options(address: RequestStoreAddress, credentials: RequestStoreCreden
         if (files := credentials.tls) is not None:
             options |= {"ssl_ca_certs": files.ca, "ssl_certfile": files.cert, "ssl_keyfile": files.key}
     return options
+
+
+def _key_of(command: Command) -> str:
+    key = command[3] if command[0] in ("EVAL", "EVAL_RO") else command[1]
+    return key.decode() if isinstance(key, bytes) else str(key)
 
 
 def _refer_by_digest(command: Command) -> Command:

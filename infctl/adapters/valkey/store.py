@@ -1,6 +1,7 @@
 """The `RequestStore` port on Valkey: a transaction is one script call for each partition, all in one round trip.
 
 A lease's id contains its TTL, so a put sets its key's expiry without reading the lease, which may be on another shard.
+A lease whose shard is down counts as lost, so that its holder takes a new one before its keys on other shards expire.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from infctl.ports.store import (
 
 TTL_BITS = 22  # of a lease id: up to 48 days, in seconds
 SCAN_PAGE = 2000
+MAX_LEASE_TRIES = 32  # to draw an id on a working shard
 FIELDS = ("value", "create_revision", "mod_revision", "version", "lease")
 
 
@@ -86,6 +88,8 @@ class ValkeyStore:
     def __init__(self, address: RequestStoreAddress, credentials: RequestStoreCredentials, root: str) -> None:
         self._connection = Connection(address, credentials)
         self._root = root
+        self._incomplete_leases: set[int] = set()  # their shard was down when a key was put on them
+        self._infos: dict[str, dict[str, Any]] = {}  # the latest of each primary
 
     def _locate(self, key: str) -> tuple[int, str, str]:
         """Return a key's partition, its index and its member there."""
@@ -93,6 +97,20 @@ class ValkeyStore:
         name = member if kind == "idem" else member.partition("/")[0]
         partition = crc32((request_of(name) or name).encode())
         return partition, f"infctl:{{{partition:08x}}}{self._root}{kind}/", member
+
+    @property
+    def down_shards(self) -> frozenset[str]:
+        return self._connection.down_shards
+
+    def is_shard_down(self, key: str) -> bool:
+        """Return whether the last look at the primaries found this key's shard down, and others up."""
+        return bool(self.down_shards) and self._connection.is_shard_down(self._locate(key)[1])
+
+    async def read_replication_ids(self, *, timeout: float = 10.0) -> set[str]:
+        """Return an id for each primary that responds. A restart or a failover, which can lose writes, changes it."""
+        async with self._connection.deadline(timeout, skips_queue=True):  # a frozen shard fills the queue
+            infos = await self._connection.read_info("replication")
+        return {str(info.get("master_replid")) for info in infos.values()}
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         (kvs,) = (await self.txn([], [Get(key)], timeout=timeout)).gets
@@ -130,7 +148,11 @@ class ValkeyStore:
                 if isinstance(op, Put) and op.lease:
                     leased_keys[op.lease].append(op.key.removeprefix(self._root))
         commands = [call.build_command() for call in calls.values()]
-        commands += [("EVAL", scripts.ATTACH, 1, _lease_name(lease), *keys) for lease, keys in leased_keys.items()]
+        for lease, keys in leased_keys.items():
+            if self._connection.is_shard_down(_lease_name(lease)):
+                self._incomplete_leases.add(lease)
+            else:
+                commands.append(("EVAL", scripts.ATTACH, 1, _lease_name(lease), *keys))
         async with self._connection.deadline(timeout):
             replies = dict(zip(calls, await self._connection.execute(commands), strict=False))
         outcomes = {bool(has_succeeded) for has_succeeded, _ in replies.values()}
@@ -146,13 +168,17 @@ class ValkeyStore:
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:
         seconds = min(math.ceil(ttl_s), (1 << TTL_BITS) - 1)
-        lease = secrets.randbits(63 - TTL_BITS) << TTL_BITS | seconds
+        for _ in range(MAX_LEASE_TRIES):
+            lease = secrets.randbits(63 - TTL_BITS) << TTL_BITS | seconds
+            if not self._connection.is_shard_down(_lease_name(lease)):
+                break
         async with self._connection.deadline(timeout):
             await self._connection.execute([("EVAL", scripts.GRANT, 1, _lease_name(lease), _ttl_ms(lease))])
         return Lease(lease, seconds)
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
-        if not await self._expire(lease_id, _ttl_ms(lease_id), timeout):
+        is_lost = lease_id in self._incomplete_leases or self._connection.is_shard_down(_lease_name(lease_id))
+        if is_lost or not await self._expire(lease_id, _ttl_ms(lease_id), timeout):
             raise LeaseLost(f"lease {lease_id:x} is gone")
         return _ttl_ms(lease_id) / 1000
 
@@ -164,7 +190,7 @@ class ValkeyStore:
         name = _lease_name(lease)
         async with self._connection.deadline(timeout):
             members, existed = await self._connection.execute([("SMEMBERS", name), ("PEXPIRE", name, ttl_ms)])
-            keys = [member.decode() for member in members if member]
+            keys = [member.decode() for member in members if member and not self.is_shard_down(member.decode())]
             renewals = [("EVAL", scripts.RENEW, 1, *self._locate(key)[1:], lease, ttl_ms) for key in keys]
             replies = await self._connection.execute(renewals)
             if detached := [key for key, renewed in zip(keys, replies, strict=True) if not renewed]:
@@ -172,15 +198,23 @@ class ValkeyStore:
         return bool(existed)
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
-        """Report all shards as if they were as full as the fullest."""
-        primaries = await self.list_primaries(timeout=timeout)
+        """Report all shards as if they were as full as the fullest. One that is down counts as last seen."""
+        primaries = await self._read_primaries(timeout)
         quota = sum(primary.capacity for primary in primaries)
         used = max(primary.used_bytes * quota // primary.capacity for primary in primaries) if quota else 0
         return StoreStatus(primaries[0].version, 0, 0, SOME_LEADER, 0, db_size=used, db_size_in_use=used, quota=quota)
 
     async def list_primaries(self, *, timeout: float = 5.0) -> list[PrimaryStatus]:
+        """Raises RequestStoreUnavailable if any of them is down."""
+        primaries = await self._read_primaries(timeout)
+        if self.down_shards:
+            raise self._connection.make_shard_error()
+        return primaries
+
+    async def _read_primaries(self, timeout: float) -> list[PrimaryStatus]:
         async with self._connection.deadline(timeout):
             infos = await self._connection.read_info()
+        self._infos = {name: info for name, info in self._infos.items() if name in self.down_shards} | infos
         return [
             PrimaryStatus(
                 version=str(info.get("valkey_version") or info.get("redis_version", "")),
@@ -190,7 +224,7 @@ class ValkeyStore:
                 eviction_policy=info.get("maxmemory_policy", ""),
                 is_replica=info.get("role") == "slave",
             )
-            for info in infos
+            for info in self._infos.values()
         ]
 
     async def close(self) -> None:

@@ -89,7 +89,6 @@ def configure(cluster, name, value):
         server.client.config_set(name, value)
 
 
-@pytest.mark.long
 async def test_requests_write_nothing_to_etcd(cluster):
     before = (await cluster.store.status()).revision
     assert (await watch(cluster.url, body(tokens=5), headers=SYNC | {"idempotency-key": "quiet"})).finish
@@ -137,7 +136,6 @@ async def test_drain_counts_moved_streams(cluster):
     assert "1 moved" in out
 
 
-@pytest.mark.long
 async def test_doctor_checks_eviction(cluster):
     assert "noeviction, " in (await cluster.cli("doctor"))[1]
     configure(cluster, "maxmemory-policy", "allkeys-lru")
@@ -191,7 +189,6 @@ async def test_takeover_with_lost_tokens(cluster):
             await client.responses.cancel(response)
 
 
-@pytest.mark.long
 async def test_lost_idempotency_key_runs_no_tool_twice(cluster):
     output = '[TOOL_CALLS] [{"name": "pay", "arguments": {}}, {"name": "pay", "arguments": {}}]'
     chat = {
@@ -212,7 +209,6 @@ async def test_lost_idempotency_key_runs_no_tool_twice(cluster):
     assert await claim_calls("water") == ["run", "run"]
 
 
-@pytest.mark.long
 async def test_data_in_etcd_is_still_read(cluster):
     url = await start_gateway(cluster, "on-etcd", [str(BIN / "infctl-gateway")])
     turn = (await post(f"{url}/v1/responses", TURN)).json()
@@ -235,8 +231,9 @@ async def test_data_in_etcd_is_still_read(cluster):
     assert last.status_code == 200, last.text
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("fault", ["frozen", "full", "down"])
+@pytest.mark.parametrize(
+    "fault", [pytest.param("frozen", marks=pytest.mark.long), "full", pytest.param("down", marks=pytest.mark.long)]
+)
 async def test_requests_survive_without_the_store(cluster, fault):
     for server in cluster.servers:
         if fault == "frozen":

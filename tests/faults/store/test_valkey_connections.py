@@ -13,9 +13,11 @@ from infctl.store.keys import Keys
 from tests.support.clients.stream_client import until
 from tests.support.store.valkey import PASSWORD, running_valkey
 
-pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 KEYS = [Keys().stream(f"s{number}") for number in range(20)]
-MODES = ["single", "sentinel", "cluster"]
+SENTINEL = pytest.param("sentinel", marks=pytest.mark.long)
+CLUSTER = pytest.param("cluster", marks=pytest.mark.long)
+MODES = ["single", SENTINEL, CLUSTER]
 
 
 @pytest.fixture
@@ -55,7 +57,7 @@ async def test_closed_idle_connections_fail_nothing(valkey, store):
     await asyncio.gather(*(write(store) for _ in range(8)))
 
 
-@pytest.mark.parametrize("mode", ["single", "cluster"])
+@pytest.mark.parametrize("mode", ["single", CLUSTER])
 async def test_lost_scripts_need_no_script_command(valkey, store):
     for server in valkey.servers:
         server.client.script_flush()
@@ -64,7 +66,7 @@ async def test_lost_scripts_need_no_script_command(valkey, store):
     await assert_readable(store)
 
 
-@pytest.mark.parametrize("mode", ["single", "cluster"])
+@pytest.mark.parametrize("mode", ["single", CLUSTER])
 async def test_late_reply_reaches_no_other_call(valkey, store):
     for _ in range(5):  # more calls than the client has connections
         for server in valkey.servers:
@@ -75,7 +77,7 @@ async def test_late_reply_reaches_no_other_call(valkey, store):
         await asyncio.gather(*(assert_readable(store) for _ in range(32)))
 
 
-@pytest.mark.parametrize("mode", ["sentinel", "cluster"])
+@pytest.mark.parametrize("mode", [SENTINEL, CLUSTER])
 async def test_restart_of_all_servers(valkey, store):
     for server in valkey.servers:
         server.kill()
@@ -86,7 +88,7 @@ async def test_restart_of_all_servers(valkey, store):
     await until(lambda: try_write(store), 60, "writes work again", every=0.2)
 
 
-@pytest.mark.parametrize("mode", ["sentinel", "cluster"])
+@pytest.mark.parametrize("mode", [SENTINEL, "cluster"])
 async def test_planned_failover(valkey, store, mode):
     primary, replica, *others = valkey.servers
     if mode == "sentinel":

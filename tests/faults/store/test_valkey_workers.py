@@ -20,7 +20,7 @@ from tests.support.clusters.cluster import running
 from tests.support.clusters.lenient_timers import SHORT_LEASE, lenient_timers
 from tests.support.store.valkey import running_valkey
 
-pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 
 SHARE = 8 << 20
 LIMITS = SHORT_LEASE | {"detachGraceSeconds": 10, "resumeWindowSeconds": 30}
@@ -69,6 +69,7 @@ async def test_common_prefix_is_stored_once(cluster):
     assert distinct < await count_block_bytes(cluster, "cal") < 1.5 * distinct
 
 
+@pytest.mark.long
 async def test_share_holds_for_both_workers(cluster):
     other = await respond(cluster, cluster.url, "bob", "Hello")
     for _ in range(30):
@@ -81,6 +82,7 @@ async def test_share_holds_for_both_workers(cluster):
     assert await cluster.valkey.get(cluster.keys.response(other[-27:]))
 
 
+@pytest.mark.long
 async def test_key_over_its_share_is_refused_by_both_workers(cluster):
     rng = random.Random(2)
     statuses = []
@@ -129,6 +131,7 @@ async def test_streams_outlive_their_worker(cluster):
         assert (seen.ids, seen.broken, seen.error) == (expected.ids, [], None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "suspend"])
 async def test_orphans_are_aborted(cluster, fault):
     url = await start_gateway(cluster, fault)

@@ -110,7 +110,12 @@ class Valkey:
     async def start_cluster(self) -> str:
         bus_ports = [free_port() for _ in range(4)]
         for port in bus_ports:
-            await self._add("cluster-enabled yes", f"cluster-port {port}", "cluster-node-timeout 3000")
+            await self._add(
+                "cluster-enabled yes",
+                f"cluster-port {port}",
+                "cluster-node-timeout 3000",
+                "cluster-require-full-coverage no",
+            )
         first, replica, *others = self.servers
         for server, slots in zip((first, *others), ((0, 5000), (5001, 10000), (10001, 16383)), strict=True):
             server.client.execute_command("CLUSTER", "ADDSLOTSRANGE", *slots)

@@ -45,6 +45,7 @@ class BlockStore:
     budget: StorageBudget
     has_old_peers: Callable[[], bool] = lambda: False
     min_revision: int = 0
+    is_shard_down: Callable[[str], bool] = lambda key: False
 
     async def put(
         self, key: str, kind: type[PromptRecord | ResponseRecord], content: Content, ttl: float, *, started: bool
@@ -54,6 +55,10 @@ class BlockStore:
             whole = encode(join(kind, content))
             if len(whole) <= MAX_BYTES:
                 return whole
+        trees = (self.keys.blocks(content.record.principal, digests[0]) for digests in content.record.blocks.values())
+        if kind is PromptRecord and any(map(self.is_shard_down, trees)):
+            # Its stream may be waiting. The record is on the stream's own shard, and Valkey takes large values.
+            return await asyncio.to_thread(lambda: encode(join(kind, content)))
         await self._put_fields(key, content, ttl, started=started)
         return encode(content.record)
 

@@ -114,6 +114,15 @@ class StorageBudget:
         self._used[principal] += size
         self._unpublished[principal] += abs(size)
 
+    def reset(self) -> None:
+        """Forget our counts, because the store may have lost their data. What is written again counts again."""
+        for principal, counts in self._local.items():
+            self._used[principal] -= counts.total()
+            self._local[principal] = Counter(dict.fromkeys(counts, 0))
+            if counts:
+                self._unpublished[principal] = self.share
+        self._wake.set()
+
     def count_live(self, principal: str) -> int:
         """Return the principal's bytes that are neither history nor about to expire."""
         soon = time.time() + EXPIRY_STEP
@@ -165,7 +174,7 @@ class StorageBudget:
                 self._unpublished[principal] -= change
 
     async def _measure(self) -> None:
-        status = await self._store.status(timeout=2.0)
+        status = await self._store.status()
         was_full = self._measured_bytes > self.total
         capacity = status.quota or self._quota
         self._set_capacity(min(capacity, self._quota) if self._compactor else capacity)

@@ -1,6 +1,6 @@
 """Journals committed tokens to etcd, so that another gateway can take a stream over.
 
-    prompts/<id>                 written once, at admission
+    prompts/<id>                 written at admission
     tokens/<id>/<term>/<n>       ids from position n; the last segment grows until it is full
 
 Nothing runs per token, except in sync mode. A timer writes the streams that have grown, four times a second by default
@@ -15,7 +15,7 @@ import asyncio
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -68,6 +68,7 @@ class _Cursor:
     key: str = ""
     writes: int = 0
     size: int = 0  # of the segment as last written
+    awaited: tuple[str, list[Fence]] | None = None  # the prompt's key and the records, until they are first stored
 
 
 class TokenLog(StreamObserver):
@@ -104,8 +105,10 @@ class TokenLog(StreamObserver):
     def open(self, streams: Sequence[Stream], prompt: Callable[[], PromptRecord], *, sync: bool, size: int = 0) -> None:
         """Start journalling a request. Its stream records must be queued first, so that no prompt is orphaned."""
         self.write_prompt(streams[0], prompt, size, soon=sync or streams[0].needs_prompt_write)
+        fences = [stream.fence for stream in streams]
         for stream in streams:
             self.follow(stream, sync=sync, written=0)  # it may already have tokens
+            self._cursors[stream.id].awaited = (self._keys.prompt(streams[0].id), fences)
 
     def charge(self, principal: str, size: int) -> None:
         """Count bytes that are written on the journal's lease."""
@@ -115,7 +118,9 @@ class TokenLog(StreamObserver):
         """Queue the prompt, of about `size` bytes. A large one waits for its blocks."""
         request = _request_id_of(lead)
         principal = lead.caller.principal.name
-        if earlier := self._prompt_writes.pop(request, None):  # for another variant of the model
+        lead.fence.data.make_prompt = prompt
+        lead.fence.data.prompt_bytes = size
+        if earlier := self._prompt_writes.pop(request, None):
             earlier.cancel()
         if size > BLOCK_BYTES:
             # a placeholder, which keeps the prompt ahead of its tokens and makes a drain wait
@@ -137,6 +142,16 @@ class TokenLog(StreamObserver):
     def _lease_after_blocks(self, request: str) -> int:
         return 0 if request in self._prompt_writes else self._lease()
 
+    def _lease_after_prompt(self, cursor: _Cursor) -> int:
+        """Hold a sync stream's first tokens, which no gateway could continue without the prompt and every record."""
+        if cursor.awaited is not None:
+            prompt_key, fences = cursor.awaited
+            keys = (prompt_key, *(fence.key for fence in fences if not fence.revision))
+            if any(map(self._journal.is_queued, keys)):
+                return 0
+            cursor.awaited = None
+        return self._lease()
+
     async def _write_blocks(self, lead: Stream, prompt: Callable[[], PromptRecord]) -> None:
         """Store a prompt's blocks, then queue its record. Give up once no client can be waiting for that."""
         request = _request_id_of(lead)
@@ -157,6 +172,7 @@ class TokenLog(StreamObserver):
                     self.charge(principal, len(value) + KEY_BYTES)
                     self._journal.put(key, value, self._lease, lead.fence)
                     return
+            self._journal.discard(key)  # the placeholder must not replace a prompt that is stored
         finally:
             if self._prompt_writes.get(request) is asyncio.current_task():
                 del self._prompt_writes[request]
@@ -252,12 +268,13 @@ class TokenLog(StreamObserver):
         cursor.writes += 1
         if not cursor.key:
             cursor.key = self._keys.segment(stream.id, stream.state.epoch.term, cursor.start)
+            stream.fence.data.segment_starts.append(cursor.start)
         value = encode(_make_segment(stream, cursor.start, count))
         self.budget.charge_history(stream.caller.principal.name, cursor.size)
         self.charge(stream.caller.principal.name, len(value) + KEY_BYTES - cursor.size)
         cursor.size = len(value) + KEY_BYTES
         if cursor.sync and (buffer := stream.buffer) is not None:
-            lease = partial(self._lease_after_blocks, _request_id_of(stream))
+            lease = partial(self._lease_after_prompt, cursor)
             self._journal.put(cursor.key, value, lease, stream.fence, lambda: buffer.release(count))
         else:
             # the term already separates it from a successor's; the comparison only detects one
@@ -267,6 +284,29 @@ class TokenLog(StreamObserver):
             cursor.start = count
             cursor.key = ""
             cursor.size = 0
+
+    def rewrite_tokens(self, stream: Stream) -> Iterator[int]:
+        """Queue a stream's segments again, and yield the size of each.
+
+        They keep their bounds, because a reader would cut the output at the end of a shorter one that is left over.
+        """
+        starts = stream.fence.data.segment_starts
+        for index, start in enumerate(starts):  # the list grows while the caller waits
+            cursor = self._cursors.get(stream.id)
+            end = len(stream.tokens) if cursor is None else cursor.upto
+            if index + 1 < len(starts):
+                end = starts[index + 1]
+            key = self._keys.segment(stream.id, stream.state.epoch.term, start)
+            if not self._journal.is_queued(key):
+                value = encode(_make_segment(stream, start, end))
+                self.charge(stream.caller.principal.name, len(value) + KEY_BYTES)
+                self._journal.put(key, value, self._lease, stream.fence)
+                yield len(value)
+
+    async def wait_for_blocks(self, request: str) -> None:
+        """Wait briefly until the blocks of the request's prompt are stored."""
+        if task := self._prompt_writes.get(request):
+            await asyncio.wait([task], timeout=SETTLE_TIMEOUT)
 
     async def _sweep(self, now: float) -> None:
         """Delete the keys of expired requests. If that fails, they expire with their lease."""

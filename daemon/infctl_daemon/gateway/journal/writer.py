@@ -2,7 +2,8 @@
 
 During an outage values wait in a bounded queue: the oldest are dropped and counted, but never the final record of a
 stream that etcd shows as running. A write whose lease expired is retried with the next lease, and one that etcd rejects
-is dropped. A stream's writes are fenced and ordered: concurrent transactions never touch the same stream.
+is dropped. A stream's writes are fenced and ordered: concurrent transactions never touch the same stream. A record
+that the store has lost is written again first. Values for a shard that is down wait apart, and delay no others.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import random
 from collections.abc import Callable, Sequence
 from itertools import islice
 
 import structlog
 from msgspec import Struct
 
-from infctl.domain.errors import LeaseLost, StoreError
+from infctl.domain.errors import LeaseLost, RequestStoreUnavailable, StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Get, Put
 from infctl.store.stream_lookup import BATCH_SECONDS
@@ -28,6 +30,7 @@ MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB incl
 GATHER_SECONDS = 0.005  # to collect a batch
 IDLE_GATHER_SECONDS = 0.015  # the same if no caller is waiting
 MAX_PENDING = 20_000
+PARK_SECONDS = 0.5  # as often as the shards are checked
 log = structlog.get_logger()
 
 
@@ -45,6 +48,10 @@ class _Write(Struct):
         """Whether etcd has no record of its stream that this one would have to close."""
         return self.fence is None or not (self.fence.sent or self.fence.revision)
 
+    def mark_lost(self) -> None:
+        if self.fence is not None:
+            self.fence.data.may_be_lost = True
+
     def to_bytes(self) -> bytes:
         if not isinstance(self.value, bytes):
             self.value = self.value()
@@ -58,10 +65,14 @@ class JournalWriter:
     takeover, after which two gateways could write under the same term.
     """
 
-    def __init__(self, store: RequestStore, *, fence_all: bool = False) -> None:
+    def __init__(
+        self, store: RequestStore, *, fence_all: bool = False, is_shard_down: Callable[[str], bool] = lambda key: False
+    ) -> None:
         self._fence_all = fence_all
         self._store = store
         self._pending: dict[str, _Write] = {}
+        self._parked: dict[str, _Write] = {}  # until their shard is back
+        self._is_shard_down = is_shard_down
         self._wake = asyncio.Event()
         self._hurry = asyncio.Event()  # a caller is waiting
         self._flushed = asyncio.Event()
@@ -93,7 +104,10 @@ class JournalWriter:
         """
         if fence is not None and fence.gone:
             return
-        self._pending[key] = _Write(value, lease, fence, written, fenced or self._fence_all, last)
+        if fence is not None and fence.key == key:
+            fence.data.record = (value, lease)
+        queue = self._parked if key in self._parked else self._pending
+        queue[key] = _Write(value, lease, fence, written, fenced or self._fence_all, last)
         if len(self._pending) > MAX_PENDING and len(self._pending) > self._trim_above:
             self._make_room()
         if soon:
@@ -105,6 +119,34 @@ class JournalWriter:
 
     def discard(self, key: str) -> None:
         self._pending.pop(key, None)
+        self._parked.pop(key, None)
+
+    def is_queued(self, key: str) -> bool:
+        return key in self._pending or key in self._parked
+
+    def put_record_again(self, fence: Fence) -> None:
+        if fence.data.record is not None and not self.is_queued(fence.key):
+            self.put(fence.key, *fence.data.record, fence, last=True)
+
+    def _park(self, key: str) -> None:
+        if not self._parked:
+            asyncio.get_running_loop().call_later(PARK_SECONDS, self._retry_parked)
+        write = self._pending.pop(key)
+        if len(self._parked) < MAX_PENDING or (write.last and not write.is_droppable):
+            self._parked[key] = write
+        else:
+            write.mark_lost()
+            self.dropped += 1
+
+    def _retry_parked(self) -> None:
+        """Queue the parked values again if a shard is back. A sample tells, because there may be thousands."""
+        sample = random.sample(list(self._parked), min(len(self._parked), BATCH))
+        if sample and all(map(self._is_shard_down, sample)):
+            asyncio.get_running_loop().call_later(PARK_SECONDS, self._retry_parked)
+            return
+        self._pending = self._parked | self._pending
+        self._parked = {}
+        self._wake.set()
 
     def _make_room(self) -> None:
         """Drop several old values at once, because the scan is expensive."""
@@ -114,13 +156,18 @@ class JournalWriter:
         if not oldest:
             oldest = list(islice((key for key, write in waiting if write.is_droppable), drop_count))
         for key in oldest:
-            del self._pending[key]
+            self._pending.pop(key).mark_lost()
         self.dropped += len(oldest)
         self._trim_above = len(self._pending) + drop_count - 1
 
     @property
     def lag(self) -> int:
-        return len(self._pending)
+        return len(self._pending) + len(self._parked)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether writes fail, or more wait than one round can send."""
+        return len(self._pending) > (BATCH * MAX_CONCURRENT if self.available else 0)
 
     async def wait_until_written(self, name: str, seconds: float) -> None:
         """Wait up to `seconds` until no pending key contains `name`."""
@@ -184,8 +231,13 @@ class JournalWriter:
         batch: dict[str, _Write] = {}
         size = 0
         in_flight: set[int] = set()
-        for key, write in list(islice(self._pending.items(), BATCH * MAX_CONCURRENT * 2)):
+        for key, write in list(self._pending.items()):
             if id(write.fence) in in_flight:
+                continue
+            if self._is_shard_down(key):
+                self._park(key)
+                continue
+            if (fence := write.fence) and fence.lacks_record and fence.key != key and self.is_queued(fence.key):
                 continue
             write.lease_id = write.lease()
             if not write.lease_id:
@@ -236,6 +288,7 @@ class JournalWriter:
         for key, write in batch.items():
             if write.fence is not None and write.fence.key == key:
                 write.fence.revision = reply.revision_of(key)
+                write.fence.lacks_record = False
             if self._pending.get(key) is write:
                 del self._pending[key]
             if write.written is not None:
@@ -244,13 +297,18 @@ class JournalWriter:
 
     async def check_fences(self, fences: Sequence[Fence]) -> None:
         """Refresh the fences, and drop pending writes of streams that we lost. Raises StoreError."""
-        for start in range(0, len(fences), BATCH):
-            batch = fences[start : start + BATCH]
+        reachable = [fence for fence in fences if not self._is_shard_down(fence.key)]
+        for start in range(0, len(reachable), BATCH):
+            batch = reachable[start : start + BATCH]
             reply = await self._store.txn([], [Get(fence.key) for fence in batch])
             for fence, kvs in zip(batch, reply.gets, strict=True):
                 fence.observe(kvs[0] if kvs else None)
+                if fence.lacks_record:
+                    self.put_record_again(fence)
         for key in [key for key, write in self._pending.items() if write.fence is not None and write.fence.gone]:
             del self._pending[key]
+        if len(reachable) < len(fences):
+            raise RequestStoreUnavailable("a shard of the request store is down")
 
     def _drop_largest(self, batch: dict[str, _Write], why: str) -> None:
         """Drop the largest value of a transaction that etcd rejected."""

@@ -66,6 +66,16 @@ class ResponseCache:
         if not self._requests[principal]:
             del self._requests[principal], self.unwritten[principal], self._sizes[principal]
 
+    def mark_all_unwritten(self) -> None:
+        for principal, requests in self._requests.items():
+            self.unwritten[principal] = {request: self.entries[request] for request in requests}
+
+    def postpone(self, principal: str, requests: list[str]) -> None:
+        """Let these responses be written last."""
+        if unwritten := self.unwritten.get(principal):
+            postponed = {request: unwritten[request] for request in requests if request in unwritten}
+            self.unwritten[principal] = postponed | unwritten
+
     def remove_expired(self) -> None:
         while self.entries and self.entries[oldest := next(iter(self.entries))].expires_ms <= now_ms():
             self.remove(oldest)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import structlog
 from msgspec.structs import replace
 
-from infctl.domain.errors import StoreError
+from infctl.domain.errors import RequestStoreUnavailable, StoreError
 from infctl.ports.store import Compare, Delete, Get, Put
 from infctl.store.codec import BadRecord, Record, encode
 from infctl.store.stamp import now_ms
@@ -63,7 +63,7 @@ class ResponseStore:
         self._blocks = blocks
         self._store = blocks.store
         self._budget = blocks.budget
-        self._writes = TxnBatcher(blocks.store)
+        self._writes = blocks.store if context.valkey_url else TxnBatcher(blocks.store)  # shards fail separately
         self._cache = ResponseCache(settings.max_bytes)
         self._flush_lock = asyncio.Lock()
         self._wake = asyncio.Event()
@@ -78,6 +78,10 @@ class ResponseStore:
             log.warning("responses.too_large", request_id=request, size=content.size, hint="raise responses.maxBytes")
             return
         self._cache.add(request, content, expires_ms)
+        self._wake.set()
+
+    def write_all_again(self) -> None:
+        self._cache.mark_all_unwritten()
         self._wake.set()
 
     async def get_cached(self, request: str) -> ResponseRecord | None:
@@ -169,6 +173,13 @@ class ResponseStore:
             batch[request] = cached.content
         outcomes = await asyncio.gather(*map(self._write, batch, batch.values()))
         errors = [error for error in outcomes if error]
+        unreachable = [
+            request
+            for request, error in zip(batch, outcomes, strict=True)
+            if isinstance(error, RequestStoreUnavailable)
+        ]
+        if unreachable:  # the others may be on shards that work
+            self._cache.postpone(principal, unreachable)
         needed = max((error.size for error in errors if isinstance(error, BudgetExceeded)), default=0)
         with contextlib.suppress(StoreError):
             await self._evict(principal, needed)
@@ -176,7 +187,8 @@ class ResponseStore:
             if principal not in self._retry_at:
                 hint = "its stored responses are served only by this gateway"
                 log.warning("responses.not_shared", principal=principal, why=errors[0].message, hint=hint)
-            self._retry_at[principal] = self._context.now() + RETRY_SECONDS
+            is_shard_failure = unreachable and not all(outcomes)
+            self._retry_at[principal] = self._context.now() + (0.0 if is_shard_failure else RETRY_SECONDS)
         elif self._retry_at.pop(principal, None):
             log.info("responses.shared", principal=principal)
 

@@ -23,6 +23,7 @@ from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import CAP, NO_PROGRESS, GatewayContext
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord, restore_jobs
+from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.protocols.registry import APIS, ResponseInfo
 from infctl_daemon.gateway.request.context import RequestContext
@@ -84,6 +85,8 @@ class Restorer:
             self._restore_stream(record, prompt_record, job, choice, served, readers=int(batch.background))
             for record, job, choice in zip(records, jobs, choices, strict=True)
         ]
+        streams[0].fence.data.make_prompt = lambda: prompt_record
+        streams[0].fence.data.prompt_bytes = BLOCK_BYTES + 4 * len(prompt_record.ids)  # it may have other large fields
         request_id = request_of(lead.stream) or lead.stream
         contracts = [(stream.contract, stream.contract_reason) for stream in streams]
         headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(contracts)}
@@ -153,6 +156,7 @@ class Restorer:
         if job.request.parser_state and len(choice.deltas) != len(tokens):
             raise UnreadablePromptRecord(f"{len(choice.deltas)} deltas were stored for {len(tokens)} tokens")
         job.deltas = choice.deltas
+        stream.fence.data.segment_starts = choice.segment_starts
         stream.restore(tokens)
         if has_ended and record.state == Phase.COMPLETED:
             stream.finished(record.finish_reason, record.matched)

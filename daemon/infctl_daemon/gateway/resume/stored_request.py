@@ -42,6 +42,12 @@ class StoredChoice:
         state = self.record.state
         return state in TERMINAL and (state != Phase.COMPLETED or len(self.tokens) >= self.record.committed)
 
+    @property
+    def segment_starts(self) -> list[int]:
+        """Where its segments begin under the next term."""
+        starts = list(range(0, len(self.tokens), SEGMENT_TOKENS))
+        return starts if self.logprobs or self.deltas else starts[:1]
+
     def segments(self, keys: Keys, lease: int) -> list[Put]:
         """Return the writes that store its tokens under the next term."""
         stream = self.record.stream
@@ -50,7 +56,7 @@ class StoredChoice:
         if not self.logprobs and not self.deltas:
             return [Put(keys.segment(stream, term, 0), encode(SegmentRecord(start=0, ids=ids)), lease)] if ids else []
         puts = []
-        for start in range(0, len(ids), SEGMENT_TOKENS):
+        for start in self.segment_starts:
             end = start + SEGMENT_TOKENS
             segment = ListedSegment(
                 start=start,

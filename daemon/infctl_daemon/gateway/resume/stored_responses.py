@@ -164,6 +164,7 @@ class StoredResponses(StreamObserver):
     async def forget(self, request: str) -> None:
         """Drop an ended or cancelled response from memory, and return once this gateway will write no more of it."""
         if client_request := self.requests.find(request):
+            client_request.is_deleted = True
             await client_request.streams[0].ended.wait()  # for its worker to confirm the abort, which has a deadline
         if saving := self._saving.get(request):
             saving.cancel()

@@ -81,8 +81,9 @@ class Takeover:
     ) -> None:
         self._context = context
         self._store = store
-        self._reads = TxnBatcher(request_store)
-        # Valkey could apply a part of merged transactions, and their retries would then seem to have lost
+        # Merged transactions would fail with any shard of Valkey. It could also apply a part of them, and their retries
+        # would then seem to have lost.
+        self._reads = request_store if context.valkey_url else TxnBatcher(request_store)
         self._writes = request_store if context.valkey_url else TxnBatcher(request_store)
         self._keys = context.keys
         self._requests = requests
@@ -260,6 +261,8 @@ class Takeover:
         )
         self._context.metrics.count(TAKEOVERS, "won" if reply.succeeded else "lost")
         if reply.succeeded:
+            for stream, put in zip(restored.client_request.streams, record_puts[1:], strict=True):
+                stream.fence.data.record = (put.value, self._leases.expiring)
             self._begin(restored, [reply.revision_of(keys.stream(record.stream)) for record in new_records])
         return reply.succeeded
 

@@ -53,6 +53,7 @@ class ClientRequest:
     headers: dict[str, str]
     streams: list[Stream]
     retained: bool = False
+    is_deleted: bool = False  # as a stored response, so its journal is not written again
     binding: IdempotencyBinding | None = None
     api: str = ""  # set after a takeover
     responses: list[OpenResponse] = field(default_factory=list)
@@ -128,9 +129,9 @@ class RequestRegistry(StreamObserver):
             stream.feed(CancelRequested("client"))
         return (running or streams)[0].state.phase.value
 
-    def resumable(self) -> list[ClientRequest]:
-        """Return the running requests that a client may come back to."""
-        return [request for request in self._requests.values() if request.retained and not request.has_ended]
+    def list_retained(self) -> list[ClientRequest]:
+        """Return the requests that a client may come back to."""
+        return [request for request in self._requests.values() if request.retained]
 
     def closed(self, stream: Stream) -> None:
         self.stream_ended(stream.id)

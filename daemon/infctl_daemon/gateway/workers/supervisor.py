@@ -38,7 +38,7 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 RESTART_SECONDS = 1.0  # between two starts of a worker, at least
 RELEASE_SECONDS = 5.0
-EXIT_SECONDS = 2 * DRAIN + 5.0  # beyond the grace period
+EXIT_SECONDS = 3 * DRAIN + 5.0  # beyond the grace period
 RETRY_SECONDS = 0.02
 log = structlog.get_logger()
 

@@ -107,6 +107,7 @@ async def test_long_request_is_renewed_and_restored():
         lease.id = (await store.grant(lease.ttl)).id
         for now in (0.0, RENEW_AFTER):
             await gateway.renewal.renew_due(now)
+        await gateway.journal.drain(20)
         await store.revoke(old)
 
         assert await is_journalled(400) and await store.get(idempotency_key(gateway.context, ANYONE.name, "k"))
