@@ -12,7 +12,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import InfctlError
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import GatewaySettings
-from infctl_daemon.gateway.shutdown import DRAIN
+from infctl_daemon.gateway.shutdown import HAND_OVER_SECONDS
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.sdnotify import Notifier
 from infctl_daemon.runtime.tuning import prepare
@@ -58,7 +58,7 @@ async def run_service(
             tasks = [*map(group.create_task, service.tasks()), background]
             await stop.wait()
             grace = service.settings.stop_grace if serving.cancel() else 0.0
-            notify.stopping(grace + 3 * DRAIN + 1)
+            notify.stopping(grace + HAND_OVER_SECONDS + 1)
             await service.stop(grace)
             for task in tasks:
                 task.cancel()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from itertools import compress
 
 import structlog
 
@@ -19,6 +20,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 DRAIN = 1.0  # seconds for the last writes
+HAND_OVER_SECONDS = 4 * DRAIN  # the waits of `drain_streams` after the grace period
 log = structlog.get_logger()
 
 
@@ -42,7 +44,8 @@ async def drain_streams(
     token_log.flush()
     await renewal.verify(unfinished, DRAIN)
     await journal.drain(DRAIN)
-    movable = [stream for stream in unfinished if renewal.can_be_taken_over(stream)]
+    answers = await asyncio.gather(*(renewal.can_be_taken_over(stream, DRAIN) for stream in unfinished))
+    movable = list(compress(unfinished, answers))
     for stream in movable:
         stream.hand_over()
     for stream in list(registry.streams.values()):

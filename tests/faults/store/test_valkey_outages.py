@@ -203,7 +203,7 @@ async def test_a_dead_shard_affects_only_its_own_streams(tmp_path, fault):
         spared = []
         while not hit or len(spared) < 3:
             for seen, task in await start_streams(url, 4, SYNC, length=5000):
-                (hit if shard.client.keys(f"*{seen.stream}") else spared).append((seen, task))
+                (hit if shard.client.keys(f"*/streams/{seen.stream}") else spared).append((seen, task))
 
         async with outage(cluster, shard, fault):
             await until(lambda: "shards_changed" in cluster.log("leaving"), 30, "the gateway notices")

@@ -75,6 +75,15 @@ class BlockStore:
             if all(content.blocks.values()):
                 await self._put_fields(stored.key, content, ttl, started=True)
 
+    async def is_stored(self, key: str) -> bool:
+        """Return whether a record is stored with its blocks. The link to it is the last write of each field."""
+        if (stored := await self.store.get(key)) is None:
+            return False
+        if (record := _decode_split(stored.value)) is None:
+            return True
+        located = (self._locate(key, record.principal, digests) for digests in record.blocks.values())
+        return all(await self._read([Get(links[-1]) for _, links in located]))
+
     async def release(self, key: str, value: bytes) -> None:
         """Delete the blocks that only this record needs."""
         if (record := _decode_split(value)) is None:

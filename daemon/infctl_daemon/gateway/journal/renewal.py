@@ -72,14 +72,20 @@ class JournalRenewal:
                     await self.journal.check_fences([stream.fence for stream in streams])
                 await self.renew_due(self.context.now())
 
-    def can_be_taken_over(self, stream: Stream) -> bool:
-        """Return whether the store has the records and the prompt of the stream's request, as far as we know."""
+    async def can_be_taken_over(self, stream: Stream, timeout: float) -> bool:
+        """Return whether the store has the records and the prompt of the stream's request. In doubt, look."""
         request = self.requests.find(stream.id)
         if request is None or self.may_return_empty() or self.context.is_shard_down(stream.fence.key):
             return False
-        if _may_be_lost(request) or self.journal.is_queued(self.context.keys.prompt(request.streams[0].id)):
+        if not all(choice.fence.revision for choice in request.streams):
             return False
-        return all(choice.fence.revision for choice in request.streams)
+        prompt_key = self.context.keys.prompt(request.streams[0].id)
+        if not _may_be_lost(request) and not self.journal.is_queued(prompt_key):
+            return True
+        with contextlib.suppress(StoreError, TimeoutError):
+            async with asyncio.timeout(timeout):
+                return await self.token_log.blocks.is_stored(prompt_key)
+        return False
 
     async def renew_due(self, now: float) -> None:
         """Renew the requests that may be lost or are RENEW_AFTER old. After a failure, the next call tries again."""

@@ -26,7 +26,7 @@ from infctl_daemon.gateway.context import reload_limits, replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports, wait_readable
 from infctl_daemon.gateway.listening import log_listening
 from infctl_daemon.gateway.server.listener import Listener, announce_url, bind
-from infctl_daemon.gateway.shutdown import DRAIN
+from infctl_daemon.gateway.shutdown import HAND_OVER_SECONDS
 from infctl_daemon.gateway.workers import messages
 from infctl_daemon.gateway.workers.admin import MergedAdmin
 from infctl_daemon.gateway.workers.messages import Stage
@@ -38,7 +38,7 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 RESTART_SECONDS = 1.0  # between two starts of a worker, at least
 RELEASE_SECONDS = 5.0
-EXIT_SECONDS = 3 * DRAIN + 5.0  # beyond the grace period
+EXIT_SECONDS = HAND_OVER_SECONDS + 5.0  # beyond the grace period
 RETRY_SECONDS = 0.02
 log = structlog.get_logger()
 

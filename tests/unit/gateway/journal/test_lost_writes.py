@@ -45,10 +45,20 @@ async def test_sync_tokens_wait_for_their_record():
             (stream,) = gateway.registry.streams.values()
             grow(stream, 3)
             await gateway.journal.drain(0.3)
-            assert not stream.released_tokens and not gateway.renewal.can_be_taken_over(stream)
+            assert not stream.released_tokens and not await gateway.renewal.can_be_taken_over(stream, 20)
             lease.id = lease_id
             await until(lambda: stream.released_tokens, 10, "the client gets them")
-            assert gateway.renewal.can_be_taken_over(stream)
+            assert await gateway.renewal.can_be_taken_over(stream, 20)
+
+
+async def test_a_suspected_loss_alone_prevents_no_takeover():
+    async with silent_worker() as (gateway, client), client.post("/v1/completions", json=STREAMED, headers=RESUME):
+        (stream,) = gateway.registry.streams.values()
+        await gateway.journal.drain(20)
+        gateway.renewal.mark_all_lost()
+        assert await gateway.renewal.can_be_taken_over(stream, 20)
+        await gateway.store.txn([], [Delete(gateway.context.keys.prompt(stream.id))])
+        assert not await gateway.renewal.can_be_taken_over(stream, 20)
 
 
 async def test_nothing_of_a_stream_with_a_new_owner_is_written_again():

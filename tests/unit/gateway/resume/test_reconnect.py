@@ -170,7 +170,7 @@ async def test_relay_retries_after_not_found() -> None:
         return "http://a"
 
     takeover = takeover_at("here", MemoryStore())
-    takeover._peers = SimpleNamespace(relay=relay)  # type: ignore[assignment]
+    takeover._peers.relay = relay
     takeover._resolve_owner = resolve_owner  # type: ignore[method-assign, assignment]
     request = make_mocked_request("GET", "/")
     assert await takeover.reconnect(request, "r1", ANYONE, respond.ResumeOptions()) == "shown"
