@@ -66,7 +66,7 @@ def build() -> LazyGroup:
             "Manage": {
                 "apply": _lazy_command("apply", "Create or update pools and groups from YAML files."),
                 "diff": _lazy_command("diff", "Show what apply would change."),
-                "delete": _lazy_command("delete", "Delete a group or a pool."),
+                "delete": _lazy_command("delete", "Delete a group, a pool or a verdict."),
                 "scale": _lazy_command("scale", "Change the number of a pool's replicas."),
                 "rollout": _lazy_command("rollout", "Follow, pause or undo the rollout of a pool's template."),
                 "controller": _lazy_command("controller", "Show, pause or resume the controller."),

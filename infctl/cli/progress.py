@@ -40,7 +40,7 @@ from infctl.view.state.drains import is_over
 REPEAT_PROGRESS_S = 10.0
 DEADLINE_SLACK_S = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
 _KINDS = {"group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
-          "pool": "pool", "pools": "pool", "p": "pool",
+          "pool": "pool", "pools": "pool", "p": "pool", "verdict": "verdict", "verdicts": "verdict",
           "gateway": "gateway", "gateways": "gateway", "gw": "gateway"}  # fmt: skip
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 

@@ -34,6 +34,7 @@ _PREFIXES = {
     "endpoint": "endpoints",
     "stream": "streams",
     "gateway": "gateways",
+    "verdict": "tools/crashes",
 }
 
 
@@ -50,7 +51,8 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
         return cached
     for endpoint in cluster_target.endpoints:
         try:
-            read = {"gpu": read_gpu_names, "gateway": read_gateway_names}.get(kind, read_names)
+            readers = {"gpu": read_gpu_names, "gateway": read_gateway_names, "verdict": read_verdict_names}
+            read = readers.get(kind, read_names)
             names = read(
                 endpoint, f"/infctl/v1/{cluster_target.cluster}/{_PREFIXES[kind]}/", deadline, cluster_target.tls
             )
@@ -67,6 +69,13 @@ def read_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None
             for kv in _range(endpoint, prefix, deadline, tls, keys_only=True)]  # fmt: skip
     # a spec may name a node that does not exist
     return _valid_names(key.partition("/")[0] for key in keys if not key.endswith("/notification"))
+
+
+def read_verdict_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:
+    """Return the load limits and the refused requests, without the many suspects. Raises like `read_names`."""
+    kvs = _range(endpoint, prefix, deadline, tls, keys_only=False)
+    keys = (a2b_base64(kv["key"]) for kv in kvs if b'"is_refused":false' not in a2b_base64(kv.get("value", "")))
+    return _valid_names(key.decode(errors="replace").rpartition("/")[2] for key in keys)
 
 
 def read_gpu_names(endpoint: str, prefix: str, deadline: float, tls: TlsFiles | None = None) -> list[str]:

@@ -10,6 +10,16 @@ from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
 from infctl.store.key_usage import KeyUsage
 
+KV_FEED_LOST = "kv-feed-lost"
+
+
+class GatewayProblem(msgspec.Struct, frozen=True, kw_only=True):
+    """What went wrong with a launch in about the last minute. `kind` is `KV_FEED_LOST`, or why an attempt failed."""
+
+    kind: str
+    launch: str
+    is_over: bool = True
+
 
 class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     """A gateway's load on one launch: running streams, their tokens so far, and the start of the oldest.
@@ -78,6 +88,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     crash_loads: dict[str, int] = msgspec.field(default_factory=dict)  # its streams on launches that have just ended
     reserved_groups: list[str] = msgspec.field(default_factory=list)  # while idle, they are kept for a suspect's trial
     recoveries: list[tuple[str, str, str]] = msgspec.field(default_factory=list)  # each a `Recovery` in progress
+    avoided: dict[str, str] = msgspec.field(default_factory=dict)  # ready launches that it does not choose, and why
+    problems: list[GatewayProblem] = msgspec.field(default_factory=list)
     usage: list[KeyUsage] = msgspec.field(default_factory=list)
     started_at: str = ""
     updated_at: str = ""

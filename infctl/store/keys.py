@@ -259,12 +259,16 @@ class Keys:
 
     # verdicts on crashes: below `tools/`, which the existing roles let gateways and operators write
     @property
+    def verdicts(self) -> str:
+        return f"{self.root}tools/crashes/"
+
+    @property
     def poison_requests(self) -> str:
-        return f"{self.root}tools/crashes/requests/"
+        return f"{self.verdicts}requests/"
 
     @property
     def load_limits(self) -> str:
-        return f"{self.root}tools/crashes/limits/"
+        return f"{self.verdicts}limits/"
 
     # intents and events
     @property

@@ -10,6 +10,7 @@ from infctl.store.controller_records import ControllerPause, Leader, PoolStatus,
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
+from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
 
 # For each prefix of `Keys`: the rest of the key, the snapshot's field and the record's type.
 # `*` is a name that identifies the record; `_` is one that does not, because launch ids are unique.
@@ -44,6 +45,10 @@ RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
     "gateways": [("*", "gateways", GatewayRecord)],
     "intents": [("*", "intents", Intent), ("*/status/*", "intent_status", IntentStatus)],
     "events": [("*", "events", records.EventRecord)],
+    "verdicts": [
+        ("crashes/requests/*", "poison_requests", PoisonRecord),
+        ("crashes/limits/*", "load_limits", LoadLimitRecord),
+    ],
 }
 
 _PATTERNS = {
@@ -55,12 +60,17 @@ _PATTERNS = {
 }
 
 
+def prefix_of(parts: tuple[str, ...]) -> str:
+    """Return the name in `Keys` of a key's prefix."""
+    return "verdicts" if parts[:2] == ("tools", "crashes") else parts[0]
+
+
 def match_key(parts: tuple[str, ...]) -> tuple[str, type[Record], tuple[str, ...]] | None:
     """Return the snapshot's field, the record's type and its names, for a key as `Keys.parts` splits it."""
     if len(parts) < 2:
         return None
     rest = "/".join(parts[1:])
-    for pattern, field, record_type in _PATTERNS.get(parts[0], ()):
+    for pattern, field, record_type in _PATTERNS.get(prefix_of(parts), ()):
         if match := pattern.fullmatch(rest):
             return field, record_type, match.groups()
     return None

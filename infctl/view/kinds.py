@@ -14,6 +14,7 @@ class Kind(StrEnum):
     STREAM = "stream"
     GATEWAY = "gateway"
     EVENT = "event"
+    VERDICT = "verdict"
 
     @property
     def plural(self) -> str:

@@ -1,16 +1,20 @@
 """Asserts what `infctl doctor` says about a test cluster. It runs in the test's process, which saves starting the CLI.
 
 `cluster` is anything with `endpoints` or `etcd.endpoints`, a list of etcd endpoints, or for TLS a `ClusterTarget`.
+Valkey's credentials come from its `env`.
 Patterns are regular expressions, searched in a finding's line: `BAD pools: pool/tiny does not serve: ... (the hint)`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
+from unittest.mock import patch
 
 from infctl.client.connect import ClusterTarget
 from infctl.client.diagnose.cluster_doctor import examine_cluster
@@ -34,11 +38,13 @@ def format_check(check: Check) -> str:
 
 async def run_doctor(cluster: Any) -> list[Check]:
     """Return every check, also those that passed."""
+    credentials = {name: value for name, value in getattr(cluster, "env", {}).items() if "_REQUEST_STORE_" in name}
     if not isinstance(cluster, ClusterTarget):
         etcd = getattr(cluster, "etcd", cluster)
         endpoints = getattr(etcd, "endpoints", etcd)
         cluster = ClusterTarget(tuple(endpoints), getattr(cluster, "keys", Keys()).cluster, "a test")
-    return (await examine_cluster(cluster)).checks
+    with patch.dict(os.environ, credentials) if credentials else nullcontext():
+        return (await examine_cluster(cluster)).checks
 
 
 async def wait_for_finding(cluster: Any, *patterns: str, may_be_over: bool = False, timeout: float = 60.0) -> Check:

@@ -15,6 +15,7 @@ from infctl.domain.ids import stream_id
 from infctl.domain.model import Limits
 from infctl.domain.routing.peer_load import Recovery
 from infctl.store.keys import Keys
+from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.metrics import MetricStore
 from infctl_daemon.runtime.recorder import Recorder
@@ -63,6 +64,7 @@ class GatewayContext:
         self.open_requests = 0  # HTTP requests that the client port is handling
         self.open_migrations = 0  # `migrate` intents that wait for their streams
         self.recoveries: list[Recovery] = []  # ours, for peers to measure their bystanders
+        self.problems = RecentCounts()  # by "<launch> <kind>"
         self.stopping = False
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports
@@ -91,6 +93,10 @@ class GatewayContext:
             if not self.is_shard_down(self.keys.stream(request_id)):
                 break
         return request_id
+
+    def record_problem(self, launch: str, kind: str) -> None:
+        """Remember for `infctl doctor` what went wrong with a launch."""
+        self.problems.add(f"{launch} {kind}", self.now())
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""

@@ -13,14 +13,12 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from infctl.domain.gpu.sample import CheckResult, NodeSample
+from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.gpu.types import normal_pci
 from infctl_daemon.gpu.doctor_checks import BAD, FABRIC_COMPLETE, OK, UNKNOWN, DoctorCheck
-from infctl_daemon.proc import procfs, stuck
+from infctl_daemon.proc import host_checks, procfs, stuck
 
 NVIDIA = "0x10de"
-MIN_OPEN_FILES = 4096
-MIN_FREE_BYTES = 2**30
 _VERSION = re.compile(r"\b([0-9]{3,4}\.[0-9]{1,3}(?:\.[0-9]{1,3})?)\b")
 _MANAGER = "nv-fabricmanager"[:15]  # the kernel truncates names
 
@@ -206,20 +204,16 @@ def holder_checks(facts: HostFacts) -> list[DoctorCheck]:
 def limit_checks(state_dir: Path) -> list[DoctorCheck]:
     """Check the open-file limit and the disk space for logs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    is_low = hard != resource.RLIM_INFINITY and hard < MIN_OPEN_FILES
-    hint = "raise LimitNOFILE= in the unit" if is_low else ""
-    checks = [DoctorCheck("open-files", BAD if is_low else OK, f"soft limit {soft}, hard limit {hard}", hint)]
-    folder = state_dir
-    while not folder.exists() and folder != folder.parent:
-        folder = folder.parent
+    checks = [_limit_check("open-files", f"soft limit {soft}, hard limit {hard}", host_checks.check_open_files())]
+    folder = host_checks.find_existing(state_dir)
     try:
         disk = os.statvfs(folder)
+        problem = host_checks.check_space(folder, host_checks.MIN_FREE_BYTES)
     except OSError as error:
         return [*checks, DoctorCheck("log-disk", UNKNOWN, f"{folder}: {error.strerror}")]
     free = disk.f_bavail * disk.f_frsize
-    full = free < MIN_FREE_BYTES or (disk.f_files > 0 and disk.f_favail == 0)
-    answer = CheckResult.BAD if full else CheckResult.OK
-    return [
-        *checks,
-        DoctorCheck("log-disk", answer, f"{free / 2**30:.1f} GiB free at {folder}", "free space" if full else ""),
-    ]
+    return [*checks, _limit_check("log-disk", f"{free / 2**30:.1f} GiB free at {folder}", problem)]
+
+
+def _limit_check(name: str, message: str, problem: host_checks.HostProblem | None) -> DoctorCheck:
+    return DoctorCheck(name, BAD, message, problem.hint) if problem else DoctorCheck(name, OK, message)

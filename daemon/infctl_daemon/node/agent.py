@@ -57,6 +57,7 @@ from infctl_daemon.node.gpu import setup
 from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.groups.group_loop import GroupLoop, recorded_policy, restart_policy
 from infctl_daemon.node.groups.members import MemberRegistry
+from infctl_daemon.node.host_conditions import HostConditions, list_probes
 from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.intents.reconciler import Reconciler
 from infctl_daemon.node.launch import hosts
@@ -186,6 +187,7 @@ class Agent:
                 if group_state.unfinished:
                     self._context.launch_lock.register(group_state.group, group_state.launch)
             self._pulls = ImagePulls(self._context, settings.labels, self._publish_node_status)
+            self._host = HostConditions(lambda: list_probes(self._context), self._publish_node_status)
             self._members = MemberRegistry(replace(self._context, state=member_files))
             self._gpus = setup.create_watch(
                 settings.gpu, self._context, self._loops, self._members, self._publish_node_status
@@ -234,7 +236,7 @@ class Agent:
             self._start_tasks(context.engine_tls.run())
         if self._gpus is not None:
             self._start_tasks(self._gpus.run())
-        self._start_tasks(self._watch_store(watcher), self._api.run(), self._pulls.run())
+        self._start_tasks(self._watch_store(watcher), self._api.run(), self._pulls.run(), self._host.run())
         self._start_tasks(self._controller.run())
         controller_task = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
@@ -388,7 +390,7 @@ class Agent:
             memory_bytes=psutil.virtual_memory().total,
             groups=sorted(self._context.cluster.specs),
             pulls=self._pulls.statuses,
-            conditions=setup.conditions(self._settings.gpu, self._gpus),
+            conditions=[*setup.conditions(self._settings.gpu, self._gpus), *self._host.conditions],
         )
         if self._gpus is not None:
             gpus, findings = self._gpus.records()

@@ -1,4 +1,4 @@
-"""`infctl delete`: delete a group or a pool."""
+"""`infctl delete`: delete a group, a pool or a verdict."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from infctl.cli.tree import leaf
 if TYPE_CHECKING:
     from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Delete a group or a pool. Confirm by typing its name or passing --confirm.
+HELP = """Delete a group, a pool or a verdict. Confirm by typing its name or passing --confirm.
 
 A serving group must be drained first. With --force it is stopped immediately, and its streams migrate to other groups
 in the pool or fail. A pool can be deleted only when it has no hand-written groups; the controller then drains and
 removes its replicas. A deleted replica is replaced, so use `infctl scale` to have fewer.
+
+Deleting a verdict (`infctl get verdicts`) lets a refused request run again, or lifts a pool's load limit. For that,
+--yes is enough.
 
 \b
 Examples:
@@ -31,7 +34,7 @@ def command() -> Any:
 
 def delete(
     cluster_flags: ClusterFlags,
-    target: Annotated[str, typer.Argument(metavar="group/NAME|pool/NAME", show_default=False)],
+    target: Annotated[str, typer.Argument(metavar="group/NAME|pool/NAME|verdict/NAME", show_default=False)],
     force: Annotated[bool, typer.Option("--force", help="Delete a group even if it is serving.")] = False,
     reason: Reason = "",
     yes: Yes = False,
@@ -41,7 +44,7 @@ def delete(
     from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    address = parse_target(target, "group", "pool")
+    address = parse_target(target, "group", "pool", "verdict")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(_delete(address, force, confirm_flags, cluster_flags))
 
@@ -50,10 +53,17 @@ async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import open_cluster
-    from infctl.client.ops.delete import check, delete, read_object
+    from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, read_object
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
+        if target.startswith("verdict/"):
+            key = await find_verdict(store, keys, target)
+            question = f"Delete {target}? Engines may crash again."
+            reason = confirm_change(question, Risk.MEDIUM, target, confirm_flags, cluster_target)
+            await delete_verdict(store, keys, key, reason=reason)
+            io.out(f"{target} deleted")
+            return
         delete_target = await read_object(store, keys, target)
         if pool := delete_target.replica_of:
             io.err(f"warning: {target} is a replica, so the controller will replace it; see infctl scale pool/{pool}")

@@ -11,9 +11,9 @@ from infctl.cli.tree import leaf
 
 HELP = """Diagnose cluster problems and suggest fixes. Changes nothing.
 
-Checks etcd (reachability, latency, leader, alarms, space), clocks, leases, timer ordering, versions, certificate
-expiry, stale keys and orphans. Exit code 0: no check is bad; 1: at least one is; 3: etcd is unreachable. To check the
-GPUs of this host, use `infctl node doctor`.
+Pools that should serve and do not come first, each with its cause. It also checks groups, nodes and their hosts,
+gateways, waiting operations, etcd, the request store, clocks, leases, versions, certificates and stale keys. Exit code
+0: no check is bad; 1: at least one is; 3: etcd is unreachable. For the GPUs of this host, use `infctl node doctor`.
 
 \b
 Examples:

@@ -214,11 +214,11 @@ async def _read_gpu(gpu_name: str, prefixes: tuple[str, ...], cluster_flags: Clu
     """Read `prefixes` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import open_cluster
-    from infctl.client.state.read import read_available
+    from infctl.client.state.read import list_warnings, read_available
     from infctl.view.state.gpus import find_gpu
 
     async with open_cluster(cluster_flags.resolve()) as (store, keys):
         snapshot = await read_available(store, keys, prefixes)
-    for key in snapshot.unreadable:
-        io.err(f"warning: skipped unreadable record {key}")
+    for warning in list_warnings(snapshot):
+        io.err(warning)
     return snapshot, find_gpu(snapshot, gpu_name)

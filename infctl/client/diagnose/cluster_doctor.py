@@ -1,4 +1,4 @@
-"""Gathers the data for `infctl doctor`: etcd, clocks, leases, certificates and stale keys.
+"""Gathers the data for `infctl doctor`: the cluster's records, its stores, clocks, leases and certificates.
 
 It is read-only. Every probe has its own timeout, and a failed probe is reported or skipped.
 """
@@ -24,23 +24,25 @@ from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.adapters.etcd.tls import validity
 from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget
+from infctl.client.local.processes import boot_id
 from infctl.client.state.read import read_available
+from infctl.config.host_address import is_loopback
 from infctl.config.security.tls_files import check_files
-from infctl.domain.errors import Compacted, StoreDenied, StoreError
+from infctl.domain.errors import Compacted, RequestStoreUnavailable, StoreDenied, StoreError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_ms
-from infctl.view.doctor import request_store_checks
+from infctl.view.doctor import component_checks, request_store_checks, serving_checks
 from infctl.view.doctor import state_checks as state
 from infctl.view.doctor import store_checks as store_side
-from infctl.view.doctor.cluster_report import Check
+from infctl.view.doctor.cluster_report import Check, worst
 from infctl.view.state.snapshot import Snapshot
 
 PROBE_TIMEOUT_S = 3.0
 CONCURRENCY = 32
-_PREFIXES = ("nodes", "pools", "groups", "endpoints", "gateways", "streams", "intents")
+_PREFIXES = ("nodes", "pools", "groups", "endpoints", "faults", "gateways", "intents", "verdicts")
 
 T = TypeVar("T")
 
@@ -86,18 +88,32 @@ async def _examine(
         members = 0
         alarms = [Check("alarms", "warn", f"cannot be queried: {error.message}", error.hint)]
     checks = [*store_side.check_members(probes, members), *alarms]
+    request_store = await _check_request_store(store)
+    has_streams = worst(request_store) != "bad"  # or reading them would wait for another timeout
     try:
-        snapshot = await read_available(store, keys, _PREFIXES)
+        snapshot = await read_available(store, keys, (*_PREFIXES, "streams") if has_streams else _PREFIXES)
         leases, unleased = await _sample_leases(store, keys)
         compacted = await _is_compacted(store, keys)
     except StoreError as error:
         return [*checks, Check("state", "bad", f"the cluster's keys cannot be read: {error.message}", error.hint)]
-    clocks = [*state.gateway_clocks(snapshot, now_ms()), *await _sample_node_clocks(snapshot, files)]
+    if snapshot.streams_error:
+        request_store = [Check(request_store_checks.NAME, "bad", snapshot.streams_error, RequestStoreUnavailable.hint)]
+    read_at_ms = now_ms()
+    clocks = list(state.gateway_clocks(snapshot, read_at_ms))
+    node_clocks, refusing = await _probe_daemons(snapshot, files)
+    clocks += node_clocks
     compacting = [name for name, gateway in merge_workers(snapshot.gateways).items() if gateway.stats.get("compacts")]
     return [
+        *serving_checks.check_serving(snapshot),
+        *serving_checks.check_verdicts(snapshot),
+        *component_checks.check_nodes(snapshot, refusing),
+        *component_checks.check_gateways(snapshot),
+        *state.check_silent_gateways(snapshot, leases, read_at_ms),
+        *component_checks.check_operations(snapshot, now_ms()),
+        *serving_checks.list_faults(snapshot, now_ms()),
         *checks,
         store_side.check_compaction([probe.status for probe in probes if probe.status], compacted, compacting),
-        *await _check_request_store(store),
+        *request_store,
         *request_store_checks.check_gateways(snapshot),
         *await _check_certificates(cluster_target, files, snapshot),
         *state.check_clocks(clocks, len(group_workers(snapshot.gateways)) + len(snapshot.node_leases)),
@@ -170,8 +186,12 @@ async def _sample_leases(store: EtcdStore, keys: Keys) -> tuple[list[state.Lease
     return [lease_sample for lease_sample in samples if lease_sample is not None], unleased
 
 
-async def _sample_node_clocks(snapshot: Snapshot, files: TlsFiles | None) -> list[state.ClockSample]:
-    """Measure each reachable daemon's clock skew from the Date header of its read API."""
+async def _probe_daemons(snapshot: Snapshot, files: TlsFiles | None) -> tuple[list[state.ClockSample], list[str]]:
+    """Return each reachable daemon's clock skew, from its Date header, and the nodes that refuse the connection.
+
+    A daemon that is merely silent may be behind a firewall, so only its lease can tell.
+    """
+    refusing = []
     async with httpx.AsyncClient(
         verify=_unverified_tls_context(files), trust_env=False, timeout=PROBE_TIMEOUT_S
     ) as http:
@@ -182,7 +202,9 @@ async def _sample_node_clocks(snapshot: Snapshot, files: TlsFiles | None) -> lis
             try:
                 response = await http.get(f"{url}/health")
                 daemon_time = parsedate_to_datetime(response.headers["date"]).timestamp() + 0.5
-            except (httpx.HTTPError, httpx.InvalidURL, OSError, KeyError, ValueError, TypeError):
+            except (httpx.HTTPError, httpx.InvalidURL, OSError, KeyError, ValueError, TypeError) as error:
+                if _is_refusal(error) and _reaches_host(url, snapshot.node_leases[node].boot_id):
+                    refusing.append(node)
                 return None
             round_trip = time.monotonic() - began_monotonic
             if response.headers.get("x-infctl-node") != node:
@@ -193,7 +215,18 @@ async def _sample_node_clocks(snapshot: Snapshot, files: TlsFiles | None) -> lis
         samples = await _gather_bounded(
             sample(name, url if "://" in url else f"http://{url}") for name, url in addresses
         )
-    return [clock for clock in samples if clock is not None]
+    return [clock for clock in samples if clock is not None], sorted(refusing)
+
+
+def _is_refusal(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, ConnectionRefusedError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+def _reaches_host(url: str, host_boot_id: str) -> bool:
+    """Return False for the loopback address of another machine."""
+    return not is_loopback(urlsplit(url).hostname or "") or host_boot_id == boot_id()
 
 
 async def _check_certificates(cluster_target: ClusterTarget, files: TlsFiles | None, snapshot: Snapshot) -> list[Check]:
@@ -236,7 +269,7 @@ async def _fetch_expiry(owner: str, url: str, context: ssl.SSLContext) -> store_
 
 def _unverified_tls_context(files: TlsFiles | None) -> ssl.SSLContext:
     """Return a context that skips verification, so that probes can also inspect expired certificates."""
-    context = ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if files and files.cert and files.key:

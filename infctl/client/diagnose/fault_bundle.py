@@ -13,7 +13,7 @@ from infctl import __version__
 from infctl.client.api.daemon import open_daemon
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.incidents import FETCH_TIMEOUT_S, fetch, fetch_all
-from infctl.client.state.read import EVERYTHING, read_available
+from infctl.client.state.read import EVERYTHING, list_missing, read_available
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.store.records import NodeLease
 from infctl.view.explain.fault import is_known
@@ -33,7 +33,7 @@ async def collect_fault(cluster_target: ClusterTarget, name: str) -> Files:
         raise NotFound(f"fault/{name} not found", hint="notices and events expire after a few minutes: infctl events")
     redactor = BundleRedactor()
     fault = fault_files(snapshot, name, datetime.now(UTC), redactor)
-    missing = [f"{key}: cannot be decoded" for key in snapshot.unreadable]
+    missing = list_missing(snapshot)
     files = fault.files | await _fetch_logs(snapshot, cluster_target, fault.launches, redactor, missing)
     files |= await _fetch_incidents(snapshot, cluster_target, fault.ids, missing)
     about = {

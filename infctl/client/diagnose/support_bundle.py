@@ -18,7 +18,7 @@ from infctl import __version__
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.cluster_doctor import examine_cluster
 from infctl.client.diagnose.incidents import fetch_all
-from infctl.client.state.read import read_available, read_snapshot
+from infctl.client.state.read import EVERYTHING, list_missing, read_available
 from infctl.domain.errors import StoreError
 from infctl.view.doctor.cluster_report import document
 from infctl.view.documents.build import as_list, documents
@@ -37,15 +37,14 @@ async def collect(cluster_target: ClusterTarget) -> dict[str, Any]:
     else:
         try:
             async with open_cluster(cluster_target) as (store, keys):
-                snapshot = await read_snapshot(store, keys, Kind)
-                intents_snapshot = await read_available(store, keys, ("intents",))
+                snapshot = await read_available(store, keys, (*EVERYTHING, "verdicts"))
         except StoreError as error:
             missing.append(f"all etcd data: {error.message}")
         else:
             files |= {
                 f"{kind.plural}.json": as_list(kind, documents(snapshot, kind), snapshot.revision) for kind in Kind
             }
-            files["intents.json"] = _intents(intents_snapshot)
+            files["intents.json"] = _intents(snapshot)
             files["controller.json"] = msgspec.to_builtins(
                 {
                     "leader": snapshot.leader,
@@ -57,7 +56,7 @@ async def collect(cluster_target: ClusterTarget) -> dict[str, Any]:
             listing = await fetch_all(list(snapshot.node_leases.values()), cluster_target)
             files["incidents.json"] = msgspec.to_builtins(listing.incidents)
             missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(listing.errors.items())]
-            missing += [f"{key}: cannot be decoded" for key in snapshot.unreadable]
+            missing += list_missing(snapshot)
     about = {
         "infctl": __version__,
         "cluster": cluster_target.cluster,

@@ -13,11 +13,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from infctl.client.drill.child_process import ChildProcess
+from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import TRANSFER_S, FaultContext, inject_fault
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.replicas import wait_for_replacement
 from infctl.client.drill.target import DrillTarget
+from infctl.domain.drill.diagnosis import is_hidden
 from infctl.domain.drill.model import Drill, Fault
 from infctl.domain.drill.plan import ClusterLayout, Hit, PlanRefusal, Undo, aim
 from infctl.domain.errors import Conflict, InfctlError
@@ -26,6 +28,7 @@ HOLD_S = 20.0  # the keeper reverts a fault on its own this long after it is due
 LEASE_SLACK_S = 12.0  # leases expire late on a busy machine
 STREAMS_S = 10.0  # wait for streams to run on the target
 RECOVERY_S = 30.0  # wait for recovery from the previous fault
+NAMED_S = 15.0  # the daemons' slowest check, of a KV store, runs every 10 s; less than HOLD_S
 READY_S = 60.0
 UNDO_S = 40.0
 
@@ -36,9 +39,18 @@ class FaultInjector:
     Simultaneous faults all select their targets before the first is injected.
     """
 
-    def __init__(self, drill: Drill, faults: Sequence[Fault], target: DrillTarget, mark: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        drill: Drill,
+        faults: Sequence[Fault],
+        target: DrillTarget,
+        doctor: DoctorWatch,
+        mark: Callable[[str], None],
+    ) -> None:
         self._drill = drill
         self._drill_target = target
+        self._faults = faults
+        self._doctor = doctor
         self._mark = mark
         self._ready = asyncio.Event()
         self._keeper_events: dict[tuple[str, int], asyncio.Event] = {}
@@ -84,6 +96,7 @@ class FaultInjector:
         await self._barriers[fault.after].wait()
         self.expected.update(hit.launches)
         self._mark(f"{fault.act}: {hit.what}")
+        self._doctor.expect(hit)
         evidence = await inject_fault(hit, context)
         index = len(self.hits)
         self.hits.append(hit)
@@ -100,8 +113,13 @@ class FaultInjector:
                 )
             else:
                 await asyncio.sleep(fault.lasts)
+                await self.wait_until_named(hit)
             await self._undo(number, keeper)
             self._mark(f"taken back: {hit.what}")
+
+    async def wait_until_named(self, hit: Hit) -> str:
+        """Return the finding of `doctor` that names the fault, or "". A hidden fault is not prolonged for it."""
+        return await self._doctor.wait_until_named(hit, 0.0 if is_hidden(hit.fault, self._faults) else NAMED_S)
 
     async def _prepare(self, number: int, fault: Fault, keeper: ChildProcess) -> Hit:
         """Select the target and register the undo action with the keeper."""

@@ -17,13 +17,14 @@ from itertools import pairwise
 import httpx
 
 from infctl.client.drill.chat_server import ChatServer, Progress, RequestFailed
+from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.target import DrillTarget
 from infctl.client.ops.stream_batch import BatchRequest, carry_out
 from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.model import Drill
 from infctl.domain.drill.outcome import Outcome
 from infctl.domain.drill.parity import CHATS, MIGRATION, Answer, Chat, compare, divergence, reason_to_skip
-from infctl.domain.drill.verdict import Check, Observations, RequestResult, skipped_check
+from infctl.domain.drill.verdict import Check, Observations, RequestResult, check_findings, skipped_check
 from infctl.domain.errors import Conflict, StoreDenied
 from infctl.domain.operations.bulk import Fate
 from infctl.domain.operations.intents import IntentKind
@@ -74,7 +75,10 @@ class ParityRun:
         )
         try:
             async with http, asyncio.timeout(self._drill.limits.seconds):
+                doctor = DoctorWatch(self._target)
+                await doctor.start()
                 await self._check_all(http)
+                self._checks.append(check_findings(await doctor.wait_until_clean()))
         except TimeoutError:
             stopped = f"the drill took more than {self._drill.limits.seconds:g} s"
         except asyncio.CancelledError:

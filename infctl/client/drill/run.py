@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from infctl.client.drill.child_process import ChildProcess, run_child
+from infctl.client.drill.doctor_watch import DoctorWatch
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import FaultContext
 from infctl.client.drill.injector import FaultInjector
@@ -58,7 +59,8 @@ class DrillRun:
         self._observer = Observer(target.store, target.keys)
         self._endpoints = EndpointWatcher(target.store, target.keys)
         self._faults = draw_faults(drill, seed)
-        self._injector = FaultInjector(drill, self._faults, target, self._mark)
+        self._doctor = DoctorWatch(target)
+        self._injector = FaultInjector(drill, self._faults, target, self._doctor, self._mark)
 
     async def play(self) -> Outcome:
         """Run the drill. Cancellation reverts any active faults and yields a stopped outcome.
@@ -68,6 +70,7 @@ class DrillRun:
         inventory = await self._wait_until_settled()
         for fault in self._faults:
             self._injector.select_target(fault, inventory)
+        await self._doctor.start()
         epoch = time.time()
         self._began = time.monotonic()
         await self._observer.start()
@@ -77,6 +80,7 @@ class DrillRun:
             ready_after, stopped, interrupted = await self._run_load_and_faults(initial_launches)
             observations = await self._collect_observations(inventory, initial_launches, ready_after, stopped)
         finally:
+            await self._doctor.stop()
             await self._endpoints.stop()
             await self._observer.stop()
         return Outcome(
@@ -276,4 +280,6 @@ class DrillRun:
             felt=tuple(self._injector.evidence),
             undone=tuple(self._injector.problems),
             stopped=stopped,
+            named=() if stopped else [await self._injector.wait_until_named(hit) for hit in self._injector.hits],
+            findings=None if stopped else await self._doctor.wait_until_clean(),
         )

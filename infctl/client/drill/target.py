@@ -41,6 +41,7 @@ class DrillTarget:
     store: Store
     keys: Keys
     where: str
+    connection: ClusterTarget
     cluster: LocalCluster | None = None
     model: str = MODEL
     pool: str = ""
@@ -63,7 +64,7 @@ async def open_dev_target(cluster_target: ClusterTarget) -> AsyncIterator[DrillT
     cluster = dev_cluster()
     store = EtcdStore(cluster_target.endpoints)
     try:
-        yield DrillTarget(store, cluster.keys, "the dev cluster", cluster)
+        yield DrillTarget(store, cluster.keys, "the dev cluster", cluster_target, cluster)
     finally:
         await store.close()
 
@@ -96,7 +97,15 @@ async def open_live_target(
         ca = str(cluster_target.tls.ca or "") if cluster_target.tls else ""
         description = f"pool/{name} of {cluster_target.origin}"
         yield DrillTarget(
-            store, keys, description, model=snapshot.pools[name].model, pool=name, exact=exact, headers=headers, ca=ca
+            store,
+            keys,
+            description,
+            cluster_target,
+            model=snapshot.pools[name].model,
+            pool=name,
+            exact=exact,
+            headers=headers,
+            ca=ca,
         )
 
 
@@ -132,7 +141,8 @@ async def open_fresh_target(
         addresses = await cluster.start(engine)
         store = ClusterStore(addresses.endpoints, cluster.keys)
         try:
-            yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", cluster)
+            connection = ClusterTarget(addresses.endpoints, cluster.keys.cluster, "--fresh")
+            yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", connection, cluster)
         finally:
             await store.close()
     finally:

@@ -1,4 +1,4 @@
-"""`infctl delete`: removes the spec of a group or pool; daemons then stop its processes.
+"""`infctl delete`: removes a verdict, or the spec of a group or pool, whose processes the daemons then stop.
 
 Invariant: a serving group is deleted only with force, and a pool only when it has no hand-written groups; the
 controller drains and removes its replicas. The write is conditional on what was checked. A group's generation is never
@@ -17,7 +17,7 @@ from infctl.domain.errors import Conflict, NotFound, StoreFull
 from infctl.ports.store import Compare, Delete, Op, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec
+from infctl.store.records import EventRecord, GroupSpec
 
 _MAX_LISTED_GROUPS = 5
 
@@ -95,11 +95,29 @@ async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str,
             compares.append(Compare.absent(keys.endpoint(name)))
         deletes = [Delete(keys.group_spec(name))]
     event = operator_event("spec.deleted", target.address, reason="", message=reason)
-    with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
-        try:
-            written = await audited_write(store, keys, compares, deletes, event)
-        except StoreFull:  # a full etcd takes no event, but must still let operators delete
-            written = (await store.txn(compares, deletes)).succeeded
-    if not written:
+    if not await _write(store, keys, compares, deletes, event):
         check(await read_object(store, keys, target.address), force=force)
         raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")
+
+
+async def find_verdict(store: Store, keys: Keys, address: str) -> str:
+    """Return the verdict's key. Raises NotFound."""
+    name = address.partition("/")[2]
+    for key in (keys.poison_requests + name, keys.load_limits + name):
+        if await store.get(key):
+            return key
+    raise NotFound(f"{address} not found", hint="infctl get verdicts")
+
+
+async def delete_verdict(store: Store, keys: Keys, key: str, *, reason: str) -> None:
+    """Delete it whatever its revision, since gateways rewrite a load limit as they raise it."""
+    event = operator_event("verdict.deleted", f"verdict/{keys.parts(key)[-1]}", reason)
+    await _write(store, keys, [], [Delete(key)], event)
+
+
+async def _write(store: Store, keys: Keys, compares: list[Compare], deletes: list[Op], event: EventRecord) -> bool:
+    with uncertain_write(f"{event.subject} may have been deleted", f"infctl get {event.subject}"):
+        try:
+            return await audited_write(store, keys, compares, deletes, event)
+        except StoreFull:  # a full etcd takes no event, but must still let operators delete
+            return (await store.txn(compares, deletes)).succeeded

@@ -11,10 +11,10 @@ from infctl.client.query.positions import update_positions
 from infctl.client.state.read import (
     EVERYTHING,
     combine_not_found,
+    list_warnings,
     pick,
     read_available,
     read_prefixes,
-    unreadable_warning,
 )
 from infctl.domain.errors import NotFound
 from infctl.ports.store import Store
@@ -40,8 +40,8 @@ async def describe(
 ) -> Described:
     """Build the pages in the requested order; no names means all objects of the kind. Raises StoreError."""
     read = read_prefixes if Kind.STREAM in names_by_kind else read_available
-    snapshot = await read(store, keys, EVERYTHING)
-    warnings = [unreadable_warning(key) for key in snapshot.unreadable]
+    snapshot = await read(store, keys, (*EVERYTHING, "verdicts"))
+    warnings = list_warnings(snapshot)
     if names_by_kind.keys() & SHOW_TOKENS:
         warnings += await update_positions(snapshot, cluster_target)
     ctx = PageContext(snapshot, now)

@@ -24,6 +24,7 @@ _PREFIXES: dict[Kind, tuple[str, ...]] = {
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
+    Kind.VERDICT: ("verdicts",),
 }
 
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from infctl.domain.errors import Compacted, NotFound, RequestStoreUnavailable
+from infctl.domain.errors import Compacted, NotFound, RequestStoreUnavailable, StoreDenied
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord
 from infctl.store.keys import Keys
+from infctl.store.stamp import now_ms
 from infctl.view.documents.build import Doc
 from infctl.view.documents.changes import NEEDS
 from infctl.view.kinds import Kind, nearest
 from infctl.view.state.reducer import change
 from infctl.view.state.snapshot import Snapshot
 
-# the prefixes that any `describe` page may need
+# the prefixes that the dashboard and any `describe` page but a verdict's may need
 EVERYTHING = (
     "nodes",
     "pools",
@@ -56,12 +57,12 @@ async def read_prefixes(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> 
 
 
 async def read_available(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot:
-    """Like `read_prefixes`, but list the streams as unreadable if their store is unavailable. Raises StoreError."""
+    """Like `read_prefixes`, but leave the streams out if their store is unavailable. Raises StoreError."""
     try:
         return await read_prefixes(store, keys, prefixes)
-    except RequestStoreUnavailable:
+    except RequestStoreUnavailable as error:
         snapshot = await read_prefixes(store, keys, tuple(prefix for prefix in prefixes if prefix != "streams"))
-        snapshot.unreadable += (keys.streams,)
+        snapshot.streams_error = error.message
         return snapshot
 
 
@@ -69,7 +70,12 @@ async def _read(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot
     revision = 0
     filling = _Filling(Snapshot())
     for prefix in prefixes:
-        listing = await store.range(getattr(keys, prefix), revision=revision)
+        try:
+            listing = await store.range(getattr(keys, prefix), revision=revision)
+        except StoreDenied:
+            if prefix == "verdicts" and revision:  # the first release's roles, with which no gateway writes any
+                continue
+            raise
         revision = revision or listing.revision
         for kv in listing.kvs:
             try:
@@ -78,7 +84,31 @@ async def _read(store: Store, keys: Keys, prefixes: tuple[str, ...]) -> Snapshot
                 filling.bad.append(kv.key)
     filling.snapshot.revision = revision
     filling.snapshot.unreadable = tuple(filling.bad)
+    _drop_expired(filling.snapshot)
     return filling.snapshot
+
+
+def _drop_expired(snapshot: Snapshot) -> None:
+    """Leave out the verdicts whose keys have outlasted them."""
+    for verdicts in (snapshot.poison_requests, snapshot.load_limits):
+        for name in [name for name, verdict in verdicts.items() if verdict.has_expired(now_ms())]:
+            del verdicts[name]
+
+
+def list_warnings(snapshot: Snapshot) -> list[str]:
+    """Say what the snapshot lacks."""
+    warnings = [unreadable_warning(key) for key in snapshot.unreadable]
+    if snapshot.streams_error:
+        warnings.append("warning: streams are left out, because the request store is unavailable; run infctl doctor")
+    return warnings
+
+
+def list_missing(snapshot: Snapshot) -> list[str]:
+    """Say the same for the index of a bundle."""
+    missing = [f"{key}: cannot be decoded" for key in snapshot.unreadable]
+    if snapshot.streams_error:
+        missing.append(f"streams: {snapshot.streams_error}")
+    return missing
 
 
 def unreadable_warning(key: str) -> str:
@@ -88,8 +118,6 @@ def unreadable_warning(key: str) -> str:
             repair = f"; infctl apply replaces it, infctl delete {kind[:-1]}/{name} removes it"
         case ["nodes", name, "spec"]:
             repair = f"; infctl cordon or uncordon node/{name} replaces it"
-        case [_, "streams", ""]:
-            return "warning: streams are left out, because the request store is unavailable; run infctl doctor"
         case _:
             repair = ""
     return f"warning: skipped unreadable record {key}{repair}"

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from infctl.domain.drill.diagnosis import expect_finding, is_hidden
 from infctl.domain.drill.model import Act, Expectations, Part
 from infctl.domain.drill.plan import Hit
 
@@ -63,6 +64,7 @@ class Observations:
     `surviving_launches` predate the drill. `left`: leftovers of ended launches. `busy`: engine requests after the
     last client (None: unknown). `felt`: each fault's observed effect. `undone`: what could not be reverted.
     `kv_used`: tokens of KV that idle engines hold for requests. `kv_left`: unpublished or corrupt blocks.
+    `named`: for each fault, the finding of `doctor` that named it. `findings`: its new ones afterwards (None: unknown).
     """
 
     answers: Sequence[RequestResult]
@@ -79,6 +81,8 @@ class Observations:
     stopped: str = ""
     kv_used: int | None = None
     kv_left: int | None = None
+    named: Sequence[str] = ()
+    findings: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +118,35 @@ def judge(expectations: Expectations, facts: Observations) -> list[Check]:
         *_check_migrations(expectations, facts),
         *_check_times(expectations, facts),
         *_check_cleanup(expectations, facts),
+        *_check_named(facts),
+        check_findings(facts.findings),
     ]
     if any(hit.fault.act is Act.BURST for hit in facts.hits):
         checks.append(_check_overtaking("interactive requests overtake the burst", Sender.INTERACTIVE, facts.answers))
         checks.append(_check_overtaking("another key's requests overtake the burst", Sender.OTHER_KEY, facts.answers))
     return checks
+
+
+def _check_named(facts: Observations) -> Iterator[Check]:
+    faults = [hit.fault for hit in facts.hits]
+    named = dict(zip(facts.hits, facts.named, strict=False))
+    for hit in facts.hits:
+        name = f"doctor names the cause: {hit.fault}"
+        if finding := named.get(hit):
+            yield Check(name, True, finding.partition(" ")[2])
+        elif not expect_finding(hit):
+            yield skipped_check(name, "it is no fault of the cluster")
+        elif is_hidden(hit.fault, faults):
+            yield skipped_check(name, "etcd was frozen meanwhile")
+        else:
+            yield Check(name, False, "no finding named it")
+
+
+def check_findings(findings: tuple[str, ...] | None) -> Check:
+    name = "doctor is clean afterwards"
+    if findings is None:
+        return Check(name, False, "not known")
+    return Check(name, not findings, f"{len(findings)} new findings", findings[:_MAX_EXAMPLES])
 
 
 def _check_overtaking(name: str, sender: Sender, answers: Sequence[RequestResult]) -> Check:

@@ -9,6 +9,7 @@ from infctl.view.humanize import size
 from infctl.view.state.drains import INTENT_HEADS, group_state, groups_on, intent_rows, node_phase
 from infctl.view.state.gpus import finding_view, gpus_of, short_name
 from infctl.view.state.hosts import HostPart, guests, running_spec
+from infctl.view.state.node_readiness import host_conditions
 from infctl.view.tones import Tone
 
 MEMBER_HEADS = ("GROUP", "OWNER", "NODE-RANK", "STATE", "RANKS", "PID", "SINCE", "LAUNCH")
@@ -124,6 +125,8 @@ def _advise(ctx: PageContext, page: Page, name: str, groups: list[str], unloaded
             page.step("Undrain the node to return it and its groups to service.", "infctl undrain", f"node/{name}")
         else:
             page.step("It accepts no new groups until it is uncordoned.", "infctl uncordon", f"node/{name}")
+    for message, hint in host_conditions(snapshot, name):
+        page.step(f"A launch may fail here: {message}; {hint}.")
     for gpu in gpus_of(snapshot, name):
         if gpu.state != "ok":
             page.step(f"GPU {gpu.record.index} is {gpu.state}.", "infctl describe", f"gpu/{gpu.name}")

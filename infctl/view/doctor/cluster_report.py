@@ -14,8 +14,7 @@ from infctl.view.models.base import View
 ApiVersion: TypeAlias = Literal["infctl/v1"]
 AnswerWord: TypeAlias = Literal["ok", "warn", "bad"]
 
-# failures come last, next to the prompt
-ORDER: tuple[AnswerWord, ...] = ("ok", "warn", "bad")
+ORDER: tuple[AnswerWord, ...] = ("bad", "warn", "ok")
 HEADS = ("RESULT", "CHECK", "MESSAGE")
 
 
@@ -49,7 +48,7 @@ class ClusterReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="
 
 def worst(checks: Iterable[Check]) -> AnswerWord:
     answers = {check.answer for check in checks}
-    return next((answer for answer in reversed(ORDER) if answer in answers), "ok")
+    return next((answer for answer in ORDER if answer in answers), "ok")
 
 
 def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
@@ -66,10 +65,10 @@ def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
 
 
 def ordered(checks: Iterable[Check]) -> list[Check]:
-    """Sort checks by result (stable)."""
+    """Put failures first, and otherwise keep the order."""
     return sorted(checks, key=lambda check: ORDER.index(check.answer))
 
 
 def summary(cluster: str, checks: Iterable[Check]) -> str:
     answers = [check.answer for check in checks]
-    return f"cluster {cluster}: {', '.join(f'{answers.count(answer)} {answer}' for answer in reversed(ORDER))}"
+    return f"cluster {cluster}: {', '.join(f'{answers.count(answer)} {answer}' for answer in ORDER)}"

@@ -1,7 +1,4 @@
-"""`infctl doctor` checks on the records that daemons and gateways write. No I/O.
-
-Work that may merely be late, such as an intent whose deadline has not passed, is not reported.
-"""
+"""`infctl doctor` checks on the records that daemons and gateways write. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
 from infctl.store.gateway_workers import merge_workers
 from infctl.store.records import EndpointRecord
-from infctl.store.stamp import ms_of
+from infctl.store.stamp import ms_of, text_of
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import MAX_NAMES, some_of
 from infctl.view.state.kv_use import judge_kv_use
@@ -25,6 +22,7 @@ from infctl.view.state.snapshot import Snapshot
 SKEW_WARNING_SECONDS = 2.0
 SKEW_ERROR_SECONDS = 60.0
 _MAX_RECORD_AGE = 15.0  # assumed maximum age of a gateway's record, which is written every 2 s
+_SILENT_MS = 5000.0  # two of those writes are missing
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +84,19 @@ def check_leases(samples: Sequence[LeaseSample]) -> Iterator[Check]:
         elif sample.remaining < sample.granted / 4:
             has_problem = True
             message = f"{sample.subject} is renewing late: {sample.remaining:g} of {sample.granted:g} s left"
-            yield Check("leases", "warn", message, "check for overload on its host or its network path to etcd")
+            yield Check("leases", "warn", message, "check that it runs, its host's load and its path to etcd")
     if samples and not has_problem:
         min_share = min(sample.remaining / sample.granted for sample in samples)
         yield Check("leases", "ok", f"{len(samples)} renewed in time, at least {min_share:.0%} left")
+
+
+def check_silent_gateways(snapshot: Snapshot, samples: Sequence[LeaseSample], now_ms: float) -> Iterator[Check]:
+    """Name the gateways whose report and renewal are both overdue. An old report alone may be a wrong clock."""
+    overdue = {sample.subject for sample in samples if sample.remaining + 1 <= sample.granted / 2}  # etcd rounds down
+    for name, gateway in sorted(snapshot.gateways.items()):
+        if f"gateway/{name}" in overdue and gateway.updated_at < text_of(now_ms - _SILENT_MS):
+            hint = "check that it runs, and its path to etcd"
+            yield Check("gateways", "warn", f"gateway/{name} has stopped reporting", hint)
 
 
 def check_timers(snapshot: Snapshot) -> Iterator[Check]:
@@ -245,7 +252,8 @@ def check_orphans(snapshot: Snapshot) -> Iterator[Check]:
         if stream.owner in lost_gateways and stream.state not in TERMINAL
     ]
     if ownerless:
-        message = f"the gateway of {some_of(ownerless)} is gone"
+        gateways = some_of([f"gateway/{name}" for name in sorted(lost_gateways)])
+        message = f"the gateway of {some_of(ownerless)} is gone: {gateways}"
         hint = (
             "another gateway takes over when the client reconnects; otherwise the stream ends after the resume window"
         )

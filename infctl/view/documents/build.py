@@ -32,6 +32,7 @@ from infctl.view.state.hosts import HostPart, host_parts
 from infctl.view.state.load import count_serving, find_slowdown
 from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
 from infctl.view.state.snapshot import Snapshot
+from infctl.view.state.verdicts import list_verdicts
 
 Doc = dict[str, Any]
 T = TypeVar("T")
@@ -403,6 +404,29 @@ def _event_views(snapshot: Snapshot) -> list[m.EventView]:
     ]
 
 
+def _verdict_views(snapshot: Snapshot) -> Iterator[m.VerdictView]:
+    for name, verdict in list_verdicts(snapshot).items():
+        request = snapshot.poison_requests.get(name)
+        limit = snapshot.load_limits.get(name)
+        yield m.VerdictView(
+            api_version=m.API_VERSION,
+            metadata=_meta(name, verdict.record.at),
+            spec=None,
+            status=m.VerdictStatusView(
+                type=verdict.type,
+                message=verdict.message,
+                hint=verdict.hint,
+                launches=list(verdict.record.launches),
+                expires_at=verdict.record.expires_at,
+                model=request.model if request else None,
+                client=(request.principal or None) if request else None,
+                stream=(request.stream or None) if request else None,
+                pool=limit.pool if limit else None,
+                limit=limit.limit if limit else None,
+            ),
+        )
+
+
 _BUILDERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
     Kind.NODE: _node_views,
     Kind.GPU: _gpu_views,
@@ -412,4 +436,5 @@ _BUILDERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
     Kind.STREAM: _stream_views,
     Kind.GATEWAY: _gateway_views,
     Kind.EVENT: _event_views,
+    Kind.VERDICT: _verdict_views,
 }

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Any
 
 from infctl.store.gateway_workers import group_workers
+from infctl.store.record_table import prefix_of
 from infctl.store.records import GroupSpec
 from infctl.view.documents.build import Doc, documents
 from infctl.view.kinds import Kind
@@ -31,6 +32,7 @@ NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
+    Kind.VERDICT: ("verdicts",),
 }
 # the snapshot fields that enumerate each kind
 _LISTING_FIELDS: dict[Kind, tuple[str, ...]] = {
@@ -42,6 +44,7 @@ _LISTING_FIELDS: dict[Kind, tuple[str, ...]] = {
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
+    Kind.VERDICT: ("poison_requests", "load_limits"),
 }
 
 
@@ -165,7 +168,7 @@ class DocumentTracker:
         needed = NEEDS[self.kind]
         own_prefix = f"{self.kind.value}s"
         for parts in changed:
-            if parts[0] not in needed:
+            if prefix_of(parts) not in needed:
                 continue
             if len(parts) == 1 or self.kind is Kind.GATEWAY:  # a worker's key does not name its gateway
                 return None

@@ -240,6 +240,14 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         Column("ID", lambda d, _: str(d["metadata"]["name"]), wide=True),
         Column("MESSAGE", lambda d, _: _format_event(d), flex=True),
     ),
+    Kind.VERDICT: (
+        _name(),
+        _status("TYPE", "type"),
+        AGE,
+        Column("EXPIRES", lambda d, now: clock(d["status"]["expiresAt"], now)),
+        _status("STREAM", "stream", wide=True),
+        Column("MESSAGE", lambda d, _: _format_cell(d["status"]["message"]), flex=True),
+    ),
 }
 
 

@@ -13,12 +13,13 @@ from infctl.view.state.drains import AT_REST, gateway_phase, group_phase, node_p
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.load import count_serving
 from infctl.view.state.snapshot import Snapshot
+from infctl.view.state.verdicts import list_verdicts
 
 READY = "Ready"
 # the other group conditions that daemons report (docs/concepts/health.md)
 OF_GROUPS = ("Live", "Progressing", "ModelServed", "AnswersRight")
 _DRAINABLE = (Kind.GROUP, Kind.NODE, Kind.GATEWAY)
-_WITHOUT_READY = (Kind.STREAM, Kind.EVENT)
+_WITHOUT_READY = (Kind.STREAM, Kind.EVENT, Kind.VERDICT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,7 @@ def exists(snapshot: Snapshot, kind: Kind, name: str) -> bool:
         Kind.STREAM: lambda: name in snapshot.streams,
         Kind.GATEWAY: lambda: name in group_workers(snapshot.gateways),
         Kind.EVENT: lambda: name in snapshot.events,
+        Kind.VERDICT: lambda: name in list_verdicts(snapshot),
     }
     return checks[kind]()
 

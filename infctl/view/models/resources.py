@@ -351,7 +351,33 @@ class EventView(View, frozen=True, kw_only=True, tag_field="kind", tag="Event"):
     status: EventStatusView
 
 
-AnyView: TypeAlias = NodeView | GpuView | PoolView | GroupView | EndpointView | StreamView | GatewayView | EventView
+class VerdictStatusView(View, frozen=True, kw_only=True):
+    """`launches` have crashed. `model`, `client` and `stream` are a request's; `pool` and `limit` a load limit's."""
+
+    type: Literal["Refused", "Isolated", "LoadLimit"]
+    message: str
+    hint: str
+    launches: list[str]
+    expires_at: str
+    model: str | None
+    client: str | None
+    stream: str | None
+    pool: str | None
+    limit: int | None
+
+
+class VerdictView(View, frozen=True, kw_only=True, tag_field="kind", tag="Verdict"):
+    """What gateways do about crashes until it expires: refuse or isolate a request, or limit a pool's load."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: VerdictStatusView
+
+
+AnyView: TypeAlias = (
+    NodeView | GpuView | PoolView | GroupView | EndpointView | StreamView | GatewayView | EventView | VerdictView
+)
 
 
 class VersionView(View, frozen=True, kw_only=True, tag_field="kind", tag="Version"):
@@ -445,4 +471,5 @@ OF_KIND: dict[Kind, type[AnyView]] = {
     Kind.STREAM: StreamView,
     Kind.GATEWAY: GatewayView,
     Kind.EVENT: EventView,
+    Kind.VERDICT: VerdictView,
 }

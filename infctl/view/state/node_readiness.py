@@ -17,3 +17,15 @@ def unfit(snapshot: Snapshot, node: str) -> list[str]:
         for gpu in status.gpus
         if gpu.held and not gpu.check_due  # the daemon runs a due check itself before the first launch
     ]
+
+
+def host_conditions(snapshot: Snapshot, node: str) -> list[tuple[str, str]]:
+    """Return the message and hint of each condition that can stop a launch on a responding node."""
+    status = snapshot.node_status.get(node)
+    if status is None or node not in snapshot.node_leases:
+        return []
+    return [
+        (str(condition.get("message", "")), str(condition.get("hint", "")))
+        for condition in status.conditions
+        if condition.get("status") == "False" and condition.get("type") != "GpuHealth"  # launches do without that
+    ]

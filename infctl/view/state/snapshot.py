@@ -8,6 +8,7 @@ from infctl.store.controller_records import ControllerPause, Leader, PoolStatus,
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
+from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
@@ -36,6 +37,7 @@ class Snapshot:
 
     revision: int = 0
     unreadable: tuple[str, ...] = ()
+    streams_error: str = ""  # why `streams` could not be read
     node_leases: dict[str, NodeLease] = field(default_factory=dict)
     node_status: dict[str, NodeStatus] = field(default_factory=dict)
     node_specs: dict[str, NodeSpec] = field(default_factory=dict)
@@ -65,6 +67,8 @@ class Snapshot:
     intents: dict[str, Intent] = field(default_factory=dict)
     intent_status: dict[tuple[str, str], IntentStatus] = field(default_factory=dict)
     events: dict[str, EventRecord] = field(default_factory=dict)
+    poison_requests: dict[str, PoisonRecord] = field(default_factory=dict)
+    load_limits: dict[str, LoadLimitRecord] = field(default_factory=dict)
 
     @property
     def leader(self) -> Leader | None:

@@ -15,6 +15,7 @@ from pathlib import Path
 import aiohttp
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.client.connect import ClusterTarget
 from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import wait_until_idle
@@ -51,7 +52,9 @@ class Pairs:
         self.admin = admin
         self.layout = cluster.layout
         self.keys = cluster.keys
-        self.target = DrillTarget(store, cluster.keys, "a test cluster", cluster)
+        endpoints = tuple(member.endpoint for member in cluster.etcd.running.values())
+        connection = ClusterTarget(endpoints, cluster.keys.cluster, "a test")
+        self.target = DrillTarget(store, cluster.keys, "a test cluster", connection, cluster)
         self.expected: list[int] = []
 
     def request(self, prompt=PROMPT, tokens=TOKENS, **more):

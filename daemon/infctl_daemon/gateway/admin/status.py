@@ -136,6 +136,8 @@ class GatewayStatus:
             trials=self.replays.trials.report_trials(),
             crash_loads=self.replays.trials.report_crash_loads(),
             reserved_groups=self.replays.trials.report_reserved_groups(),
+            avoided=self.load.list_avoided(),
+            problems=self.load.list_problems(),
             usage=self.usage.list_recent(),
             started_at=self._started_at,
             updated_at=stamp.now_text(),

@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 import structlog
 
+from infctl.store.gateway_records import KV_FEED_LOST
 from infctl.store.kv_feed import WAIT, KvFeedReply
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.context import GatewayContext
@@ -66,6 +67,7 @@ class KvFeeds:
                 if cursor != START:
                     log.warning("kv_feed.lost", **record_fields(record), why=str(error) or type(error).__name__)
                 self._context.metrics.count(KV_UPDATES, "failed")
+                self._context.record_problem(launch, KV_FEED_LOST)
                 cursor = self._drop(launch)
             else:
                 previous_cursor = cursor

@@ -11,7 +11,7 @@ from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
 from infctl.domain.routing.slices import ASSUMED_RATE
-from infctl.store.gateway_records import LaunchLoad
+from infctl.store.gateway_records import KV_FEED_LOST, GatewayProblem, LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS
@@ -25,6 +25,7 @@ from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
 JUST_SENT_SECONDS = 1.0  # seconds for which a request without a token is not yet taken to be queued
 _WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 DECAY_SECONDS = 60.0  # seconds after which a request counts for a third
+NEW_LAUNCH_SECONDS = 5.0  # in which we fetch and load its tokenizer, so that it is no fault to leave it out
 MAX_LAUNCHES = 4096
 
 
@@ -74,6 +75,7 @@ class LoadReport(StreamObserver):
     failures: RecentCounts = field(default_factory=RecentCounts)
     served: RecentCounts = field(default_factory=RecentCounts)
     probes: RecentCounts = field(default_factory=RecentCounts)
+    _avoided_since: dict[str, float] = field(default_factory=dict)
 
     def first_token(self, stream: Stream) -> None:
         self.latency.first_token(
@@ -102,6 +104,31 @@ class LoadReport(StreamObserver):
         migrated = event.kind == "stream.migrating" and event.cause != Break.OVERLOADED
         if event.launch and (migrated or (event.kind == "stream.failed" and event.cause in _WORKER_ERRORS)):
             self.failures.add(event.launch, self.context.now())
+            self.context.record_problem(event.launch, event.cause)
+
+    def list_problems(self) -> list[GatewayProblem]:
+        problems = []
+        for name in sorted(self.context.problems.totals(self.context.now())):
+            launch, _, kind = name.partition(" ")
+            is_over = kind != KV_FEED_LOST or launch in self.table.prefixes.followed
+            problems.append(GatewayProblem(kind=kind, launch=launch, is_over=is_over))
+        return problems
+
+    def list_avoided(self) -> dict[str, str]:
+        """Return the launches that their daemons call ready but we do not, with the reason."""
+        ready = {endpoint.launch for endpoint in self.table.endpoints() if endpoint.state is EndpointState.READY}
+        quarantined = self.table.quarantined()
+        now = self.context.now()
+        self._avoided_since = {
+            record.launch: self._avoided_since.get(record.launch, now)
+            for record in self.table.records()
+            if record.state == EndpointState.READY and record.launch not in ready
+        }
+        return {
+            launch: quarantined.get(launch, "its requests failed, or the gateway lacks its tokenizer or its CA")
+            for launch, since in self._avoided_since.items()
+            if launch in quarantined or now - since >= NEW_LAUNCH_SECONDS
+        }
 
     def loads(self) -> dict[str, LaunchLoad]:
         """Return our streams, their tokens and the latency, by launch."""

@@ -22,6 +22,8 @@ GOOD = Observations(
     replaced=frozenset({"a-1"}),
     surviving_launches=frozenset({"b-1"}),
     busy=0,
+    named=("ok faults: the cause",) * 2,
+    findings=(),
 )
 EXPECTATIONS = Expectations(pause=2.0, first_token=2.0, ready=10.0)
 
@@ -32,6 +34,12 @@ def failed_checks(facts: Observations, expectations: Expectations = EXPECTATIONS
 
 def test_a_good_run_passes() -> None:
     assert failed_checks(GOOD) == []
+
+
+def test_doctor_must_name_the_cause_and_be_clean() -> None:
+    assert failed_checks(replace(GOOD, named=("",))) == [f"doctor names the cause: {KILL.fault}"]
+    for findings in (None, ("warn plugin: group/a cannot continue every request",)):
+        assert failed_checks(replace(GOOD, findings=findings)) == ["doctor is clean afterwards"]
 
 
 def test_controller_must_replace_lost_replica() -> None:

@@ -172,7 +172,7 @@ def test_orphans_and_stale_keys_are_reported() -> None:
         "no daemon supervises group/lost: the node is not responding",
         "the pool of group/bare does not exist",
         "a drain is still recorded for deleted group/old",
-        "the gateway of stream/r1 is gone",
+        "the gateway of stream/r1 is gone: gateway/gone",
         "/k has no lease and will never expire",
         "endpoint/a has generation 4, superseded by 5",
         "the drain of group/a requested by amy never started",
