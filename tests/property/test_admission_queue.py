@@ -35,7 +35,9 @@ def test_queue_keeps_order_and_bounds(steps: list[tuple[Waiter, bool, int]], gro
     for waiter, one_leaves, index in steps:
         busy = Saturation(queue.queued, queue.tokens, groups, running=8, life=0.0)
         if may_wait(queue, waiter, busy, BOUNDS) is None:
-            assert queue.ahead(waiter.tenant) == sum(w.count for w in waiting if w.tenant.rank <= waiter.tenant.rank)
+            assert queue.ahead(waiter.tenant) == sum(
+                w.count for w in waiting if w.tenant.priority <= waiter.tenant.priority
+            )
             queue.join(waiter)
             waiting.append(waiter)
         if one_leaves and waiting:
@@ -43,7 +45,7 @@ def test_queue_keeps_order_and_bounds(steps: list[tuple[Waiter, bool, int]], gro
             assert queue.leave(gone) and not queue.leave(gone)
         assert queue.queued == len(waiting) <= min(BOUNDS.queued, groups * BOUNDS.group_queued)
         assert queue.tokens == sum(w.tokens for w in waiting) <= min(60, groups * 30)
-        assert queue.head() is min(waiting, key=lambda w: w.tenant.rank, default=None)
+        assert queue.head() is min(waiting, key=lambda w: w.tenant.priority, default=None)
 
 
 def test_long_wait_is_rejected_with_retry_after() -> None:

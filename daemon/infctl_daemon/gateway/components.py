@@ -166,9 +166,8 @@ class Components:
         table = self.table = RoutingWatcher(
             self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
         )
-        self.breakers = CircuitBreakers(context.now, context.counters)
+        self.breakers = CircuitBreakers(table, context.counters)
         table.has_engine_ca = ca is not None
-        table.open_circuits = self.breakers.open_circuits
         table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
         self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
         self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._make_session(), settings.etcd.tls, ca))

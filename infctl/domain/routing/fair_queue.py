@@ -1,4 +1,4 @@
-"""A queue that is strict between ranks, and shares by weighted tokens between the API keys of one rank.
+"""A queue that is strict between priorities, and shares by weighted tokens between the API keys of one priority.
 
 Each key has a counter of the tokens that it was served, and the key with the lowest goes next. A key that starts to
 wait is lifted to the counter of the last one served, so idle time earns no credit, but never above the keys that wait
@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 
 class Tenant(NamedTuple):
-    """An API key's requests of one rank. Lower ranks go first."""
+    """An API key's requests of one priority. Lower numbers go first."""
 
-    rank: int
+    priority: int
     name: str = ""
     weight: float = 1.0
 
@@ -28,7 +28,7 @@ class Tenant(NamedTuple):
 class Backlog(NamedTuple):
     """A tenant's waiting `tokens`, divided by its weight. Unlike the counters, it can be compared between queues."""
 
-    rank: int
+    priority: int
     tokens: float
 
 
@@ -67,7 +67,7 @@ class FairQueue:
         self._lines: dict[tuple[Tenant, Hashable], _Line] = {}
         self._waiting: Counter[Tenant] = Counter()
         self._served: dict[Tenant, float] = {}
-        self._last_served: dict[int, float] = {}  # by rank
+        self._last_served: dict[int, float] = {}  # by priority
 
     def join(self, waiter: Waiter) -> None:
         self._served[waiter.tenant] = self._counter(waiter.tenant, lambda other: other == waiter.destination)
@@ -91,7 +91,7 @@ class FairQueue:
     def serve(self, waiter: Waiter, tokens: int) -> None:
         """Remove the waiter, and charge its tenant."""
         self.leave(waiter)
-        self._last_served[waiter.tenant.rank] = self._served[waiter.tenant]
+        self._last_served[waiter.tenant.priority] = self._served[waiter.tenant]
         self.charge(waiter.tenant, tokens)
 
     def charge(self, tenant: Tenant, tokens: int) -> None:
@@ -103,7 +103,7 @@ class FairQueue:
 
         def order(line: _Line) -> tuple[float, ...]:
             tenant = line.tenant
-            return tenant.rank, self._served[tenant], self._waiting[tenant], line.waiters[0].arrived_at
+            return tenant.priority, self._served[tenant], self._waiting[tenant], line.waiters[0].arrived_at
 
         lines = [line for line in self._lines.values() if line.destination not in blocked]
         return min(lines, key=order).waiters[0] if lines else None
@@ -113,13 +113,13 @@ class FairQueue:
         streams: Counter[Tenant] = Counter()
         costs: Counter[Tenant] = Counter()
         for line in self._lines.values():
-            if line.tenant.rank <= tenant.rank and competes(line.destination):
+            if line.tenant.priority <= tenant.priority and competes(line.destination):
                 streams[line.tenant] += line.streams
                 costs[line.tenant] += line.cost
         own_turn = self._counter(tenant, competes) + costs[tenant] / tenant.weight
         total = 0
         for other, count in streams.items():
-            if other == tenant or other.rank < tenant.rank:
+            if other == tenant or other.priority < tenant.priority:
                 total += count
                 continue
             tokens_before = (own_turn - self._served[other]) * other.weight
@@ -132,7 +132,9 @@ class FairQueue:
         own_cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
 
         def last_turn(tenant: Tenant, cost: int) -> tuple[int, float]:
-            return tenant.rank, self._counter(tenant, lambda other: other == waiter.destination) + cost / tenant.weight
+            return tenant.priority, self._counter(
+                tenant, lambda other: other == waiter.destination
+            ) + cost / tenant.weight
 
         line = max(self._lines.values(), key=lambda line: last_turn(line.tenant, line.cost), default=None)
         if line is None or last_turn(line.tenant, line.cost) <= last_turn(waiter.tenant, own_cost):
@@ -142,7 +144,7 @@ class FairQueue:
     def backlog_with(self, waiter: Waiter) -> Backlog:
         """Return the backlog that the waiter's tenant would have if it joined."""
         cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
-        return Backlog(waiter.tenant.rank, cost / waiter.tenant.weight)
+        return Backlog(waiter.tenant.priority, cost / waiter.tenant.weight)
 
     def list_beyond(self, limit: Backlog) -> list[Iterator[tuple[Backlog, Waiter]]]:
         """Return each tenant's waiters beyond this backlog, newest first, with the backlog up to each."""
@@ -154,7 +156,7 @@ class FairQueue:
             cost = sum(line.cost for line in lines)
             newest_first = [reversed(line.waiters) for line in lines]
             for waiter in heapq.merge(*newest_first, key=attrgetter("arrived_at"), reverse=True):
-                backlog = Backlog(tenant.rank, cost / tenant.weight)
+                backlog = Backlog(tenant.priority, cost / tenant.weight)
                 if backlog <= limit:
                     return
                 yield backlog, waiter
@@ -165,9 +167,9 @@ class FairQueue:
     def _counter(self, tenant: Tenant, competes: Callable[[Hashable], bool]) -> float:
         if self._waiting[tenant]:
             return self._served[tenant]
-        floor = self._last_served.get(tenant.rank, 0.0)
+        floor = self._last_served.get(tenant.priority, 0.0)
         for other, destination in self._lines:
-            if other.rank == tenant.rank and self._served[other] < floor and competes(destination):
+            if other.priority == tenant.priority and self._served[other] < floor and competes(destination):
                 floor = self._served[other]
         return max(self._served.get(tenant, 0.0), floor)
 

@@ -12,7 +12,8 @@ from math import inf
 
 from infctl.domain.routing.circuit_breaker import too_many
 
-SIMULTANEOUS_SECONDS = 0.25  # seconds
+# Enough for the resets of one network fault to arrive. Each report of a real crash is delayed by as much.
+SIMULTANEOUS_SECONDS = 0.25
 HOLD_SECONDS = 5.0
 COOLDOWN_SECONDS = 60.0
 
@@ -21,15 +22,17 @@ COOLDOWN_SECONDS = 60.0
 class PartitionDetector:
     """Recent connection failures by group, and until when they are ignored. Times are monotonic seconds."""
 
-    lately: Mapping[str, float] = field(default_factory=dict)
+    recent_failures: Mapping[str, float] = field(default_factory=dict)
     until: float = -inf
 
     def holds(self, now: float) -> bool:
         return now < self.until
 
-    def broke(self, group: str, now: float, hosts: Mapping[str, str]) -> PartitionDetector:
+    def record_failure(self, group: str, now: float, hosts: Mapping[str, str]) -> PartitionDetector:
         """Record a failed connection to `group`; `hosts` maps every group to its host."""
-        recent = {name: at for name, at in self.lately.items() if now - at <= SIMULTANEOUS_SECONDS and name in hosts}
+        recent = {
+            name: at for name, at in self.recent_failures.items() if now - at <= SIMULTANEOUS_SECONDS and name in hosts
+        }
         recent[group] = now
         one_host = len({hosts.get(name) for name in recent}) == 1 and len(set(hosts.values())) > 1
         if not too_many(len(recent), len(hosts)) or one_host or now < self.until + COOLDOWN_SECONDS:

@@ -161,7 +161,6 @@ class FailureDetector(StreamObserver):
         streams += self.migrator.on_launch_ended(notice.launch)
         fields = {**record_fields(self.table.record(notice.launch)), **record_fields(notice)}
         self.replays.on_launch_ended(notice, streams)
-        self.breakers.succeeded(notice.launch)
         log.info("fault.seen", **fields, why=notice.evidence, streams=len(streams))
 
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:

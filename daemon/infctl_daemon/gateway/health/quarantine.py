@@ -46,11 +46,7 @@ class Quarantine:
         table = self._table
         if table.fault_of(launch) is not None:
             return False
-        if kind is Break.UNAUTHORIZED:
-            if table.quarantine(launch, f"{kind}: {why}"):
-                self._records.suspicion(launch, kind, why, stamp.now_ms())
-            return False
-        if self._suspect_own_network(launch):
+        if kind is not Break.UNAUTHORIZED and self._suspect_own_network(launch):
             return True
         if table.quarantine(launch, f"{kind}: {why}"):
             self._unreported.add(launch)
@@ -72,14 +68,14 @@ class Quarantine:
             return False
         now = self._context.now()
         before = self._network
-        self._network = before.broke(record.group, now, self._table.hosts())
+        self._network = before.record_failure(record.group, now, self._table.hosts())
         if not self._network.holds(now):
             return False
         if not before.holds(now):
             self._context.counters["network_held"] += 1
             log.warning(
                 "connections.broke",
-                groups=sorted(self._network.lately),
+                groups=sorted(self._network.recent_failures),
                 why="suspecting this gateway's network: no worker is blamed",
             )
             unreported = self._unreported
@@ -99,7 +95,7 @@ class Quarantine:
     async def _release_when_alive(self, launch: str, why: str) -> None:
         """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
         delay = 0.5
-        while self._table.quarantined().get(launch) == why and self._table.fault_of(launch) is None:
+        while self._table.health_of(launch).quarantine == why:
             await asyncio.sleep(delay)
             first_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
             if first_heartbeat is not None:
@@ -109,6 +105,3 @@ class Quarantine:
                     self._table.release(launch, why)
                     return
             delay = min(2.0, delay * 2)
-            if self._table.record(launch) is None:
-                self._table.release(launch, why)
-                return

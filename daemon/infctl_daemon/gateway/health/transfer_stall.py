@@ -78,7 +78,7 @@ class TransferStallDetector:
         load = self._loads.get(decode)
         if load is None or load.num_prealloc_ready_tokens or _is_compiling(load):
             return False
-        return decode not in self._table.quarantined()
+        return not self._table.health_of(decode).quarantine
 
     def _may_move(self, attempt: Attempt, prefill: str) -> bool:
         stream = attempt.stream

@@ -5,12 +5,12 @@ A worker with an open circuit is still the last resort. The rules are in `domain
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
-
 import structlog
 
 from infctl.domain.request.events import Break
 from infctl.domain.routing.circuit_breaker import UNRELATED_SECONDS, CircuitBreaker
+from infctl_daemon.gateway.routing.launch_health import HEALTHY
+from infctl_daemon.gateway.routing.table import RoutingTable
 
 log = structlog.get_logger()
 # bad requests and bad keys are not the worker's failures
@@ -20,49 +20,42 @@ FAILURES = frozenset(
 
 
 class CircuitBreakers:
-    """Tracks only launches that failed recently."""
+    """Updates the breaker in each launch's health record."""
 
-    def __init__(self, now: Callable[[], float], counters: dict[str, int]) -> None:
-        self._now = now
+    def __init__(self, table: RoutingTable, counters: dict[str, int]) -> None:
+        self._table = table
         self._counters = counters
-        self._breakers: dict[str, CircuitBreaker] = {}
 
-    def open_circuits(self) -> Set[str]:
-        """Return the launches whose circuit is open."""
-        if not self._breakers:
-            return frozenset()
-        now = self._now()
-        return {launch for launch, breaker in self._breakers.items() if not breaker.allows(now)}
+    def _breaker_of(self, launch: str) -> CircuitBreaker:
+        breaker = self._table.health_of(launch).breaker
+        return HEALTHY.breaker if breaker.forgotten(self._table.now()) else breaker
 
     def has_failed(self, launch: str) -> bool:
         """Return whether the launch has failed or refused a request lately, and completed none since."""
-        return launch in self._breakers and self._now() - self._breakers[launch].at <= UNRELATED_SECONDS
+        return self._table.now() - self._breaker_of(launch).at <= UNRELATED_SECONDS
 
     def on_failure(self, launch: str, kind: Break, why: str) -> None:
         if kind not in FAILURES:
             return
-        now = self._now()
-        for other in [other for other, breaker in self._breakers.items() if breaker.forgotten(now)]:
-            del self._breakers[other]  # it may have gone without a notice
-        before = self._breakers.get(launch, CircuitBreaker())
-        after = self._breakers[launch] = before.failed(now)
+        now = self._table.now()
+        before = self._breaker_of(launch)
+        after = before.failed(now)
+        self._table.set_breaker(launch, after)
         if after.rests > before.rests:
             self._counters["breaker_opened"] += 1
             seconds = after.closed_until - now
             log.warning("worker.rests", launch=launch, failures=after.failures, seconds=round(seconds, 1), why=why)
 
     def sent(self, launch: str) -> None:
-        if (breaker := self._breakers.get(launch)) is not None:
-            self._breakers[launch] = breaker.sent(self._now())
+        self._table.set_breaker(launch, self._breaker_of(launch).sent(self._table.now()))
 
     def first_token(self, launch: str) -> None:
-        if (breaker := self._breakers.get(launch)) is not None:
-            self._breakers[launch] = breaker.after_first_token()
+        self._table.set_breaker(launch, self._breaker_of(launch).after_first_token())
 
     def succeeded(self, launch: str) -> None:
-        """Reset the breaker, after a complete response or the end of the launch."""
-        self._breakers.pop(launch, None)
+        """Reset the breaker after a complete response."""
+        self._table.set_breaker(launch, HEALTHY.breaker)
 
     def stats(self) -> dict[str, int]:
         """Return how many times in a row each circuit has opened."""
-        return {launch: breaker.rests for launch, breaker in self._breakers.items() if breaker.rests}
+        return {launch: rests for launch in self._table.health() if (rests := self._breaker_of(launch).rests)}

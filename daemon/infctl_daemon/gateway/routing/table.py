@@ -1,16 +1,17 @@
-"""The routing table: endpoints, keys, generations, faults and pools from etcd, plus failures seen locally.
+"""The routing table: endpoints, keys, generations, faults and pools from etcd, plus the health of each launch.
 
-An endpoint is routable if its launch belongs to the group's highest known generation, has no fault notice, is not
-reported ended by its daemon, has a known key and a verified tokenizer, and is not quarantined. An endpoint that
-disappears without a notice has only lost its lease, and stays while it answers probes (R7, `lease_grace`). Generations
-never decrease.
+An endpoint is routable if its launch belongs to the group's highest known generation, has a known key and a verified
+tokenizer, and its health record allows it. An endpoint that disappears without a notice has only lost its lease, and
+stays while it answers probes (R7, `lease_grace`). Generations never decrease.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVarTuple
 
@@ -18,8 +19,9 @@ import structlog
 from tokenizers import Tokenizer
 
 from infctl.domain.engine.embedding import group_role, task_of
-from infctl.domain.model import ROUTE_CAPABILITIES, Endpoint, EndpointState, Role
+from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.pairs import PairState
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
@@ -28,6 +30,7 @@ from infctl.domain.routing.slots import MeanStream
 from infctl.domain.routing.spares import Spares, with_standby
 from infctl.domain.routing.trial import TrafficShare
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl_daemon.gateway.routing.launch_health import HEALTHY, LaunchHealth
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.routing.prefix_index import PrefixIndex
@@ -63,16 +66,12 @@ class RoutingTable:
         self._launches: dict[str, EndpointRecord] = {}
         self._secrets: dict[str, Secret] = {}
         self._generations: dict[str, Generation] = {}
-        self._faults: dict[str, FaultNotice] = {}
+        self.now: Callable[[], float] = time.monotonic
+        self._health: dict[str, LaunchHealth] = {}  # only a record with a fault notice outlives its endpoint
         self._pools: dict[str, PoolSpec] = {}
         self._histories: dict[str, PoolHistory] = {}
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
-        self._quarantine: dict[str, str] = {}
-        self._stalled_launches: set[str] = set()
-        self._ended_launches: set[str] = set()
-        self._incapable: set[str] = set()
-        self._pairs: dict[str, dict[str, PairState]] = {}  # by decode launch, then by prefill launch
         self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
         self.unverified = UnverifiedLaunches()
         self.load: dict[str, int] = {}  # our own requests, and the slots that we hold for moving streams
@@ -85,8 +84,8 @@ class RoutingTable:
         self.on_fault: Callable[[FaultNotice], None] = lambda notice: None
         # endpoint, key and generation arrive by separate watches in any order; any may make a launch routable
         self.on_capacity: Callable[[], None] = lambda: None
-        self.open_circuits: Callable[[], Set[str]] = frozenset
         self._candidates: tuple[object, Candidates] | None = None  # with its time-dependent inputs
+        self._next_expiry = math.inf  # of a verdict that the candidates reflect
         self.revisions = Revisions()
         self.prefixes = PrefixIndex()
         self.speeds = DecodeSpeeds()
@@ -98,39 +97,26 @@ class RoutingTable:
     # queries
     def candidates(self) -> Candidates:
         """Return the endpoints that may get work. The object is the same until they change."""
-        open_circuits = self.open_circuits()
+        now = self.now()
         limits = self.cluster_load.limits
-        inputs = open_circuits, self.unverified.barred(), self._tokenizers.count, limits
-        if self._candidates is None or self._candidates[0] != inputs:
-            views = [
-                self._current_view(record, open_circuits)
-                for record in self._records.values()
-                if self._is_routable(record)
-            ]
-            self._candidates = (*inputs[:3], dict(limits)), Candidates(with_standby(views, self._spares))
+        inputs = self.unverified.barred(), self._tokenizers.count, limits
+        if self._candidates is None or self._candidates[0] != inputs or now >= self._next_expiry:
+            views = [self._current_view(record, now) for record in self._records.values() if self._is_routable(record)]
+            self._candidates = (*inputs[:-1], dict(limits)), Candidates(with_standby(views, self._spares))
+            self._next_expiry = min((health.next_expiry(now) for health in self.health().values()), default=math.inf)
         return self._candidates[1]
 
     def endpoints(self) -> Sequence[Endpoint]:
         return self.candidates().endpoints
 
-    def _current_view(self, record: EndpointRecord, open_circuits: Set[str]) -> Endpoint:
-        """Return the endpoint's current view. An open circuit or a quarantine makes it the last resort."""
+    def _current_view(self, record: EndpointRecord, now: float) -> Endpoint:
         view = self._views[record.group]
         launch = record.launch
         if (revision := self.revisions.resolve(record.revision, record.tokenizer)) != view.revision:
             view = replace(view, revision=revision)
         if (limit := self.cluster_load.limits.get(launch)) is not None:
             view = replace(view, max_running=limit, max_queued=0, gateways=1)
-        if view.state is EndpointState.READY and (launch in self._quarantine or launch in open_circuits):
-            view = replace(view, state=EndpointState.SUSPECT)
-        if launch in self._incapable:
-            view = replace(view, capabilities=view.capabilities & ROUTE_CAPABILITIES)
-        if view.role is Role.DECODE:
-            states = self._pairs.get(launch, {}).items()
-            passed = frozenset(prefill for prefill, state in states if state is PairState.PASSED)
-            wrong = frozenset(prefill for prefill, state in states if state is PairState.WRONG)
-            view = replace(view, passed=passed, wrong=wrong)
-        return view
+        return self.health_of(launch).apply_to(view, now)
 
     def _invalidate_caches(self) -> None:
         """Invalidate the cached candidates and models."""
@@ -149,10 +135,8 @@ class RoutingTable:
         has_key = secret is not None and secret.launch == launch
         return (
             is_current
-            and launch not in self._faults
-            and launch not in self._ended_launches
+            and self.health_of(launch).is_available()
             and self.unverified.allows(launch)
-            and (launch not in self._quarantine or launch in self._stalled_launches)
             and has_key
             and self._tokenizers.get(record.tokenizer_digest) is not None
         )
@@ -198,7 +182,7 @@ class RoutingTable:
         return self.trials[record.pool].template_hash == record.template_hash
 
     def pair_state(self, prefill: str, decode: str) -> PairState:
-        return self._pairs.get(decode, {}).get(prefill, PairState.UNCHECKED)
+        return self.health_of(decode).pairs.get(prefill, PairState.UNCHECKED)
 
     def record(self, launch: str) -> EndpointRecord | None:
         return self._launches.get(launch)
@@ -229,7 +213,17 @@ class RoutingTable:
         return self._tokenizers.get(digest)
 
     def fault_of(self, launch: str) -> FaultNotice | None:
-        return self._faults.get(launch)
+        return self.health_of(launch).fault
+
+    def faults(self) -> list[FaultNotice]:
+        return [health.fault for health in self._health.values() if health.fault is not None]
+
+    def health_of(self, launch: str) -> LaunchHealth:
+        return self._health.get(launch, HEALTHY)
+
+    def health(self) -> dict[str, LaunchHealth]:
+        """Return the records of the launches that have an endpoint. A launch without a record is healthy."""
+        return {launch: self._health[launch] for launch in self._launches if launch in self._health}
 
     def set_load(self, launch: str, count: int) -> None:
         """Set the number of our requests on the launch."""
@@ -276,60 +270,71 @@ class RoutingTable:
             self.dispatched.pop(next(iter(self.dispatched)))
 
     # local observations
+    def _set_health(self, launch: str, health: LaunchHealth) -> bool:
+        """Return whether that changed the record. A launch without an endpoint gets none: nothing would delete it."""
+        if launch not in self._launches or health == self.health_of(launch):
+            return False
+        self._health[launch] = health
+        self._invalidate_caches()
+        return True
+
+    def set_breaker(self, launch: str, breaker: CircuitBreaker) -> None:
+        health = self.health_of(launch)
+        if breaker is health.breaker or launch not in self._launches:
+            return
+        self._health[launch] = replace(health, breaker=breaker)
+        if breaker.closed_until != health.breaker.closed_until:  # a mere count is not worth new candidates
+            self._invalidate_caches()
+
     def quarantine(self, launch: str, why: str, *, silent: bool = False) -> bool:
         """Keep new work away from a launch until it is released; return False if it was already quarantined.
 
         `silent`: it is stalled and may only be slow, so it stays the last resort of its pool.
         """
-        if launch in self._quarantine:
-            return False
-        self._quarantine[launch] = why
-        self._invalidate_caches()
-        if silent:
-            self._stalled_launches.add(launch)
-        return True
+        health = self.health_of(launch)
+        return not health.quarantine and self._set_health(launch, replace(health, quarantine=why, is_stalled=silent))
 
     def release(self, launch: str, why: str = "") -> None:
         """End a quarantine; with `why`, only if that was its reason."""
-        if why and self._quarantine.get(launch) != why:
+        health = self.health_of(launch)
+        if why and health.quarantine != why:
             return
-        self._stalled_launches.discard(launch)
-        if self._quarantine.pop(launch, None) is not None:
-            self._invalidate_caches()
+        if self._set_health(launch, replace(health, quarantine="", is_stalled=False)):
             notify(self.on_capacity)
 
     def over(self, launch: str) -> bool:
         """Record that the launch's daemon reports it ended; return False if that was known."""
-        if launch in self._ended_launches or launch not in self._launches:
-            return False
-        self._ended_launches.add(launch)
-        self._invalidate_caches()
-        return True
+        return self._set_health(launch, replace(self.health_of(launch), has_ended=True))
 
     def withdraw_capabilities(self, launch: str, why: str) -> None:
-        """Stop believing the capabilities that a launch lists, because it did not confirm a replay."""
-        if launch not in self._incapable and (record := self._launches.get(launch)) is not None:
-            self._incapable.add(launch)
-            self._invalidate_caches()
-            hint = f"check the engine plugin with infctl logs {record.group}, then restart the group"
-            log.error("worker.capabilities_withdrawn", **record_fields(record), why=why, hint=hint)
+        """For a while, stop believing the capabilities that a launch lists, because it did not confirm a replay."""
+        record = self._launches.get(launch)
+        if record is None or self.now() < self.health_of(launch).withdrawn_until:
+            return
+        health = self.health_of(launch).withdraw_capabilities(self.now())
+        self._set_health(launch, health)
+        hint = f"if this repeats, check the engine plugin with infctl logs {record.group}"
+        seconds = health.withdrawal_seconds
+        log.error("worker.capabilities_withdrawn", **record_fields(record), seconds=seconds, why=why, hint=hint)
 
     def set_pair(self, prefill: str, decode: str, state: PairState) -> None:
         """Record what is known of the KV transfer between two launches."""
         if prefill in self._launches and decode in self._launches and state is not self.pair_state(prefill, decode):
-            self._pairs.setdefault(decode, {})[prefill] = state
-            self._invalidate_caches()
+            health = self.health_of(decode)
+            self._set_health(decode, replace(health, pairs={**health.pairs, prefill: state}))
             if state is PairState.PASSED:
                 notify(self.on_capacity)
 
     def unproven(self) -> list[str]:
         """Return the launches that are routed to only on etcd's last known state."""
         return [
-            launch for launch in self._launches if launch not in self._ended_launches and launch not in self.unverified
+            launch
+            for launch in self._launches
+            if not self.health_of(launch).has_ended and launch not in self.unverified
         ]
 
     def quarantined(self) -> dict[str, str]:
-        return dict(self._quarantine)
+        return {launch: health.quarantine for launch, health in self.health().items() if health.quarantine}
 
     # updates from etcd
     def put_endpoint(self, record: EndpointRecord, *, proven: bool = True, until: float = FOREVER) -> None:
@@ -345,7 +350,7 @@ class RoutingTable:
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:
             self.unverified.settle(record.launch)
-            self._ended_launches.discard(record.launch)
+            self._set_health(record.launch, replace(self.health_of(record.launch), has_ended=False))
         else:
             self.unverified.add(record.launch, self._grace, proven=proven, until=until)
         self._invalidate_caches()
@@ -417,12 +422,13 @@ class RoutingTable:
             notify(self.on_capacity)
 
     def put_fault(self, notice: FaultNotice) -> None:
-        if notice.launch in self._faults:
+        if self.fault_of(notice.launch) is not None:
             return
-        self._faults[notice.launch] = notice
+        self._health.pop(notice.launch, None)  # so that the oldest notice comes first
+        self._health[notice.launch] = LaunchHealth(fault=notice)
         self._invalidate_caches()
-        if len(self._faults) > MAX_FAULTS:
-            self._faults.pop(next(iter(self._faults)))
+        if len(self._health) > MAX_FAULTS + len(self._launches):
+            del self._health[next(launch for launch in self._health if launch not in self._launches)]
         notify(self.on_fault, notice)
         self._drop_if_ended(notice.group)
         self.changed.set()
@@ -459,7 +465,7 @@ class RoutingTable:
     def _may_live(self, record: EndpointRecord) -> bool:
         """Return whether nothing in etcd implies that this launch has ended."""
         registered = self._generations.get(record.group)
-        return registered is not None and registered.launch == record.launch and record.launch not in self._faults
+        return registered is not None and registered.launch == record.launch and not self.fault_of(record.launch)
 
     def _drop_if_ended(self, group: str) -> None:
         """Drop an unverified launch as soon as etcd contradicts it."""
@@ -478,13 +484,12 @@ class RoutingTable:
         self._launches.pop(launch, None)
         self.prefixes.pop(launch, None)
         self.speeds.forget(launch)
-        self._quarantine.pop(launch, None)
-        self._stalled_launches.discard(launch)
-        self._ended_launches.discard(launch)
-        self._incapable.discard(launch)
-        self._pairs.pop(launch, None)
-        for states in self._pairs.values():
-            states.pop(launch, None)
+        if self.fault_of(launch) is None:
+            self._health.pop(launch, None)
+        for decode, health in self.health().items():
+            if launch in health.pairs:
+                pairs = {prefill: state for prefill, state in health.pairs.items() if prefill != launch}
+                self._set_health(decode, replace(health, pairs=pairs))
         self.unverified.settle(launch)
         self._invalidate_caches()
 

@@ -94,7 +94,7 @@ class RoutingWatcher(RoutingTable):
             endpoints=list(self._records.values()),
             secrets=dict(self._secrets),
             generations=dict(self._generations),
-            faults=list(self._faults.values()),
+            faults=self.faults(),
             pools=dict(self._pools),
             histories=dict(self._histories),
             spares=dict(self._spares),

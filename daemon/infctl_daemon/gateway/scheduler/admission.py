@@ -36,7 +36,7 @@ from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 REFUSAL_WINDOW = 6.0  # seconds; longer than the controller takes between two looks
 REFUSAL_HOLD = 1.0  # seconds; see `refused_by`
 
-_PRIORITIES = tuple(Priority)  # by rank
+_PRIORITIES = tuple(Priority)  # by `Tenant.priority`
 
 
 class Admission:
@@ -94,7 +94,7 @@ class Admission:
         return to_shed
 
     def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
-        priority = _PRIORITIES[waiter.tenant.rank]
+        priority = _PRIORITIES[waiter.tenant.priority]
         if waiter.count > max(
             count_free(members, {}, priority, self.bounds) for members in self._split_by_variant(endpoints)
         ):
@@ -235,7 +235,7 @@ class Admission:
         # gateways take turns, so no peer has more streams ahead of this one than we have
         ahead_at_peers = min(peers.queued.get(key.model, 0), ahead * max(0, peers.gateways - 1))
         needed = count + ahead + ahead_at_peers
-        priority = _PRIORITIES[tenant.rank]
+        priority = _PRIORITIES[tenant.priority]
         room = [self._count_free(members, priority, needed) for members in self._split_by_variant(endpoints)]
         return max(room) >= count and sum(room) >= needed
 

@@ -38,7 +38,7 @@ class Preference(NamedTuple):
 
 class _Destination(NamedTuple):
     key: QueueKey
-    rank: int
+    priority: int
     wants_long_context: bool
     preferred: frozenset[str] = frozenset()
     follows_replays: bool = False  # its prompt is long, and it must not hold up the short ones
@@ -109,7 +109,7 @@ class SlotQueue:
         return stream is self._offered or stream.job.request.model not in self._queues
 
     def busy_check(self, stream: Stream) -> IsBusy:
-        return self.slots.busy_check(stream.job.request.model, self._tenant(stream).rank)
+        return self.slots.busy_check(stream.job.request.model, self._tenant(stream).priority)
 
     def may_prefer(self, stream: Stream) -> bool:
         """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
@@ -121,7 +121,7 @@ class SlotQueue:
         full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         wants_long_context = full_length > self._table.candidates().shortest
         destination = _Destination(
-            self._queue_key(stream), self._tenant(stream).rank, wants_long_context, follows_replays=follows_replays
+            self._queue_key(stream), self._tenant(stream).priority, wants_long_context, follows_replays=follows_replays
         )
         if preference is not None:
             destination = destination._replace(preferred=preference.launches)
@@ -193,7 +193,7 @@ class SlotQueue:
         serving = self._table.candidates().serving(key.model, key.adapter, key.pin, key.unfit)
         if isinstance(serving, NoRoute):
             return True
-        is_busy = self.slots.busy_check(key.model, destination.rank)
+        is_busy = self.slots.busy_check(key.model, destination.priority)
         if preferred := [endpoint for endpoint in serving if endpoint.launch in destination.preferred]:
             return not all(map(is_busy, preferred))
         free_roles = {endpoint.role for endpoint in serving if not is_busy(endpoint)}
@@ -213,11 +213,13 @@ class SlotQueue:
         if previous is not None:
             entry.waiter = replace(previous, destination=destination)
         else:
-            has_replay_rank = destination.rank == REPLAY_RANK  # they come from the replay queue, most urgent first
+            has_replay_priority = (
+                destination.priority == REPLAY_RANK
+            )  # they come from the replay queue, most urgent first
             entry.waiter = Waiter(
                 self._tenant(stream),
                 cost=expected_cost(job.prompt_tokens, job.sampling.max_new),
-                arrived_at=0.0 if has_replay_rank else stream.started_ms,
+                arrived_at=0.0 if has_replay_priority else stream.started_ms,
                 destination=destination,
             )
         if job.request.model not in self._queues:

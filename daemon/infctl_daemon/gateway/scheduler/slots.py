@@ -42,8 +42,8 @@ class Slots:
     def _demand(self, model: str) -> list[Demand]:
         by_rank: dict[int, Demand] = {}
         for tenant, streams in self._streams.get(model, Counter()).items():
-            demand = by_rank.get(tenant.rank, Demand(tenant.rank, 0, 0.0))
-            by_rank[tenant.rank] = Demand(tenant.rank, demand.streams + streams, demand.weight + tenant.weight)
+            demand = by_rank.get(tenant.priority, Demand(tenant.priority, 0, 0.0))
+            by_rank[tenant.priority] = Demand(tenant.priority, demand.streams + streams, demand.weight + tenant.weight)
         return list(by_rank.values())
 
     def busy_check(self, model: str, rank: int) -> IsBusy:

@@ -49,7 +49,7 @@ from infctl_daemon.gateway.tools.routes import ToolRoutes
 
 T = TypeVar("T")
 
-PARSE_IN_THREAD_BYTES = 128 * 1024  # bytes
+PARSE_IN_THREAD_BYTES = 128 * 1024  # a smaller body is parsed too quickly to hold up other streams
 
 
 @dataclass(eq=False)

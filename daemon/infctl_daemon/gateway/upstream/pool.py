@@ -13,7 +13,7 @@ import socket
 import struct
 import time
 
-IDLE_TIMEOUT = 3.0  # seconds
+IDLE_TIMEOUT = 3.0  # seconds; SGLang closes an idle connection after 5
 OPEN_TIMEOUT = 1.0
 MAX_IDLE = 32  # per engine
 BURST_SECONDS = 0.005  # seconds; responses that start closer together are a burst

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 import pytest
 
-from infctl.domain.request.events import Break
 from infctl.domain.routing.circuit_breaker import (
     FAILURES_TO_OPEN,
     FIRST_OPEN_SECONDS,
-    HISTORY_SECONDS,
     MAX_OPEN_SECONDS,
     SAME_FAILURE_SECONDS,
     TRIAL_SECONDS,
     CircuitBreaker,
     too_many,
 )
-from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 
 
 def broken(times: int) -> CircuitBreaker:
@@ -67,12 +62,3 @@ def test_open_period_doubles_up_to_maximum() -> None:
 @pytest.mark.parametrize(("bad", "groups", "held"), [(1, 1, False), (3, 3, False), (1, 4, False), (2, 4, True)])
 def test_half_of_four_or_more_at_once_are_too_many(bad: int, groups: int, held: bool) -> None:
     assert too_many(bad, groups) is held
-
-
-def test_workers_that_went_without_a_notice_are_forgotten() -> None:
-    time = [0.0]
-    breakers = CircuitBreakers(lambda: time[0], defaultdict(int))
-    for number in range(1000):
-        time[0] += 10.0
-        breakers.on_failure(f"a-{number}", Break.EOF, "closed")
-    assert len(breakers._breakers) <= HISTORY_SECONDS / 10.0 + 1

@@ -16,6 +16,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from tests.support.clients.stream_client import until
 from tests.unit.gateway.delivery.test_readers import context
+from tests.unit.gateway.routing.test_table import record
 
 
 class Attempt(SimpleNamespace):
@@ -126,6 +127,8 @@ async def test_quarantine_expiry_keeps_other_reasons(before: bool, monkeypatch: 
     monkeypatch.setattr(module, "QUARANTINE_SECONDS", 0.05)
     worker = Worker()
     worker.detector._table = table = RoutingTable(TokenizerCache())
+    for group in "ab":
+        table.put_endpoint(record(group, 1))
     if before:
         table.quarantine("a-1", "eof")
     worker.detector._on_output_lost("a-1", "no token for 3.0 s, and its scheduler goes on", 3.0)

@@ -11,6 +11,7 @@ from infctl.domain.request.events import Break
 from infctl.domain.routing.partition import COOLDOWN_SECONDS, HOLD_SECONDS, SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl_daemon.gateway.health import quarantine as module
 from infctl_daemon.gateway.health.quarantine import Quarantine
+from infctl_daemon.gateway.routing.launch_health import HEALTHY
 from tests.unit.gateway.delivery.test_readers import context
 
 HOSTS = {"a": "n1", "b": "n1", "c": "n2", "d": "n2"}
@@ -19,7 +20,7 @@ HOSTS = {"a": "n1", "b": "n1", "c": "n2", "d": "n2"}
 def detector_after(hosts: dict[str, str], *broke: tuple[str, float]) -> PartitionDetector:
     state = PartitionDetector()
     for group, at in broke:
-        state = state.broke(group, at, hosts)
+        state = state.record_failure(group, at, hosts)
     return state
 
 
@@ -50,10 +51,10 @@ def test_network_is_suspected_with_a_single_host() -> None:
 def test_network_suspicion_expires() -> None:
     state = detector_after(HOSTS, ("a", 1.0), ("c", 1.0))
     for at in (1.0 + HOLD_SECONDS, 1.0 + HOLD_SECONDS + COOLDOWN_SECONDS / 2):
-        state = state.broke("a", at, HOSTS).broke("c", at, HOSTS)
+        state = state.record_failure("a", at, HOSTS).record_failure("c", at, HOSTS)
         assert not state.holds(at)
     at = 1.0 + HOLD_SECONDS + COOLDOWN_SECONDS
-    assert state.broke("a", at, HOSTS).broke("c", at, HOSTS).holds(at)
+    assert state.record_failure("a", at, HOSTS).record_failure("c", at, HOSTS).holds(at)
 
 
 class Gateway:
@@ -69,7 +70,7 @@ class Gateway:
             hosts=lambda: HOSTS,
             quarantine=lambda launch, why: launch not in self.quarantined and not self.quarantined.add(launch),
             release=self.quarantined.discard,
-            quarantined=dict,
+            health_of=lambda launch: HEALTHY,
         )
         breakers = SimpleNamespace(succeeded=self.closed.append)
         records = SimpleNamespace(suspicion=lambda launch, kind, why, at_ms: self.reported.append(launch))

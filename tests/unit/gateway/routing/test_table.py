@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from infctl.domain.routing.circuit_breaker import CircuitBreaker
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, Liveness
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.table import MAX_FAULTS, RoutingTable
 
 groups = st.sampled_from(["a", "b", "c"])
 numbers = st.integers(1, 2)
@@ -51,12 +53,11 @@ class Cluster:
     def __init__(self) -> None:
         self.clock = 0.0
         self.loaded_digests = {"a", "b"}
-        self.open_circuits: set[str] = set()
         tokenizers: Any = SimpleNamespace(get=lambda digest: digest if digest in self.loaded_digests else None, count=2)
         self.tokenizers = tokenizers
         self.table = RoutingTable(tokenizers)
         self.table.unverified._now = lambda: self.clock
-        self.table.open_circuits = lambda: frozenset(self.open_circuits)
+        self.table.now = lambda: self.clock
 
     def apply(self, kind: str, group: str = "", number: Any = 1, flag: bool = False) -> None:
         table = self.table
@@ -80,7 +81,7 @@ class Cluster:
             case "release" | "over" | "forget":
                 getattr(table, kind)(launch)
             case "rests":
-                self.open_circuits ^= {launch}
+                table.set_breaker(launch, CircuitBreaker(closed_until=self.clock + 1))
             case "alive" | "refused":
                 table.unverified.probed(launch, Liveness(kind))
             case "busy":
@@ -117,3 +118,29 @@ def test_cached_candidates_equal_fresh_ones(settled: bool, updates: list[tuple[A
         cluster.table._invalidate_caches()
         assert cached == list(cluster.table.endpoints()), kind
         assert models == cluster.table.models(), kind
+
+
+def test_withdrawn_capabilities_return_with_a_capped_backoff() -> None:
+    cluster = Cluster()
+    table = cluster.table
+    cluster.apply("secret", "a")
+    table.put_endpoint(replace(record("a", 1), capabilities=["grammar"]))
+    for seconds in (60, 120, 240, 480, 600, 600):
+        for _ in range(3):  # the replays of one fault count once
+            table.withdraw_capabilities("a-1", "no receipt")
+        cluster.clock += seconds - 1
+        assert not table.endpoints()[0].capabilities
+        cluster.clock += 1
+        assert table.endpoints()[0].capabilities == {"grammar"}
+
+
+def test_only_a_bounded_number_of_faults_outlive_their_launches() -> None:
+    cluster = Cluster()
+    cluster.apply("endpoint", "a", 1)
+    for step in ("quarantine", "rests", "forget", "quarantine", "rests", "over"):
+        cluster.apply(step, "a", 1)
+    assert not cluster.table._health
+    for number in range(MAX_FAULTS + 1):
+        cluster.apply("fault", "a", number)
+    assert len(cluster.table.faults()) == MAX_FAULTS
+    assert cluster.table.fault_of("a-0") is None

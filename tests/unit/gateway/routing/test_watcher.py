@@ -10,6 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl.domain.model import EndpointState
+from infctl.domain.routing.circuit_breaker import CircuitBreaker
 from infctl.ports.store import Delete, Relist
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
@@ -386,7 +387,7 @@ async def test_open_circuit_is_the_last_resort(cluster):
     cluster.table.put_secret("a", Secret(launch="a-1", api_key="k"))
     cluster.table.put_endpoint(cluster.endpoint())
     await cluster.table._load_tokenizer(cluster.endpoint())
-    cluster.table.open_circuits = lambda: {"a-1"}
+    cluster.table.set_breaker("a-1", CircuitBreaker(closed_until=cluster.table.now() + 60))
     assert [e.state for e in cluster.table.endpoints()] == ["suspect"]
 
 
