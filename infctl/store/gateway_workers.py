@@ -59,6 +59,6 @@ def merge_stats(documents: Iterable[Mapping[str, Any] | None], *, is_summed: boo
                     merged[key] = before or value
                 case int(before) | float(before), int() | float():
                     merged[key] = before + value if is_count else max(before, value)
-                case None | "ok", _:
+                case None | "" | "ok", _:
                     merged[key] = value
     return merged

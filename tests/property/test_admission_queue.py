@@ -18,6 +18,7 @@ from infctl.domain.routing.admission import (
     may_wait,
 )
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl.domain.routing.slots import Demand, MeanStream, count_slots, share_slots
 
 BOUNDS = AdmissionLimits(queued=12, queued_tokens=60, group_queued=6, group_queued_tokens=30, wait=5.0)
@@ -130,3 +131,19 @@ def test_the_margin_grows_as_streams_get_shorter(slots, mean, limit):
 )
 def test_gateways_share_slots_by_class_and_weight(peers, share):
     assert share_slots(12, 1, [Demand(1, 99)], peers) == share
+
+
+@given(st.lists(WAITERS, max_size=10), WAITERS, st.integers(-2, 8), st.integers(-10, 40))
+def test_shedding_frees_just_enough_or_nothing(waiting, newcomer, streams, tokens):
+    def is_enough(waiters):
+        return sum(waiter.count for waiter in waiters) >= streams and sum(waiter.tokens for waiter in waiters) >= tokens
+
+    queue = FairQueue()
+    for waiter in waiting:
+        queue.join(waiter)
+    lower = {waiter for waiter in waiting if waiter.tenant.priority > newcomer.tenant.priority}
+    shed = choose_to_shed(newcomer, Excess(streams=streams, tokens=tokens), queue)
+    assert (shed is not None) == is_enough(lower)
+    if shed is not None:
+        assert set(shed) <= lower and is_enough(shed)
+        assert not any(is_enough(set(shed) - {waiter}) for waiter in shed)

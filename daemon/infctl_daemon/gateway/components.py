@@ -84,6 +84,7 @@ from infctl_daemon.gateway.server.model_names import ModelNames
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.probes import RolloutProbes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.retry_loop import RetryLoop
 from infctl_daemon.gateway.server.routes import ClientRoutes
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -249,11 +250,16 @@ class Components:
         context = self.context
         table = self.table
         registry = self.registry
-        slot_queue = SlotQueue(table, Slots(table))
+        slot_queue = SlotQueue(table, Slots(table), self.requests)
         self.admission = Admission(
-            table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
+            table,
+            slot_queue,
+            self.settings.admission,
+            context.counters,
+            registry.streams.__len__,
+            context.now,
+            context.note_trouble,
         )
-        slot_queue.on_shorter = self.admission.wake
         slot_queue.slots.on_reports_due = slot_queue.wake
         self._build_crash_handling()
         router = Router(table, self._trials, self.requests, slot_queue)
@@ -390,21 +396,28 @@ class Components:
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
         self._shedder = LoadShedder(context, self.poller, self.last_seen)
-        launch_queue = LaunchQueue(context=context, launches=self._launches, pipeline=self.pipeline)
-        self.admission.count_awaiting_launch = launch_queue.__len__
+        names = ModelNames(table, settings.default_model, settings.accept_any_model)
+        launch_queue = LaunchQueue(
+            context=context, table=table, registry=registry, admission=self.admission, launches=self._launches,
+            keep_alive=settings.keep_alive,
+        )  # fmt: skip
+        retries = RetryLoop(
+            context=context, names=names, variants=self.variants, launches=self._launches, queue=launch_queue,
+            idempotency=keys,
+        )  # fmt: skip
         routes = ClientRoutes(
             context=context,
             table=table,
             auth=auth,
             pipeline=self.pipeline,
-            launch_queue=launch_queue,
+            retries=retries,
             takeover=self.takeover,
             canceller=Canceller(requests, peers, canceller, self.takeover.is_after_outage),
             max_body=settings.max_body,
             media_hosts=settings.media_hosts,
             images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
-            names=ModelNames(table, settings.default_model, settings.accept_any_model),
-            responses=ResponsesRoutes(responses, launch_queue),
+            names=names,
+            responses=ResponsesRoutes(responses, retries),
             tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
             usage=usage,
             shedder=self._shedder,

@@ -10,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import structlog
+
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import stream_id
 from infctl.domain.model import Limits
@@ -21,6 +23,8 @@ from infctl_daemon.runtime.metrics import MetricStore
 from infctl_daemon.runtime.recorder import Recorder
 from infctl_daemon.runtime.tasks import TaskSet
 
+log = structlog.get_logger()
+TROUBLE_SECONDS = 10.0  # spans several of our reports, so that `doctor` also sees trouble that comes and goes
 CAP = "limits.requestDeadlineSeconds"
 NO_PROGRESS = "limits.noProgressSeconds"
 MAX_TIMEOUT_SECONDS = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
@@ -69,6 +73,19 @@ class GatewayContext:
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports
         self._tasks = TaskSet()
+        self._trouble = ""
+        self._trouble_until = float("-inf")
+
+    @property
+    def trouble(self) -> str:
+        """What has lately kept this gateway itself from serving, as "cause; hint", or ""."""
+        return self._trouble if self.now() < self._trouble_until else ""
+
+    def note_trouble(self, why: str) -> None:
+        if not self.trouble:
+            log.warning("gateway.own_trouble", why=why)
+        self._trouble = why
+        self._trouble_until = self.now() + TROUBLE_SECONDS
 
     def set_limits(self, limits: Limits) -> None:
         """Use new timers from now on. Raises ConfigError."""

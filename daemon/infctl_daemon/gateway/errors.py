@@ -35,7 +35,7 @@ STATUS = {
 class ClientError(Exception):
     """An error for a client. `param` names the field at fault; `retry_after` is in seconds (0: unknown).
 
-    `headers` are those that a successful response would have had.
+    `headers` are those that a successful response would have had. `was_admitted`: the request has had streams.
     """
 
     def __init__(
@@ -55,11 +55,27 @@ class ClientError(Exception):
         self.param = param
         self.status = status or STATUS[error]
         self.headers: dict[str, str] = {}
+        self.was_admitted = False
         self.retry_after = retry_after or int(error in (ErrorType.OVERLOADED, ErrorType.UNAVAILABLE))
 
     @property
     def body(self) -> dict[str, Any]:
         return error_body(self.error, self.message, code=self.code, param=self.param)
+
+
+class WorkersLost(ClientError):
+    """The workers that were to prepare a request are gone. `received` of them may have started on it."""
+
+    def __init__(self, message: str, received: int) -> None:
+        super().__init__(ErrorType.UNAVAILABLE, message)
+        self.received = received
+
+
+class GatewayTrouble(ClientError):
+    """This gateway could not ask a worker, through no fault of the worker."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ErrorType.UNAVAILABLE, message)
 
 
 ErrorShape = Callable[[ClientError], dict[str, Any]]

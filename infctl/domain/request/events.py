@@ -43,6 +43,11 @@ class Break(StrEnum):
     TRANSFER = "kv-transfer"  # between the halves of a pair: it failed, stalled, or its completion did not match
     FAULT = "fault"  # a fault notice for the launch
     FROZEN = "frozen"  # a stall, confirmed by the heartbeat
+    NO_RESOURCES = "no-resources"  # the gateway lacks descriptors or memory for any new connection
+    UNREACHABLE = "unreachable"  # the gateway has no route, free port, DNS answer or trusted CA for this worker
+
+
+OWN_BREAKS = frozenset({Break.NO_RESOURCES, Break.UNREACHABLE})  # never held against a worker or a request
 
 
 @value

@@ -29,6 +29,8 @@ MAX_RETRY_SECONDS = 1.0
 ABORT_WAIT_SECONDS = 2.0
 # seconds until a failed launch is tried again; a dead one has left the routing table by then
 EXCLUSION_SECONDS = 5.0
+# About a second. A new request that waited longer for a descriptor would keep its own from the running streams.
+MAX_RETRIES_WITHOUT_RESOURCES = 5
 
 _NO_GROUP = (ErrorType.UNAVAILABLE, ErrorType.MODEL_NOT_FOUND)
 # failures caused by the request, not by the worker
@@ -36,7 +38,7 @@ _REQUEST_ERRORS = frozenset({Break.ERROR_FRAME})
 # immediate failures: if a replacement fails like this, back off before the next one
 _IMMEDIATE_FAILURES = frozenset(
     {Break.REFUSED, Break.EOF, Break.RESET, Break.OVERLOADED, Break.ENGINE_FAILED, Break.ABORTED, Break.NOT_RESTORED}
-) | {Break.TRANSFER}
+) | {Break.TRANSFER, *ev.OWN_BREAKS}
 
 
 @value
@@ -83,6 +85,7 @@ class Request:
     dequeued: bool = False  # it has waited for a slot
     awaiting_since: float = 0.0  # when this attempt first waited for a launch; 0: it has not
     awaited_at: float = 0.0  # when it last did; `patience` counts from then
+    cause: Break | None = None  # of its last failed attempt, unless it has moved since
 
 
 Step = tuple[Request, tuple[RequestEffect, ...]]
@@ -281,12 +284,19 @@ def _first_token_effects(request: Request) -> tuple[RequestEffect, ...]:
 def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: float, *, spends: bool = True) -> Step:
     """Leave a worker that failed the request. A rejection does not count as a migration."""
     was_decoding = request.phase is Phase.DECODING
+    request = replace(request, cause=kind)
     refused = kind in (Break.OVERLOADED, Break.ERROR_FRAME) and not was_decoding
+    if kind in ev.OWN_BREAKS:
+        refused = request.epoch == FIRST or request.shed  # a stream that lost a worker before goes on searching
+        spends = False
     still_searching = request.epoch.attempt > 1 and not was_decoding  # a replacement failed before its first token
     since = request.searching_since if still_searching and not request.awaited_at else now
     restarts = _may_restart(request) and (not request.replayable or kind is Break.NOT_RESTORED)
     if request.committed and not request.replayable and not restarts:
         return _fail(request, ErrorType.NOT_RECOVERABLE, f"the worker was lost ({kind}): {why}")
+    is_out_of_retries = kind is Break.NO_RESOURCES and refused and request.retries >= MAX_RETRIES_WITHOUT_RESOURCES
+    if is_out_of_retries or (kind in ev.OWN_BREAKS and now - since >= request.patience):
+        return _fail(request, ErrorType.UNAVAILABLE, why)
     if refused and now - since >= request.patience:
         return _fail(
             request, ErrorType.OVERLOADED, f"rejected by workers for {request.patience:g} s; last error: {why}"
@@ -300,6 +310,8 @@ def _migrate(request: Request, lost_launch: str, kind: Break, why: str, now: flo
         )
     epoch = Epoch(request.epoch.term, request.epoch.attempt + 1)
     excluded = (*(e for e in request.excluded if e != lost_launch), lost_launch)
+    if kind is Break.NO_RESOURCES:  # this worker is as good as any
+        excluded = request.excluded
     moving = replace(
         _restart(request) if restarts else request,
         phase=Phase.MIGRATING,
@@ -358,6 +370,7 @@ def _move(request: Request, by: str, to: str, now: float) -> Step:
         launch="",
         prefill="",
         lost=f"moved by {by}",
+        cause=None,
         excluded=(),
         searching_since=now,
         awaiting_since=0.0,
@@ -375,6 +388,8 @@ def _move(request: Request, by: str, to: str, now: float) -> Step:
 
 
 def _on_no_worker(request: Request, error: ErrorType, message: str, now: float) -> Step:
+    if request.shed and request.cause in ev.OWN_BREAKS:
+        return _fail(request, ErrorType.UNAVAILABLE, request.lost)
     if request.shed:
         # no output yet and every worker is full: reject now instead of searching until the timeout (R11)
         return _fail(request, ErrorType.OVERLOADED, "every ready group is full")

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.peer_load import share
+from infctl.domain.routing.shedding import Excess
 
 MAX_RETRY_AFTER_SECONDS = 60  # seconds: the longest Retry-After, since the load may be gone by then
 
@@ -113,11 +114,11 @@ def expected_cost(prompt_tokens: int, max_new: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class QueueRejection:
-    """`after` is the Retry-After time in whole seconds. `is_full`: a shorter queue would take the request."""
+    """`after` is the Retry-After time in whole seconds. With an `excess`, a shorter queue would take the request."""
 
     why: str
     after: int
-    is_full: bool = False
+    excess: Excess | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,10 +145,9 @@ def may_wait(queue: FairQueue, waiter: Waiter, busy: Saturation, bounds: Admissi
             f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s", retry_after
         )
     max_tokens = min(bounds.group_queued_tokens * busy.groups, bounds.queued_tokens - busy.tokens + queue.tokens)
-    if queue.tokens + waiter.tokens > max_tokens:
-        why = "every ready group is full, and too many prompt tokens are already queued"
-        return QueueRejection(why, retry_after, is_full=waiter.tokens <= max_tokens)
-    if busy.queued >= bounds.queued or queue.queued >= bounds.group_queued * busy.groups:
-        why = f"every ready group is full, and {queue.queued} requests are already queued"
-        return QueueRejection(why, retry_after, is_full=True)
-    return None
+    max_requests = min(bounds.group_queued * busy.groups, bounds.queued - busy.queued + queue.queued)
+    excess = Excess(requests=queue.queued + 1 - max_requests, tokens=queue.tokens + waiter.tokens - max_tokens)
+    if excess.fits:
+        return None
+    queued = "too many prompt tokens" if excess.tokens > 0 else f"{queue.queued} requests"
+    return QueueRejection(f"every ready group is full, and {queued} are already queued", retry_after, excess)

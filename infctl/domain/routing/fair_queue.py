@@ -127,20 +127,6 @@ class FairQueue:
             total += min(count, max(wins_tie, math.ceil(count * tokens_before / costs[other])))
         return total
 
-    def heaviest(self, waiter: Waiter) -> Waiter | None:
-        """Return the waiter that would be served last, unless that would be `waiter` if it joined."""
-        own_cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
-
-        def last_turn(tenant: Tenant, cost: int) -> tuple[int, float]:
-            return tenant.priority, self._counter(
-                tenant, lambda other: other == waiter.destination
-            ) + cost / tenant.weight
-
-        line = max(self._lines.values(), key=lambda line: last_turn(line.tenant, line.cost), default=None)
-        if line is None or last_turn(line.tenant, line.cost) <= last_turn(waiter.tenant, own_cost):
-            return None
-        return line.waiters[-1]
-
     def backlog_with(self, waiter: Waiter) -> Backlog:
         """Return the backlog that the waiter's tenant would have if it joined."""
         cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)

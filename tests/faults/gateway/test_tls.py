@@ -170,12 +170,15 @@ async def test_wrong_engine_ca_is_logged_and_ends_no_launch(cluster: Cluster, tm
         return bool((await cluster.get(f"{admin}/v1/status"))["routable"])
 
     await until(routes, 20, "it has groups")
-    request = asyncio.create_task(begin(url, 5))
+    request = asyncio.create_task(watch(url, body(tokens=5)))
     try:
         await until(lambda: "signed by an untrusted CA" in cluster.log("gw3"), 20, "why it asks no engine")
         await asyncio.sleep(1.0)
         assert await engines() == before
         assert len(await cluster.faults()) == faults
+        status = await cluster.get(f"{admin}/v1/status")
+        assert "engineCa" in status["own_trouble"] and not status["quarantined"] and not status["resting"]
+        assert "untrusted CA" in (await request).error["message"]
     finally:
         request.cancel()
         cluster.processes["gw3"].kill()

@@ -105,6 +105,20 @@ async def test_refused_choices_shed_nothing(pool):
     await pool.finish(streams)
 
 
+async def test_a_request_is_shed_with_all_its_choices(pool):
+    await pool.add()
+    streams = await pool.send(MAX_STREAMS - 4)
+    several = asyncio.create_task(pool.stage.post("/v1/completions", {"model": pool.model, "prompt": "a", "n": 4}))
+
+    async def is_full():
+        return await pool.count_waiting() == MAX_STREAMS - 1
+
+    await until(is_full, 30, "its choices wait")
+    streams += await pool.send(4, priority="interactive")
+    assert (await several)[0] == 503
+    await pool.finish(streams)
+
+
 @pytest.mark.parametrize("seconds", [0, pytest.param(12, marks=pytest.mark.long)])
 async def test_session_stays_until_its_queue_is_full(pool, seconds):
     engines = [await pool.add(max_queued=3) for _ in range(2)]
@@ -271,3 +285,12 @@ async def test_taken_over_streams_keep_waiting(pool, stage):
         await until(lambda seen=seen: seen.status, 30, "it is taken over")
     assert await pool.count_waiting() == 5
     await pool.finish(batch)
+
+
+async def test_a_worker_that_refused_its_key_is_tested_again(pool):
+    engine = await pool.add()
+    engine.error_status = 401
+    streams = await pool.send()
+    await until(lambda: engine.generated, 30, "it has refused")
+    engine.error_status = 0
+    await pool.finish(streams)

@@ -88,6 +88,7 @@ class GatewayStatus:
             "admission": self.admission.stats(),
             "recovery": self.recovery_stats(),
             "quarantined": self.table.quarantined(),
+            "own_trouble": self.context.trouble,
         }
 
     async def publish(self, peers: PeerState) -> None:

@@ -121,6 +121,7 @@ class Responder:
             )
         except ClientError as error:
             error.headers = headers
+            error.was_admitted = True
             raise
         finally:
             # a disconnect arrives here as a cancellation

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import structlog
 
 from infctl.domain.request import events as ev
-from infctl.domain.request.events import Break
+from infctl.domain.request.events import OWN_BREAKS, Break
 from infctl.domain.routing.slices import Source
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
@@ -33,13 +33,14 @@ from infctl_daemon.gateway.scheduler.slice_request import SliceFailure
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
 # How an engine's exit looks. These go through the replay queue, which assigns the blame for a crash.
 _EXIT_BREAKS = (Break.REFUSED, Break.EOF, Break.RESET)
-_CONNECTION_BREAKS = (*_EXIT_BREAKS, Break.UNAUTHORIZED)
+_CONNECTION_BREAKS = (*_EXIT_BREAKS, *OWN_BREAKS, Break.UNAUTHORIZED)
 MAX_FREE_ATTEMPTS = 16  # after this many attempts, a failure to connect counts as a migration too
 
 
@@ -112,7 +113,7 @@ class FailureDetector(StreamObserver):
         if kind is Break.OVERLOADED:
             self.queue_full(launch)
         if kind in _CONNECTION_BREAKS and self.quarantine.on_failure(launch, kind, why):
-            spends = False  # our own network is at fault
+            spends = False  # the trouble is our own
         elif not preparation.route.prefill:  # either half of a pair may be healthy
             self.breakers.on_failure(launch, kind, why)
         if preparation.move.source is not Source.LOST:
@@ -184,8 +185,14 @@ class FailureDetector(StreamObserver):
         self._handler.handle(launch, why, seconds, unreachable)
 
     async def _poll_heartbeat(self, launch: str, timeout: float) -> float | None:
-        """Return the launch's newest scheduler timestamp (by its own clock), or None on a timeout."""
-        loads = await self.engines.loads(launch, timeout)
+        """Return the newest scheduler timestamp (by the launch's clock), or None on a timeout. Raises OwnTrouble."""
+        try:
+            loads = await self.engines.probe(launch, timeout)
+        except OwnTrouble as trouble:
+            self.quarantine.on_failure(launch, trouble.kind, str(trouble))
+            if trouble.kind is Break.NO_RESOURCES:
+                raise
+            loads = []  # streams that are silent too must still leave for a worker that we can reach
         if launch in self.table.load:  # else nothing would forget it
             self.prefills.observe_load(launch, loads)
         self.table.prefixes.observe(launch, loads, self.context.now())

@@ -30,6 +30,7 @@ from infctl_daemon.gateway.metrics import PAIR_CANARIES
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.transfer import bind
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble, raise_if_own
 from infctl_daemon.gateway.upstream.frames import read_cumulative
 from infctl_daemon.gateway.upstream.request import NO_TRANSFER, bootstrap_fields
 
@@ -40,6 +41,7 @@ MAX_CHECKS_PER_WORKER = 4  # checks at once
 FIRST_TIMEOUT = 10.0  # it doubles with each failure, because a canary queues like any request
 MAX_TIMEOUT = 160.0
 MAX_RETRY_SECONDS = 30.0
+POSTPONE_SECONDS = 1.0  # a canary that we cannot send costs the workers little, so it needs no back-off
 
 Pair = tuple[str, str]  # the prefill launch and the decode launch
 
@@ -60,6 +62,7 @@ class _Check:
     failures: int = 0
     running: bool = False
     reported: bool = False
+    is_postponed: bool = False  # by our own trouble
 
 
 @dataclass(slots=True)
@@ -97,7 +100,7 @@ class PairCanary:
 
     def unpaired(self) -> set[str]:
         """Return the launches that have a possible partner, but have passed with none."""
-        waiting = {launch for pair in self._checks for launch in pair}
+        waiting = {launch for pair, check in self._checks.items() if not check.is_postponed for launch in pair}
         for decode in self._table.endpoints() if waiting else ():
             if decode.passed:
                 waiting -= {decode.launch, *decode.passed}
@@ -146,7 +149,12 @@ class PairCanary:
         if prefill is not None and decode is not None:
             timeout = min(MAX_TIMEOUT, FIRST_TIMEOUT * 2 ** min(check.failures, 10))
             outcome, why = await self._run_canary(prefill, decode, timeout)
-            self._record_outcome(prefill, decode, check, outcome, why)
+            check.is_postponed = outcome == "postponed"
+            if check.is_postponed:
+                self._context.note_trouble(why)
+                check.due = self._context.now() + POSTPONE_SECONDS
+            else:
+                self._record_outcome(prefill, decode, check, outcome, why)
         check.running = False
         self._running -= Counter(pair)
 
@@ -155,6 +163,8 @@ class PairCanary:
         try:
             async with asyncio.timeout(timeout):
                 why = await self._check_answer(prefill, decode)
+        except OwnTrouble as trouble:
+            return "postponed", str(trouble)
         except (_NoAnswer, TimeoutError) as error:
             return "failed", str(error) or f"no answer within {timeout:g} s"
         except Exception:
@@ -273,6 +283,7 @@ class PairCanary:
                 raise failure(f"group/{worker.group} answered {response.status}: {engine_message(raw)}")
             answer = read_cumulative(raw)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
+            raise_if_own(error)
             raise _NoAnswer(f"group/{worker.group} did not answer: {type(error).__name__}") from None
         reason = (answer.meta_info.finish_reason if answer.meta_info else None) or {}
         if reason.get("type") == "abort" or not answer.output_ids:

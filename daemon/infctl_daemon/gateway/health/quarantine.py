@@ -1,7 +1,8 @@
 """Quarantines workers that break connections or stall: new work stops at once, and their daemon is told soon after.
 
-If half of four or more groups fail together, this gateway's network is suspected (R6): streams fail over, but no worker
-is quarantined, reported or has its circuit opened. A quarantine ends when the heartbeat advances again.
+A quarantine ends when the heartbeat advances again. If the error is the gateway's own, or half of four or more groups
+fail together (R6), no worker is quarantined, reported or has its circuit opened. One that we cannot reach is only the
+last resort until it answers.
 """
 
 from __future__ import annotations
@@ -11,15 +12,18 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from infctl.domain.request.events import Break
+from infctl.domain.request.events import OWN_BREAKS, Break
 from infctl.domain.routing.partition import SIMULTANEOUS_SECONDS, PartitionDetector
 from infctl.store import stamp
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 
 log = structlog.get_logger()
+FIRST_POLL_SECONDS = 0.05  # after a mere reset of all connections, every stream waits for this poll
+MAX_POLL_SECONDS = 2.0
 
 
 class Quarantine:
@@ -42,11 +46,17 @@ class Quarantine:
         self._unreported: set[str] = set()  # just quarantined, not yet reported
 
     def on_failure(self, launch: str, kind: Break, why: str) -> bool:
-        """Handle a failed connection. Return True if our network is to blame rather than the worker."""
+        """Handle a failed connection. Return True if this gateway is to blame rather than the worker."""
         table = self._table
+        if kind in OWN_BREAKS:
+            self._context.note_trouble(why)
+            if kind is Break.UNREACHABLE:
+                self._mark_unreachable(launch)
+            return True
         if table.fault_of(launch) is not None:
             return False
         if kind is not Break.UNAUTHORIZED and self._suspect_own_network(launch):
+            self._mark_unreachable(launch)
             return True
         if table.quarantine(launch, f"{kind}: {why}"):
             self._unreported.add(launch)
@@ -58,7 +68,7 @@ class Quarantine:
 
     def frozen(self, launch: str, why: str) -> None:
         """Make a stalled launch the last resort until its heartbeat advances, and tell its daemon."""
-        if self._table.quarantine(launch, why, silent=True):
+        if not self._table.health_of(launch).is_unreachable and self._table.quarantine(launch, why, silent=True):
             self._records.suspicion(launch, Break.FROZEN, why, stamp.now_ms())
             self._context.spawn(self._release_when_alive(launch, why))
 
@@ -82,8 +92,27 @@ class Quarantine:
             self._unreported = set()
             for quarantined in unreported:
                 self._breakers.succeeded(quarantined)
+                self._mark_unreachable(quarantined)
                 self._table.release(quarantined)
         return True
+
+    def _mark_unreachable(self, launch: str) -> None:
+        if self._table.set_unreachable(launch, True):
+            self._context.spawn(self._poll_until_reachable(launch))
+
+    async def _poll_until_reachable(self, launch: str) -> None:
+        delay = FIRST_POLL_SECONDS
+        while self._table.health_of(launch).is_unreachable:
+            await asyncio.sleep(delay)
+            if await self._poll(launch) is not None:
+                self._table.set_unreachable(launch, False)
+            delay = min(MAX_POLL_SECONDS, delay * 2)
+
+    async def _poll(self, launch: str) -> float | None:
+        try:
+            return await self._heartbeat(launch, self._context.limits.probe)
+        except OwnTrouble:
+            return None
 
     def _report_worker(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
         """Report the worker, unless its failure turned out to be our network's."""
@@ -97,11 +126,11 @@ class Quarantine:
         delay = 0.5
         while self._table.health_of(launch).quarantine == why:
             await asyncio.sleep(delay)
-            first_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
+            first_heartbeat = await self._poll(launch)
             if first_heartbeat is not None:
                 await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
-                second_heartbeat = await self._heartbeat(launch, self._context.limits.probe)
+                second_heartbeat = await self._poll(launch)
                 if second_heartbeat is not None and second_heartbeat != first_heartbeat:
                     self._table.release(launch, why)
                     return
-            delay = min(2.0, delay * 2)
+            delay = min(MAX_POLL_SECONDS, delay * 2)

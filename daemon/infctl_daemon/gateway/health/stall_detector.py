@@ -12,8 +12,10 @@ from dataclasses import replace
 
 from infctl.domain.request.stall import StallVerdict, WorkerActivity
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 
 TICK_SECONDS = 0.25
+LATE_SECONDS = 1.0  # aiohttp may round a timeout up by this much; beyond it, our own loop has stalled
 
 
 class StallDetector:
@@ -78,11 +80,18 @@ class StallDetector:
         task.add_done_callback(lambda _: self._probes.pop(launch, None))
 
     async def _check(self, launch: str) -> None:
-        timestamp = await self._probe(launch, self._context.limits.probe)
+        timeout = self._context.limits.probe
+        due_at = asyncio.get_running_loop().time() + timeout
+        try:
+            timestamp = await self._probe(launch, timeout)
+        except OwnTrouble:
+            return  # the worker was never asked
         activity = self._activity.get(launch)
         if activity is None:
             return
         now = asyncio.get_running_loop().time()
+        if now > due_at + LATE_SECONDS:
+            return
         last_frame_at = self.frame_at.get(launch, activity.last_token)
         if last_frame_at > activity.last_token:
             activity = replace(activity, last_token=last_frame_at, asked_at=None)

@@ -1,4 +1,4 @@
-"""Load queries and aborts sent to engines. Every call has a timeout, and none raises."""
+"""Load queries and aborts sent to engines. Every call has a timeout."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import structlog
 
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble, raise_if_own
 from infctl_daemon.runtime.tasks import TaskSet
 
 log = structlog.get_logger()
@@ -35,6 +36,13 @@ class EngineClient:
 
     async def loads(self, launch: str, timeout: float) -> list[EngineLoad]:
         """Return the load of each of a launch's schedulers, or [] on an error or timeout."""
+        try:
+            return await self.probe(launch, timeout)
+        except OwnTrouble:
+            return []
+
+    async def probe(self, launch: str, timeout: float) -> list[EngineLoad]:
+        """As `loads`, for a caller that holds [] against the launch. Raises OwnTrouble."""
         record = self._table.record(launch)
         if record is None:
             return []
@@ -43,7 +51,8 @@ class EngineClient:
         try:
             async with self._http.get(f"{record.url}/v1/loads", headers=headers, timeout=limit) as response:
                 return _loads_decoder.decode(await response.read()).loads
-        except (aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError, ValueError):
+        except (aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError, ValueError) as error:
+            raise_if_own(error)
             return []
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None:

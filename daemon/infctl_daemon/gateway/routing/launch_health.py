@@ -24,22 +24,24 @@ class LaunchHealth:
 
     fault: FaultNotice | None = None
     has_ended: bool = False  # its daemon told us so, while etcd could not
+    proven_until: float = math.inf  # finite while only our probes confirm it, and etcd does not
     quarantine: str = ""  # the reason
     is_stalled: bool = False  # the quarantine is for silence, so the launch may only be slow
+    is_unreachable: bool = False  # probably by our own fault, so nobody is told
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
     withdrawn_until: float = -math.inf  # its capabilities are not believed before then
     withdrawal_seconds: float = 0.0
     pairs: Mapping[str, PairState] = field(default_factory=dict)  # of a decode launch, by prefill launch
 
-    def is_available(self) -> bool:
+    def is_available(self, now: float) -> bool:
         """Return whether the launch may get work, if only as the last resort."""
-        if self.fault is not None or self.has_ended:
+        if self.fault is not None or self.has_ended or now >= self.proven_until:
             return False
         return not self.quarantine or self.is_stalled
 
     def apply_to(self, endpoint: Endpoint, now: float) -> Endpoint:
         """Return the endpoint as routing should see it."""
-        is_last_resort = self.is_stalled or not self.breaker.allows(now)
+        is_last_resort = self.is_stalled or self.is_unreachable or not self.breaker.allows(now)
         if is_last_resort and endpoint.state is EndpointState.READY:
             endpoint = replace(endpoint, state=EndpointState.SUSPECT)
         if now < self.withdrawn_until:
@@ -52,7 +54,8 @@ class LaunchHealth:
 
     def next_expiry(self, now: float) -> float:
         """Return when time alone will change a verdict."""
-        return min((at for at in (self.breaker.closed_until, self.withdrawn_until) if at > now), default=math.inf)
+        times = self.proven_until, self.breaker.closed_until, self.withdrawn_until
+        return min((at for at in times if at > now), default=math.inf)
 
     def withdraw_capabilities(self, now: float) -> LaunchHealth:
         """Each withdrawal lasts twice as long as the one before."""

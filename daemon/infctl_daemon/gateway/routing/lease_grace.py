@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol
@@ -18,8 +18,10 @@ from typing import Protocol
 import aiohttp
 import structlog
 
+from infctl.domain.request.events import OWN_BREAKS
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe, ProbeResult
+from infctl_daemon.gateway.upstream.connect_error import classify_connect_error
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
@@ -49,12 +51,20 @@ class UnverifiedLaunch:
 
 
 class UnverifiedLaunches:
-    """The launches that etcd does not confirm. `now` is in monotonic seconds."""
+    """The launches that etcd does not confirm. `now` is in monotonic seconds.
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    `on_proof(launch, until)` is told until when each may get new work.
+    """
+
+    def __init__(
+        self,
+        now: Callable[[], float] = time.monotonic,
+        on_proof: Callable[[str, float], None] = lambda launch, until: None,
+    ) -> None:
+        self._on_proof = on_proof
         self._now = now
         self._launches: dict[str, UnverifiedLaunch] = {}
-        self.window = PROBE_TTL_SECONDS
+        self._window = PROBE_TTL_SECONDS
         self.added = asyncio.Event()
 
     def __contains__(self, launch: str) -> bool:
@@ -73,20 +83,27 @@ class UnverifiedLaunches:
             return
         proven_at = self._now() if proven else -FOREVER
         self._launches[launch] = UnverifiedLaunch(old.proven_at if old else proven_at, grace_seconds, until)
+        self._report(launch)
         self.added.set()
 
     def settle(self, launch: str) -> None:
         """Remove a launch that etcd confirms again, or that is gone."""
         self._launches.pop(launch, None)
+        self._on_proof(launch, FOREVER)
 
     def allows(self, launch: str) -> bool:
         """Return whether the launch may get new work."""
         unverified = self._launches.get(launch)
-        return unverified is None or self._now() - unverified.proven_at <= self.window
+        return unverified is None or self._now() - unverified.proven_at < self._window
 
-    def barred(self) -> Set[str]:
-        """Return the launches that may not get new work."""
-        return {launch for launch in self._launches if not self.allows(launch)} if self._launches else frozenset()
+    def set_window(self, seconds: float) -> None:
+        """Set for how long a successful probe counts."""
+        self._window = seconds
+        for launch in self._launches:
+            self._report(launch)
+
+    def _report(self, launch: str) -> None:
+        self._on_proof(launch, self._launches[launch].proven_at + self._window)
 
     def probed(self, launch: str, liveness: Liveness) -> None:
         if (unverified := self._launches.get(launch)) is None:
@@ -95,6 +112,7 @@ class UnverifiedLaunches:
             unverified.proven_at = self._now()
         elif liveness is Liveness.REFUSED:
             unverified.proven_at = -FOREVER
+        self._report(launch)
 
 
 class UnverifiedTable(Protocol):
@@ -148,7 +166,7 @@ class LeaseGrace:
             interval = max(PROBE_INTERVAL, (len(unverified) + len(unproven)) / PROBES_PER_SECOND)
             await asyncio.gather(self._probe_all(), *(self._check_daemon(launch) for launch in unproven))
             probe_seconds = loop.time() - started_at
-            unverified.window = max(PROBE_TTL_SECONDS, 2.5 * (probe_seconds + interval))
+            unverified.set_window(max(PROBE_TTL_SECONDS, 2.5 * (probe_seconds + interval)))
             await asyncio.sleep(max(0.1, interval - probe_seconds))
             now = loop.time()
             elapsed = now - counted_at
@@ -224,5 +242,8 @@ class LeaseGrace:
                 return Liveness.ALIVE if response.status == 200 else Liveness.REFUSED
         except TimeoutError:
             return Liveness.SILENT
+        except aiohttp.ClientConnectorError as error:
+            kind, _ = classify_connect_error(error)
+            return Liveness.SILENT if kind in OWN_BREAKS else Liveness.REFUSED
         except (aiohttp.ClientError, OSError):
             return Liveness.REFUSED

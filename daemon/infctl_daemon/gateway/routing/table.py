@@ -73,7 +73,7 @@ class RoutingTable:
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
         self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
-        self.unverified = UnverifiedLaunches()
+        self.unverified = UnverifiedLaunches(on_proof=self._set_proof)
         self.load: dict[str, int] = {}  # our own requests, and the slots that we hold for moving streams
         self.cluster_load = ClusterLoad()  # including other gateways
         self.silent: dict[str, int] = defaultdict(int)  # queued on the engine, ours and foreign
@@ -99,10 +99,12 @@ class RoutingTable:
         """Return the endpoints that may get work. The object is the same until they change."""
         now = self.now()
         limits = self.cluster_load.limits
-        inputs = self.unverified.barred(), self._tokenizers.count, limits
+        inputs = self._tokenizers.count, limits
         if self._candidates is None or self._candidates[0] != inputs or now >= self._next_expiry:
-            views = [self._current_view(record, now) for record in self._records.values() if self._is_routable(record)]
-            self._candidates = (*inputs[:-1], dict(limits)), Candidates(with_standby(views, self._spares))
+            views = [
+                self._current_view(record, now) for record in self._records.values() if self._is_routable(record, now)
+            ]
+            self._candidates = (self._tokenizers.count, dict(limits)), Candidates(with_standby(views, self._spares))
             self._next_expiry = min((health.next_expiry(now) for health in self.health().values()), default=math.inf)
         return self._candidates[1]
 
@@ -122,7 +124,7 @@ class RoutingTable:
         """Invalidate the cached candidates and models."""
         self._candidates = self._names = None
 
-    def _is_routable(self, record: EndpointRecord) -> bool:
+    def _is_routable(self, record: EndpointRecord, now: float) -> bool:
         launch = record.launch
         registered = self._generations.get(record.group)
         # a registered, unfenced launch stays valid until its endpoint catches up with a raised generation
@@ -135,8 +137,7 @@ class RoutingTable:
         has_key = secret is not None and secret.launch == launch
         return (
             is_current
-            and self.health_of(launch).is_available()
-            and self.unverified.allows(launch)
+            and self.health_of(launch).is_available(now)
             and has_key
             and self._tokenizers.get(record.tokenizer_digest) is not None
         )
@@ -272,19 +273,26 @@ class RoutingTable:
     # local observations
     def _set_health(self, launch: str, health: LaunchHealth) -> bool:
         """Return whether that changed the record. A launch without an endpoint gets none: nothing would delete it."""
-        if launch not in self._launches or health == self.health_of(launch):
+        before = self.health_of(launch)
+        if launch not in self._launches or health == before:
             return False
         self._health[launch] = health
-        self._invalidate_caches()
+        now = self.now()
+        view = self._views[self._launches[launch].group]
+        # Counting a failure or renewing a proof is frequent, and seldom worth new candidates.
+        looks_different = health.apply_to(view, now) != before.apply_to(view, now)
+        if looks_different or health.is_available(now) != before.is_available(now):
+            self._invalidate_caches()
+        self._next_expiry = min(self._next_expiry, health.next_expiry(now))
         return True
+
+    def _set_proof(self, launch: str, until: float) -> None:
+        self._set_health(launch, replace(self.health_of(launch), proven_until=until))
 
     def set_breaker(self, launch: str, breaker: CircuitBreaker) -> None:
         health = self.health_of(launch)
-        if breaker is health.breaker or launch not in self._launches:
-            return
-        self._health[launch] = replace(health, breaker=breaker)
-        if breaker.closed_until != health.breaker.closed_until:  # a mere count is not worth new candidates
-            self._invalidate_caches()
+        if breaker is not health.breaker:
+            self._set_health(launch, replace(health, breaker=breaker))
 
     def quarantine(self, launch: str, why: str, *, silent: bool = False) -> bool:
         """Keep new work away from a launch until it is released; return False if it was already quarantined.
@@ -301,6 +309,13 @@ class RoutingTable:
             return
         if self._set_health(launch, replace(health, quarantine="", is_stalled=False)):
             notify(self.on_capacity)
+
+    def set_unreachable(self, launch: str, is_unreachable: bool) -> bool:
+        """Return whether that is news."""
+        is_news = self._set_health(launch, replace(self.health_of(launch), is_unreachable=is_unreachable))
+        if is_news and not is_unreachable:
+            notify(self.on_capacity)
+        return is_news
 
     def over(self, launch: str) -> bool:
         """Record that the launch's daemon reports it ended; return False if that was known."""

@@ -18,11 +18,14 @@ import msgspec
 import structlog
 
 from infctl.domain.model import EndpointState
-from infctl.domain.request.events import Break
+from infctl.domain.request.events import OWN_BREAKS, Break, ErrorType
 from infctl.domain.routing.selection import Requirements
 from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.errors import ClientError, GatewayTrouble, WorkersLost
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.upstream.connect_error import classify_connect_error
+from infctl_daemon.gateway.upstream.connection import CONNECT_TIMEOUT, TLS_TIMEOUT
 from infctl_daemon.runtime.log import record_fields
 
 log = structlog.get_logger()
@@ -38,9 +41,34 @@ _encode = msgspec.json.Encoder().encode
 class NoWorkerResponse(Exception):
     """No worker gave a usable response; the message describes the last one."""
 
+    def to_client_error(self, what: str) -> ClientError:
+        """`what` says what could not be done."""
+        return ClientError(ErrorType.UNAVAILABLE, f"{what}: {self}")
+
 
 class WorkerTimeout(NoWorkerResponse):
     """The request timed out, and must not go to another worker."""
+
+    def to_client_error(self, what: str) -> ClientError:
+        return ClientError(ErrorType.DEADLINE, f"{what}: {self}")
+
+
+class _ConnectionsLost(NoWorkerResponse):
+    """The last connection failed, after `received` workers may have started on the request."""
+
+    def __init__(self, why: str, received: int) -> None:
+        super().__init__(why)
+        self.received = received
+
+    def to_client_error(self, what: str) -> ClientError:
+        return WorkersLost(f"{what}: {self}", self.received)
+
+
+class _NotSent(NoWorkerResponse):
+    """The gateway's own trouble kept it from connecting."""
+
+    def to_client_error(self, what: str) -> ClientError:
+        return GatewayTrouble(str(self))
 
 
 class _Stalled(Exception):
@@ -86,7 +114,7 @@ class WorkerRpc:
         failed_nodes: set[str] = set()
         tries = 0
         lost_requests = 0
-        why = "none is ready"
+        failure = NoWorkerResponse("none is ready")
         disconnected: EndpointRecord | None = None
         while tries < MAX_TRIES and len(tried_launches) < MAX_WORKERS:
             record = self._choose(like, pin, tried_launches, failed_nodes) or disconnected
@@ -98,16 +126,21 @@ class WorkerRpc:
                 status, content = await self._wait_for_response(
                     record, path, data, pin, may_leave=not (once or lost_requests)
                 )
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                failure = self._on_connect_error(record, error, lost_requests)
+                failed_nodes.add(record.node)
+                if isinstance(error, TimeoutError):  # it may only be busy, and there may be no other
+                    tries += 1
+                    disconnected = record
+                continue
             except TimeoutError:
                 raise WorkerTimeout(f"{record.group} did not answer within {_timeout_for(data):.0f} s") from None
             except (aiohttp.ClientError, OSError, _Stalled) as error:
                 why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
                 failed_nodes.add(record.node)
-                if isinstance(error, aiohttp.ClientConnectorError):  # it never received the request
-                    self.on_failure(record.launch, Break.REFUSED, str(error))
-                    continue
                 tries += 1
                 lost_requests += 1
+                failure = _ConnectionsLost(why, lost_requests)
                 if once or lost_requests > 1:
                     break
                 if isinstance(error, aiohttp.ClientConnectionError):
@@ -118,9 +151,17 @@ class WorkerRpc:
             tries += 1
             if status in (401, 403):
                 self.on_failure(record.launch, Break.UNAUTHORIZED, f"{path}: {status}")
-            why = f"{record.group} answered {status}"
+            failure = NoWorkerResponse(f"{record.group} answered {status}")
             log.warning("worker.no_answer", **record_fields(record), path=path, status=status)
-        raise NoWorkerResponse(why)
+        raise failure
+
+    def _on_connect_error(self, record: EndpointRecord, error: OSError, lost_requests: int) -> NoWorkerResponse:
+        kind, why = classify_connect_error(error)
+        if not isinstance(error, TimeoutError):  # that timer also runs while our own loop stalls
+            self.on_failure(record.launch, kind, why)
+        if kind in OWN_BREAKS:
+            return _NotSent(why)
+        return _ConnectionsLost(f"{record.group} did not answer ({type(error).__name__})", lost_requests)
 
     def _choose(
         self, like: EndpointRecord, pin: str, tried_launches: set[str], failed_nodes: set[str]
@@ -160,7 +201,8 @@ class WorkerRpc:
 
     async def _send(self, record: EndpointRecord, path: str, data: bytes) -> tuple[int, bytes]:
         headers = {"authorization": f"Bearer {self.table.api_key(record.launch)}", "content-type": "application/json"}
-        timeout = aiohttp.ClientTimeout(total=_timeout_for(data))
+        connect_timeout = TLS_TIMEOUT if record.url.startswith("https:") else CONNECT_TIMEOUT
+        timeout = aiohttp.ClientTimeout(total=_timeout_for(data), sock_connect=connect_timeout)
         body = data if len(data) < 2**20 else io.BytesIO(data)  # aiohttp warns of large bytes
         send = self.http.post if data else self.http.get
         async with send(f"{record.url}{path}", data=body or None, headers=headers, timeout=timeout) as response:

@@ -27,6 +27,7 @@ from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.pairs import by_variant
 from infctl.domain.routing.retry_budget import OF_ADMITTED, allowed
 from infctl.domain.routing.selection import NoRoute, why_not
+from infctl.domain.routing.shedding import choose_to_shed
 from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.recent_counts import RecentCounts
@@ -40,7 +41,7 @@ _PRIORITIES = tuple(Priority)  # by `Tenant.priority`
 
 
 class Admission:
-    """`streams()` returns the number of streams running on this gateway."""
+    """`count_streams` counts those of this gateway, and `on_limit` is told when that number keeps a request out."""
 
     def __init__(
         self,
@@ -50,14 +51,17 @@ class Admission:
         counters: dict[str, int],
         count_streams: Callable[[], int],
         now: Callable[[], float],
+        on_limit: Callable[[str], None],
     ) -> None:
         self.bounds = bounds
         self.slot_queue = slot_queue
-        self.count_awaiting_launch: Callable[[], int] = lambda: 0
+        self.awaiting_launch: dict[str, FairQueue] = {}  # by model; the launch queue fills them
+        slot_queue.on_shorter = self.wake
         self._table = table
         self._counters = counters
         self._streams = count_streams
         self._now = now
+        self._on_limit = on_limit
         self._queues: dict[QueueKey, FairQueue] = {}
         self._futures: dict[Waiter, asyncio.Future[QueueRejection | None]] = {}
         self._entering: dict[str, int] = defaultdict(int)
@@ -88,8 +92,11 @@ class Admission:
         excess = min(waiter.count, self._streams() + waiter.count - self.bounds.streams)
         if excess <= 0:
             return []
+        self._on_limit(
+            f"it is at its limit of {self.bounds.streams} streams; raise admission.maxStreams or add a gateway"
+        )
         to_shed = self.slot_queue.choose_to_shed(key.model, waiter, excess)
-        if len(to_shed) < excess:
+        if to_shed is None:
             raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
         return to_shed
 
@@ -105,15 +112,17 @@ class Admission:
         """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
         self._check_choices(key, endpoints, waiter)
         queue = self._queues.get(key) or FairQueue()
-        while (
-            rejection := may_wait(queue, waiter, self._measure_saturation(key.model, endpoints), self.bounds)
-        ) is not None:
+        rejection = may_wait(queue, waiter, self._measure_saturation(key.model, endpoints), self.bounds)
+        if rejection is None:
+            return
+        if rejection.excess is None or (to_shed := choose_to_shed(waiter, rejection.excess, queue)) is None:
             self.count_refusal(key.model)
-            if not rejection.is_full or (heaviest := queue.heaviest(waiter)) is None:
-                raise self._refuse(rejection)
-            queue.leave(heaviest)
-            if not self._futures[heaviest].done():
-                self._futures[heaviest].set_result(rejection)
+            raise self._refuse(rejection)
+        for other in to_shed:
+            self.count_refusal(key.model)
+            queue.leave(other)
+            if not self._futures[other].done():
+                self._futures[other].set_result(rejection)
 
     def wake(self) -> None:
         """Fill the free slots, and admit queued requests in order while there is capacity."""
@@ -158,7 +167,7 @@ class Admission:
 
     def stats(self) -> dict[str, Any]:
         return {
-            "waiting": sum(queue.queued for queue in self._queues.values()) + self.count_awaiting_launch(),
+            "waiting": sum(queue.queued for queue in (*self._queues.values(), *self.awaiting_launch.values())),
             "waiting_tokens": sum(queue.tokens for queue in self._queues.values()),
             "waiting_for_slot": len(self.slot_queue),
             "retries_left": round(self._refill_retries().held(self._now()), 2),

@@ -7,12 +7,9 @@ slot holds up only those that wait for the same workers. Admission bounds the qu
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
-from itertools import islice
-from operator import itemgetter
 from typing import NamedTuple
 
 from infctl.domain.model import Role
@@ -22,8 +19,10 @@ from infctl.domain.request.replay import context_needed
 from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.selection import IsBusy, NoRoute
+from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.slots import Slots
+from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 
 ANNOUNCE_INTERVAL = 1.0
@@ -58,7 +57,8 @@ class _Entry:
 class SlotQueue:
     """`preferring` counts, by launch, the streams that wait for it in particular."""
 
-    def __init__(self, table: RoutingWatcher, slots: Slots) -> None:
+    def __init__(self, table: RoutingWatcher, slots: Slots, requests: RequestRegistry) -> None:
+        self._requests = requests
         self.slots = slots
         self.preferring: Counter[str] = Counter()
         self.on_shorter: Callable[[], None] = lambda: None
@@ -86,17 +86,24 @@ class SlotQueue:
 
         return queue.ahead(tenant, competes)
 
-    def choose_to_shed(self, model: str, newcomer: Waiter, count: int) -> list[Waiter]:
-        """Return up to `count` waiters of any model with a lower class or a larger backlog than the newcomer's."""
-        own_backlog = self._queues.get(model, FairQueue()).backlog_with(newcomer)
-        by_tenant = [waiters for queue in self._queues.values() for waiters in queue.list_beyond(own_backlog)]
-        heaviest_first = (waiter for _, waiter in heapq.merge(*by_tenant, key=itemgetter(0), reverse=True))
-        return list(islice(filter(self._may_shed, heaviest_first), count))
+    def choose_to_shed(self, model: str, newcomer: Waiter, count: int) -> list[Waiter] | None:
+        """Return the waiters, of any model, that make room for `count` streams; None if too few can."""
+        queue = self._queues.get(model, FairQueue())
+        others = [other for other in self._queues.values() if other is not queue]
+        return choose_to_shed(newcomer, Excess(streams=count), queue, others, self._find_unstarted_request)
 
-    def _may_shed(self, waiter: Waiter) -> bool:
-        """A stream that lost its worker or its gateway keeps its place."""
+    def _find_unstarted_request(self, waiter: Waiter) -> list[Waiter]:
+        """Return the waiters of all choices of a request, or none: shedding one choice would fail the others."""
         stream, _ = self._waiting[waiter]
-        return stream.state.phase is Phase.ADMITTED or stream.state.shed
+        request = self._requests.find(stream.id)
+        waiters = []
+        for choice in request.streams if request else [stream]:
+            entry = self._entries.get(choice)
+            is_new = choice.state.phase is Phase.ADMITTED or choice.state.shed  # else it lost its worker or its gateway
+            if entry is None or entry.waiter is None or not is_new:
+                return []
+            waiters.append(entry.waiter)
+        return waiters
 
     def shed(self, waiters: list[Waiter]) -> None:
         why = "this gateway is at its limit of streams, and gave the place to a higher class or a lighter key"
@@ -274,5 +281,5 @@ class SlotQueue:
 def is_replay(stream: Stream) -> bool:
     """Check whether the stream has had a worker, other than one that refused it."""
     # a worker that answers with errors always has a free slot, and would turn the whole queue into replays
-    was_refused = stream.state.shed or stream.state.lost.startswith(ev.Break.ENGINE_FAILED)
+    was_refused = stream.state.shed or stream.state.cause is ev.Break.ENGINE_FAILED
     return bool(stream.tokens) or (bool(stream.placement.launch) and not was_refused)

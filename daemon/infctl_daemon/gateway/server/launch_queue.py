@@ -1,5 +1,6 @@
 """Holds new requests and takeovers while their model has no worker and a launch is on its way (ADR 23).
 
+A request that lost its workers while it was prepared also waits here, whether or not its pool waits for launches.
 They wait unprepared, because only an engine can render a chat. Invariants: the queue holds no more than the launch will
 admit; a streaming client is never left in silence for longer than the keep-alive interval.
 """
@@ -10,7 +11,7 @@ import asyncio
 import contextlib
 import math
 import os
-from collections.abc import Awaitable, Callable
+import sys
 from dataclasses import dataclass, field
 
 import structlog
@@ -21,24 +22,28 @@ from infctl.domain.ids import request_of, stream_id
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
+from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl.store.stamp import now_ms
-from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
+from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.respond import UNBUFFERED
 from infctl_daemon.gateway.delivery.response_writer import BLANK
 from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
-from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, context_of
-from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
+from infctl_daemon.gateway.request.context import BODY, REQUEST_ID, context_of
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
-from infctl_daemon.gateway.server.pipeline import Pipeline
+from infctl_daemon.gateway.streams.registry import StreamRegistry
 
 log = structlog.get_logger()
 POLL_SECONDS = 0.1
 UNKNOWN_SECONDS = 30.0  # as long as a stream looks for a replacement
 BYTES_PER_TOKEN = 4
-MAX_WAITS = 4  # a request may be what crashes the engine that renders it
+_REPLACEMENT = Forecast(
+    Prospect.UNKNOWN, "its workers were lost, and none has replaced them", max_wait=math.inf, capacity=sys.maxsize
+)
 _API_BY_PATH = {api.path: api for api in APIS.values()}
 
 
@@ -49,129 +54,95 @@ class _Entry:
     result: asyncio.Future[ClientError | None]
     deadline: float
     coming_at: float
+    has_lost_workers: bool
 
 
 @dataclass(eq=False, kw_only=True)
 class LaunchQueue:
     context: GatewayContext
     launches: LaunchWatch
-    pipeline: Pipeline
-    _queues: dict[str, FairQueue] = field(default_factory=dict)  # by model
-    _entries: dict[str, dict[Waiter, _Entry]] = field(default_factory=dict)
+    table: RoutingTable
+    registry: StreamRegistry
+    admission: Admission
+    keep_alive: float
+    _entries: dict[str, dict[Waiter, _Entry]] = field(default_factory=dict)  # by model
 
-    def __len__(self) -> int:
-        return sum(queue.queued for queue in self._queues.values())
+    def __post_init__(self) -> None:
+        self._queues = self.admission.awaiting_launch
 
-    async def serve(
-        self,
-        request: web.Request,
-        model: str,
-        respond: Callable[[], Awaitable[web.StreamResponse]],
-        *,
-        stream: bool = False,
-        choices: int = 1,
-    ) -> web.StreamResponse:
-        """Call `respond`, and again after the next launch if it lacked a worker. Raises ClientError."""
-        arrived_at = self.context.now()
-        is_new = BODY in request  # otherwise a reconnect
-        for _ in range(MAX_WAITS):
-            try:
-                return await respond()
-            except ClientError as error:
-                forecast = self.launches.forecast(model) if error.status == 503 else None
-                if forecast is None or self.launches.has_worker(model):
-                    raise
-                error.retry_after = forecast.seconds_left or error.retry_after
-                caller = context_of(request)
-                was_admitted = bool(error.headers)
-                has_unknown_pin = caller.pin and not self.launches.has_group(model, caller.pin)
-                if was_admitted or has_unknown_pin or self.context.stopping:
-                    raise
-            if is_new:
-                repeated = await self.pipeline.idempotency.repeat(request, caller, stream=stream)
-                if repeated is not None:
-                    return repeated
-            timeout, setting = self.context.timeout(caller.options.deadline)
-            deadline = math.inf
-            if setting != NO_PROGRESS:
-                request[DEADLINE_START] = arrived_at
-                deadline = arrived_at + timeout
-            tokens = len(request.get(BODY, b"")) // BYTES_PER_TOKEN
-            waiter = Waiter(caller.tenant, choices, tokens, max(1, tokens), self.context.now())
-            # with an idempotency key, the response and its headers may turn out to be another request's
-            sends_keep_alives = stream and not (is_new and caller.options.key) and request.version >= (1, 1)
-            result = self._join(model, waiter, forecast, deadline)
-            try:
-                if sends_keep_alives and not is_new:
-                    await _send_keep_alive(request)  # the SDK waits only 10 s for these headers
-                while not (await asyncio.wait([result], timeout=self.pipeline.responder.keep_alive))[0]:
-                    if sends_keep_alives:
-                        await _send_keep_alive(request)
-            finally:
-                self._release(model, waiter, None)
-            if (refusal := result.result()) is not None:
-                raise refusal
-        return await respond()
-
-    async def serve_reconnect(
-        self, request: web.Request, respond: Callable[[], Awaitable[web.StreamResponse]], *, stream: bool = False
-    ) -> web.StreamResponse:
-        """As `serve`, for a stored request, whose model is not known in advance. Raises ClientError."""
-        try:
-            return await respond()
-        except NoWorkerForTakeover as error:
-            model = error.model
-        return await self.serve(request, model, respond, stream=stream)
-
-    def _join(
-        self, model: str, waiter: Waiter, forecast: Forecast, deadline: float
-    ) -> asyncio.Future[ClientError | None]:
-        """Raises ClientError if the request may not wait."""
+    async def wait(
+        self, request: web.Request, model: str, *, stream: bool, choices: int, deadline: float, lost_at: float | None
+    ) -> None:
+        """Wait until the model has a worker. `lost_at`: when the request lost its own. Raises ClientError."""
+        caller = context_of(request)
         now = self.context.now()
-        if reason := why_not_wait(forecast, waited=0.0, since_coming=math.inf, until_deadline=deadline - now):
+        is_new = BODY in request  # otherwise a reconnect
+        tokens = len(request.get(BODY, b"")) // BYTES_PER_TOKEN
+        waiter = Waiter(caller.tenant, choices, tokens, max(1, tokens), now)
+        # with an idempotency key, the response and its headers may turn out to be another request's
+        sends_keep_alives = stream and not (is_new and caller.options.key) and request.version >= (1, 1)
+        entry = _Entry(asyncio.get_running_loop().create_future(), deadline, lost_at or now, lost_at is not None)
+        self._join(model, waiter, entry)
+        try:
+            if sends_keep_alives and not is_new:
+                await _send_keep_alive(request)  # the SDK waits only 10 s for these headers
+            while not (await asyncio.wait([entry.result], timeout=self.keep_alive))[0]:
+                if sends_keep_alives:
+                    await _send_keep_alive(request)
+        finally:
+            self._release(model, waiter, None)
+        if (refusal := entry.result.result()) is not None:
+            raise refusal
+
+    def _join(self, model: str, waiter: Waiter, entry: _Entry) -> None:
+        """Raises ClientError if the request may not wait."""
+        forecast = self.launches.forecast(model) or _REPLACEMENT
+        since_coming = 0.0 if entry.has_lost_workers else math.inf
+        until_deadline = entry.deadline - self.context.now()
+        if reason := why_not_wait(forecast, waited=0.0, since_coming=since_coming, until_deadline=until_deadline):
             raise _unavailable_error(model, reason, forecast)
-        loop = asyncio.get_running_loop()
         if model not in self._queues:
             self._queues[model] = FairQueue()
             self._entries[model] = {}
-            loop.call_later(POLL_SECONDS, self._poll, model)
-        while self._is_full(model, waiter, forecast):
-            self.context.counters["refused"] += 1
-            message = f"too many requests already wait for {model}: {forecast}"
-            error = ClientError(ErrorType.OVERLOADED, message, retry_after=forecast.seconds_left)
-            fits_alone = (
-                waiter.count <= forecast.capacity and waiter.tokens <= self.pipeline.admission.bounds.queued_tokens
-            )
-            if not fits_alone or (heaviest := self._queues[model].heaviest(waiter)) is None:
-                raise error
-            self._release(model, heaviest, error)
+            asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll, model)
+        to_shed = choose_to_shed(waiter, self._measure_excess(model, waiter, forecast), self._queues[model])
+        if to_shed is None:
+            raise self._refuse(model, forecast)
+        for other in to_shed:
+            self._release(model, other, self._refuse(model, forecast))
         self.context.counters["queued"] += 1
         self._queues[model].join(waiter)
-        entry = self._entries[model][waiter] = _Entry(loop.create_future(), deadline, now)
-        return entry.result
+        self._entries[model][waiter] = entry
 
-    def _is_full(self, model: str, waiter: Waiter, forecast: Forecast) -> bool:
-        bounds = self.pipeline.admission.bounds
-        tokens = sum(queue.tokens for queue in self._queues.values())
-        if len(self) >= bounds.queued or tokens + waiter.tokens > bounds.queued_tokens:
-            return True
-        gateways = max(1, self.pipeline.table.cluster_load.peer_load.gateways)
+    def _refuse(self, model: str, forecast: Forecast) -> ClientError:
+        self.context.counters["refused"] += 1
+        self.admission.count_refusal(model)
+        message = f"too many requests already wait for {model}: {forecast}"
+        return ClientError(ErrorType.OVERLOADED, message, retry_after=forecast.seconds_left)
+
+    def _measure_excess(self, model: str, waiter: Waiter, forecast: Forecast) -> Excess:
+        bounds = self.admission.bounds
+        gateways = max(1, self.table.cluster_load.peer_load.gateways)
         capacity = math.ceil(forecast.capacity * (1 - bounds.for_recovery - bounds.for_interactive) / gateways)
-        streams = self.pipeline.dispatcher.registry.streams.values()
-        interrupted = sum(stream.job.request.model == model for stream in streams)
-        return interrupted + sum(other.count for other in self._entries[model]) + waiter.count > capacity
+        interrupted = sum(stream.job.request.model == model for stream in self.registry.streams.values())
+        return Excess(
+            requests=sum(queue.queued for queue in self._queues.values()) + 1 - bounds.queued,
+            streams=interrupted + sum(other.count for other in self._entries[model]) + waiter.count - capacity,
+            tokens=sum(queue.tokens for queue in self._queues.values()) + waiter.tokens - bounds.queued_tokens,
+        )
 
     def _poll(self, model: str) -> None:
         queue = self._queues[model]
         forecast = self.launches.forecast(model)
-        if forecast is None or self.launches.has_worker(model) or self.context.stopping:
+        if self.launches.has_worker(model) or self.context.stopping:
             while (first := queue.head()) is not None:
                 queue.serve(first, first.cost)
                 self._release(model, first, None)
-        else:
-            for waiter, entry in list(self._entries[model].items()):
-                if (error := self._find_refusal(model, waiter, entry, forecast)) is not None:
-                    self._release(model, waiter, error)
+        for waiter, entry in list(self._entries[model].items()):
+            if forecast is None and not entry.has_lost_workers:  # its pool no longer waits for launches
+                self._release(model, waiter, None)
+            elif (error := self._find_refusal(model, waiter, entry, forecast or _REPLACEMENT)) is not None:
+                self._release(model, waiter, error)
         if queue.queued:
             asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll, model)
         else:

@@ -45,6 +45,8 @@ from infctl_daemon.gateway.telemetry.usage import CLIENT_REQUEST
 from infctl_daemon.gateway.tools.rewind_guard import REPLACES, RewindGuard
 
 log = structlog.get_logger()
+# set when the engines of one variant have refused the request, and the next `serve` can try another
+OTHER_VARIANTS = web.RequestKey("other_variants", PreparedVariants)
 
 
 @dataclass(eq=False)
@@ -68,7 +70,21 @@ class Pipeline:
     async def serve(
         self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
     ) -> web.StreamResponse:
-        """Generate every choice of a parsed request. Raises ClientError."""
+        """Try once to generate every choice of a parsed request. Raises ClientError."""
+        variants = request.pop(OTHER_VARIANTS, None) or self._make_variants(request, api, parsed, target)
+        prepared = await variants.best()
+        prepared.caller.rate_limiter.end_preparing()
+        try:
+            return await self._run(request, variants, prepared)
+        except ClientError as error:
+            engines_refused = error.error is ErrorType.OVERLOADED and error.was_admitted
+            if engines_refused and not prepared.caller.options.key and variants.reject(error):
+                request[OTHER_VARIANTS] = variants
+            raise
+
+    def _make_variants(
+        self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
+    ) -> PreparedVariants:
         caller = context_of(request, parsed.recovery)
         arrived_at = request.get(DEADLINE_START, self.context.now())
         timeout, setting = self.context.timeout(caller.options.deadline)
@@ -90,7 +106,7 @@ class Pipeline:
                 batch = replace(batch, incremental=True)
             return await prepare(self.table, self.token_log.settings.mode, caller, api, arrived_at, batch, served)
 
-        variants = PreparedVariants(
+        return PreparedVariants(
             self.table,
             self.variants,
             self.admission,
@@ -100,16 +116,6 @@ class Pipeline:
             for_variant,
             self.dispatcher.choose_variant,
         )
-        while True:
-            prepared = await variants.best()
-            caller.rate_limiter.end_preparing()
-            try:
-                return await self._run(request, variants, prepared)
-            except ClientError as error:
-                # Headers mean that it was admitted and the engines refused it. Another variant may still have room.
-                refused = error.error is ErrorType.OVERLOADED and error.headers and not caller.options.key
-                if not (refused and variants.reject(error)):
-                    raise
 
     async def _run(
         self, request: web.Request, variants: PreparedVariants, prepared: PreparedRequest

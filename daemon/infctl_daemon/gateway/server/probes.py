@@ -22,7 +22,7 @@ from infctl.domain.routing.pairs import answering
 from infctl.domain.routing.trial import PROBE_INTERVAL, PROBE_TOKENS, PROBED_GROUPS, is_probe_due
 from infctl_daemon.gateway.auth.principal import ROLLOUT_PROBE
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.errors import ClientError, GatewayTrouble
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.completions.request import read_completion
@@ -116,6 +116,8 @@ class RolloutProbes(StreamObserver):
             async with asyncio.timeout(TIMEOUT):
                 for served in self.variants.of(endpoint.model, endpoint.group):
                     await self._generate(endpoint.launch, await self._prepare(endpoint, served))
+        except GatewayTrouble as error:
+            log.debug("probe.postponed", group=endpoint.group, why=error.message)
         except Exception as error:  # whatever a client's request would have failed with
             log.warning("probe.failed", group=endpoint.group, why=str(error) or type(error).__name__)
             self.load.attempts.add(endpoint.launch, self.context.now())

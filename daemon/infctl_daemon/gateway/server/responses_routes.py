@@ -17,7 +17,7 @@ from infctl_daemon.gateway.protocols.responses.request import ResponsesBody, Res
 from infctl_daemon.gateway.request.response_options import Item
 from infctl_daemon.gateway.request.size_limits import MAX_MESSAGES, check_at_most
 from infctl_daemon.gateway.resume.stored_responses import StoredResponses
-from infctl_daemon.gateway.server.launch_queue import LaunchQueue
+from infctl_daemon.gateway.server.retry_loop import RetryLoop
 
 TRANSLATE_IN_THREAD = 256  # items
 MAX_REFERENCED = 32  # responses; each is a read from etcd
@@ -26,7 +26,7 @@ MAX_REFERENCED = 32  # responses; each is a read from etcd
 @dataclass(eq=False)
 class ResponsesRoutes:
     responses: StoredResponses
-    launch_queue: LaunchQueue
+    retries: RetryLoop
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_get("/v1/responses/{id}", self.retrieve, allow_head=False)
@@ -35,7 +35,7 @@ class ResponsesRoutes:
 
     async def retrieve(self, request: web.Request) -> web.StreamResponse:
         """Return a response, or stream its events."""
-        return await self.launch_queue.serve_reconnect(request, lambda: self._retrieve(request))
+        return await self.retries.serve_reconnect(request, lambda: self._retrieve(request))
 
     async def _retrieve(self, request: web.Request) -> web.StreamResponse:
         response_id = request.match_info["id"]

@@ -36,12 +36,13 @@ from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
 from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.server.launch_queue import LaunchQueue, errors_as_events
+from infctl_daemon.gateway.server.launch_queue import errors_as_events
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.retry_loop import RetryLoop
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
@@ -60,7 +61,7 @@ class ClientRoutes:
     table: RoutingWatcher
     auth: AuthMiddleware
     pipeline: Pipeline
-    launch_queue: LaunchQueue
+    retries: RetryLoop
     takeover: Takeover
     canceller: Canceller
     max_body: int | None
@@ -123,27 +124,10 @@ class ClientRoutes:
         try:
             if isinstance(parsed, ResponsesBody):
                 parsed = await self.responses.translate(parsed, principal_of(request))
-            respond = partial(self._serve, request, name, self._with_images(parsed), target)
-            return await self.launch_queue.serve(
-                request, target.model, respond, stream=parsed.stream, choices=size.choices
-            )
+            respond = partial(self.pipeline.serve, request, name, self._with_images(parsed))
+            return await self.retries.serve(request, target, respond, stream=parsed.stream, choices=size.choices)
         finally:
             rate_limiter.end_preparing()
-
-    async def _serve(
-        self, request: web.Request, name: str, parsed: ParsedRequest, target: ResolvedModel
-    ) -> web.StreamResponse:
-        try:
-            return await self.pipeline.serve(request, name, parsed, target)
-        except ClientError as error:
-            # During a rename, the model's last group may leave while a request for an alias waits for admission.
-            was_admitted = bool(error.headers)
-            if was_admitted or self.pipeline.variants.of(target.model):
-                raise
-            successor = self.names.resolve(request, target.requested)
-            if successor == target:
-                raise
-        return await self.pipeline.serve(request, name, parsed, successor)
 
     async def count_tokens(self, request: web.Request) -> web.StreamResponse:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""
@@ -183,12 +167,11 @@ class ClientRoutes:
         self, request: web.Request, name: str | None, make_body: Callable[[ServedVariant], Awaitable[object]]
     ) -> web.StreamResponse:
         """Respond with the help of a variant of the model that the client named. Raises ClientError."""
-        model = self.names.resolve(request, name or "").model
 
-        async def respond() -> web.Response:
-            return json_response(await make_body(self.pipeline.variants.best(model)))
+        async def respond(target: ResolvedModel) -> web.Response:
+            return json_response(await make_body(self.pipeline.variants.best(target.model)))
 
-        return await self.launch_queue.serve(request, model, respond)
+        return await self.retries.serve(request, self.names.resolve(request, name or ""), respond)
 
     async def _parse(self, request: web.Request, read: Callable[[bytes], T]) -> T:
         """Receive a JSON body within the limits and pass it to `read`. Raises ClientError."""
@@ -227,7 +210,7 @@ class ClientRoutes:
             principal = principal_of(request)
             respond = partial(self.takeover.reconnect, request, request.match_info["id"], principal, options)
             may_begin_early = options.stream and not options.rewind  # only a header shows a rewind
-            return await self.launch_queue.serve_reconnect(request, respond, stream=may_begin_early)
+            return await self.retries.serve_reconnect(request, respond, stream=may_begin_early)
         except ClientError:
             self.context.metrics.count(RETURNS, "refused")
             raise

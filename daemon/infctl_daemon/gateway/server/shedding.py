@@ -68,6 +68,7 @@ class LoadShedder:
             return
         context = self._context
         context.counters["refused"] += 1
+        context.note_trouble("it is out of CPU; raise `workers` if the host has idle cores, or add a gateway")
         context.metrics.count(metrics.SHED_FOR_CPU)
         if context.now() >= self._next_log_at:
             self._next_log_at = context.now() + LOG_SECONDS

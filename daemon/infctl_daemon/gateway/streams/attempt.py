@@ -371,7 +371,7 @@ def _classify_abort(reason: dict[str, Any]) -> tuple[Break, str]:
 def classify_end(end: ConnectionEnd) -> tuple[Break, str]:
     """Classify a connection that ended before its request did."""
     if not end.connected:
-        kind = Break.REFUSED
+        kind = end.connect_failure
     elif end.status in (401, 403):
         kind = Break.UNAUTHORIZED
     elif end.status == 400:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from infctl.domain.model import EndpointState, Role
-from infctl.domain.request.events import Announce, Break, ErrorType
+from infctl.domain.request.events import OWN_BREAKS, Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
 from infctl.domain.routing.slices import ASSUMED_RATE
 from infctl.store.gateway_records import KV_FEED_LOST, GatewayProblem, LaunchLoad
@@ -100,7 +100,9 @@ class LoadReport(StreamObserver):
             self.attempts.add(launch, self.context.now())
 
     def announced(self, stream: Stream, event: Announce) -> None:
-        """Count a failure of the worker. A full queue, a bad request and a planned move are none."""
+        """Count a failure of the worker. A full queue, a bad request, a planned move and our own trouble are none."""
+        if stream.state.cause in OWN_BREAKS or self.table.health_of(event.launch).is_unreachable:
+            return
         migrated = event.kind == "stream.migrating" and event.cause != Break.OVERLOADED
         if event.launch and (migrated or (event.kind == "stream.failed" and event.cause in _WORKER_ERRORS)):
             self.failures.add(event.launch, self.context.now())

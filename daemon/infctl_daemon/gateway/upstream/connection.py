@@ -15,8 +15,9 @@ from typing import Final, Protocol, cast
 import httptools
 import structlog
 
-from infctl.domain.tls_failure import explain
+from infctl.domain.request.events import Break
 from infctl_daemon.gateway.errors import INTERNAL_ERROR
+from infctl_daemon.gateway.upstream.connect_error import classify_connect_error
 from infctl_daemon.gateway.upstream.frames import BadFrame, CumulativeReader, Frame, FrameReader
 from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
@@ -55,6 +56,7 @@ class ConnectionEnd:
     body: bytes = b""
     bug: bool = False
     reset: bool = False
+    connect_failure: Break = Break.REFUSED  # unless `connected`
 
 
 class EngineConnection(asyncio.Protocol):
@@ -78,6 +80,7 @@ class EngineConnection(asyncio.Protocol):
         self._reusable = False  # the response ended cleanly, with no bytes after it
         self._fd: int | None = None
         self._skip_until = 0.0
+        self._connect_failure = Break.REFUSED
         self.frames = frames
         self.has_connected = False
 
@@ -106,10 +109,8 @@ class EngineConnection(asyncio.Protocol):
         try:
             await asyncio.get_running_loop().create_connection(lambda: self, host, port, ssl=tls, server_hostname=name)
         except OSError as error:
-            tls_failure = explain(str(error), "the engine") if tls else None
-            self._end(
-                False, f"{tls_failure.message}: {tls_failure.hint}" if tls_failure else error.strerror or str(error)
-            )
+            self._connect_failure, why = classify_connect_error(error)
+            self._end(False, why)
         finally:
             if self._transport is None:  # `connection_lost` will not be called, and the prompt must be freed
                 self._forget_parser()
@@ -302,5 +303,6 @@ class EngineConnection(asyncio.Protocol):
                 body=body,
                 bug=bug,
                 reset=reset,
+                connect_failure=self._connect_failure,
             )
             listener.on_end(end)

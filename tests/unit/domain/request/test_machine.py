@@ -249,7 +249,7 @@ def test_a_plan_with_nothing_left_completes_without_a_worker() -> None:
 
 
 # moving
-@pytest.mark.parametrize("kind", sorted(set(Break) - {Break.ERROR_FRAME}))
+@pytest.mark.parametrize("kind", sorted(set(Break) - {Break.ERROR_FRAME} - ev.OWN_BREAKS))
 def test_broken_attempt_migrates(kind: Break) -> None:
     moved, effects = step(DECODING, ev.AttemptBroken(E1, "a-1", kind, "why"), 3.0)
     assert (moved.phase, moved.epoch, moved.launch, moved.migrations) == (Phase.MIGRATING, E2, "", 1)

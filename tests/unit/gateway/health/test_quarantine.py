@@ -62,6 +62,7 @@ class Gateway:
 
     def __init__(self) -> None:
         self.quarantined: set[str] = set()
+        self.last_resorts: set[str] = set()
         self.closed: list[str] = []
         self.reported: list[str] = []
         table = SimpleNamespace(
@@ -69,6 +70,7 @@ class Gateway:
             record=lambda launch: SimpleNamespace(group=launch[0], launch=launch, node=HOSTS[launch[0]]),
             hosts=lambda: HOSTS,
             quarantine=lambda launch, why: launch not in self.quarantined and not self.quarantined.add(launch),
+            set_unreachable=lambda launch, value: self.last_resorts.add(launch),
             release=self.quarantined.discard,
             health_of=lambda launch: HEALTHY,
         )
@@ -94,5 +96,6 @@ async def test_network_fault_quarantines_no_worker(monkeypatch: pytest.MonkeyPat
     excused = [gateway.quarantine.on_failure(launch, Break.RESET, "reset") for launch in ("a-1", "c-1", "d-1", "b-1")]
     assert excused == [False, True, True, True]
     assert gateway.quarantined == set() and gateway.closed == ["a-1"]
+    assert len(gateway.last_resorts) == 4
     await asyncio.sleep(0.05)
     assert gateway.reported == []

@@ -2,14 +2,17 @@
 
 import asyncio
 import contextlib
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from infctl.domain.model import Limits
+from infctl.domain.request.events import Break
 from infctl_daemon.gateway.health import stall_detector as module
 from infctl_daemon.gateway.health.stall_detector import StallDetector
+from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 from tests.support.clients.stream_client import until
 
 LIMITS = Limits(loads_poll=0.05, stall=0.3, probe=0.1)
@@ -132,3 +135,20 @@ async def test_idle_time_is_no_stall():
         detector.streams("a-1", 1)
         await until(lambda: frozen, 20, "frozen")
         assert asyncio.get_running_loop().time() - began >= LIMITS.stall
+
+
+@pytest.mark.parametrize("trouble", ["no descriptors", "stalled loop"])
+async def test_a_probe_that_the_gateway_spoiled_proves_nothing(trouble, monkeypatch):
+    monkeypatch.setattr(module, "LATE_SECONDS", 0.01)
+    probes = []
+
+    async def probe(launch, timeout):
+        probes.append(time.monotonic())
+        if trouble == "no descriptors":
+            raise OwnTrouble(Break.NO_RESOURCES, trouble)
+        time.sleep(2 * timeout)  # noqa: ASYNC251
+        await asyncio.sleep(0.001)
+
+    async with watching(SimpleNamespace(probe=probe)) as (_, frozen):
+        await until(lambda: len(probes) > 3 and probes[-2] - probes[0] > 2 * LIMITS.stall, 20, "the stall time is over")
+        assert frozen == []

@@ -65,3 +65,12 @@ async def test_deleted_bytes_count_until_compaction(monkeypatch):
         await writer.check()
         assert writer.has_room("amy", 500) == has_room
         assert writer.has_room("bob", 500)
+
+
+def test_reservations_count_against_a_keys_share():
+    budget = make_budget(None, max_bytes_per_key=1000)
+    budget.reserve("alice", 600)
+    assert not budget.has_room("alice", 600)
+    assert budget.has_room("bob", 600)
+    budget.reserve("alice", -600)
+    assert budget.has_room("alice", 600)

@@ -27,8 +27,8 @@ def engine_that_closes(requests, connections):
     return engine
 
 
-@pytest.mark.parametrize(("closed", "status"), [({2}, 200), ({2, 3}, 503)])
-async def test_the_only_worker_is_asked_once_more_after_it_disconnects(closed, status):
+@pytest.mark.parametrize(("closed", "status"), [({2}, 200), ({2, 3, 4}, 200), ({2, 3, 4, 5}, 503)])
+async def test_the_only_worker_is_asked_again_up_to_the_migration_limit(closed, status):
     async with (
         with_engine(engine_that_closes(closed, []), endpoint("a"), TOKENIZER) as gateway,
         TestClient(TestServer(gateway.client_app)) as client,

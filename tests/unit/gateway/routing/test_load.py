@@ -52,7 +52,7 @@ def test_each_gateway_may_fill_its_share(
 def test_kv_pressure_limits_admission() -> None:
     """A pair with room for a hundred requests, whose decode worker has memory for sixteen of these."""
     table = RoutingTable(TokenizerCache())
-    table._is_routable = lambda record: True  # type: ignore[method-assign]
+    table._is_routable = lambda record, now: True  # type: ignore[method-assign]
     for role in ("prefill", "decode"):
         table.put_endpoint(
             EndpointRecord(

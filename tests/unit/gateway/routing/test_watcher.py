@@ -132,7 +132,7 @@ async def test_an_endpoint_whose_lease_was_lost_stays_until_a_probe_fails(cluste
         assert cluster.routable() == []
         cluster.table.unverified.probed("a-1", Liveness.ALIVE)
         assert cluster.routable() == ["a-1"]
-        cluster.table.unverified.window = -1.0
+        cluster.table.unverified.set_window(-1.0)
         assert cluster.routable() == [], "an answer counts for a moment only"
 
 
@@ -257,7 +257,7 @@ class FourLaunches:
             return Liveness.REFUSED if url == "l3" else Liveness.SILENT if url in self.silent else Liveness.ALIVE
 
         monkeypatch.setattr(grace, "_probe_engine", probe)
-        self.unverified.window = 0.1  # the last good answers are too old when the round ends
+        self.unverified.set_window(0.1)  # the last good answers are too old when the round ends
         await grace._probe_all()
         return [f"l{n}" for n in range(4) if self.unverified.allows(f"l{n}")]
 

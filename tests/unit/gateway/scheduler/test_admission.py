@@ -47,7 +47,13 @@ class Gateway:
         self.counters: dict[str, int] = defaultdict(int)
         now = asyncio.get_running_loop().time
         self.admission = Admission(
-            self.table, SlotQueue(self.table, None), bounds, self.counters, lambda: self.table.load["a-1"], now
+            self.table,
+            SlotQueue(self.table, None, None),
+            bounds,
+            self.counters,
+            lambda: self.table.load["a-1"],
+            now,
+            lambda why: None,
         )
         self.order: list[str] = []
 
@@ -215,3 +221,16 @@ async def test_retry_budget_is_shared_among_gateways() -> None:
         admission.update_peers(0)
         assert admission.stats()["retries_left"] <= retries[0], "the store is away: what was saved up is not ours alone"
     assert retries == [4, 20, 4]
+
+
+async def test_a_long_prompt_that_cannot_fit_sheds_nothing():
+    gateway = Gateway(1, replace(BOUNDS, queued_tokens=20))
+    await gateway.enter("running")
+    waiting = [
+        await start_task(gateway.enter(priority, priority)) for priority in (Priority.INTERACTIVE, Priority.BATCH)
+    ]
+    with pytest.raises(ClientError, match="too many prompt tokens"):
+        await gateway.admission.enter(QUEUE_KEY, Waiter(Tenant(RANK[Priority.STANDARD]), tokens=15), 60.0)
+    for task in waiting:
+        gateway.end()
+        await asyncio.wait_for(task, 20)

@@ -17,9 +17,9 @@ from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 
 
-async def serve(gateway):
+async def serve(gateway, stream=True):
     request = make_mocked_request("POST", "/generate")
-    request[BODY] = b'{"model": "m", "input_ids": [1, 2], "stream": true}'
+    request[BODY] = b'{"model": "m", "input_ids": [1, 2], "stream": %b}' % (b"true" if stream else b"false")
     return await gateway.pipeline.serve(request, "generate", read_generate(request[BODY]), ResolvedModel("m", "m"))
 
 

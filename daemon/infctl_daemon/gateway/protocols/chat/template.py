@@ -26,7 +26,7 @@ from infctl_daemon.gateway.request.auto_truncate import tokenize_limit
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import SLICE_BYTES
-from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc, WorkerTimeout
+from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
 from infctl_engine.protocol import RENDER_PATH, Rendered
 
 
@@ -94,8 +94,7 @@ async def _post(
     try:
         reply = await rpc.post(like, path, body, pin, refusals=(400, 422))
     except NoWorkerResponse as error:
-        kind = ErrorType.DEADLINE if isinstance(error, WorkerTimeout) else ErrorType.UNAVAILABLE
-        raise ClientError(kind, f"no worker of {like.model} could render the chat: {error}") from None
+        raise error.to_client_error(f"no worker of {like.model} could render the chat") from None
     if reply.status != 200:
         message = engine_message(reply.body)
         field = "tools" if message.startswith("Tool ") else "messages"

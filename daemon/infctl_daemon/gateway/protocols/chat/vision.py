@@ -17,7 +17,6 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
 from infctl_daemon.gateway.protocols.chat import image_parts as parts
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
@@ -176,8 +175,7 @@ class ImageRenderer:
         try:
             return await self.rpc.post(record, path, body, self.pin, refusals=(400, 500) if body else ())
         except NoWorkerResponse as error:
-            message = f"no worker of {record.model} could process the images: {error}"
-            raise ClientError(ErrorType.UNAVAILABLE, message) from None
+            raise error.to_client_error(f"no worker of {record.model} could process the images") from None
 
 
 def _find_inserted(before: list[int], after: list[int]) -> list[int]:
