@@ -220,9 +220,8 @@ class SlotQueue:
         if previous is not None:
             entry.waiter = replace(previous, destination=destination)
         else:
-            has_replay_priority = (
-                destination.priority == REPLAY_RANK
-            )  # they come from the replay queue, most urgent first
+            # they come from the replay queue, most urgent first
+            has_replay_priority = destination.priority == REPLAY_RANK
             entry.waiter = Waiter(
                 self._tenant(stream),
                 cost=expected_cost(job.prompt_tokens, job.sampling.max_new),

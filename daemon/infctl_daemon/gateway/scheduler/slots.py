@@ -47,7 +47,11 @@ class Slots:
         return list(by_rank.values())
 
     def busy_check(self, model: str, rank: int) -> IsBusy:
-        """Return the check for a request of this rank. It is valid until the load changes."""
+        """Return the check for a request of this rank. It is valid until the load changes.
+
+        Peers' reports are up to two seconds old. Trusting a worker that looks free, all gateways would fill it with the
+        same burst. Avoiding one that looks full, a gateway would starve while a busy peer takes every slot that frees.
+        """
         table = self._table
         mean = table.mean_streams[model]
         peers = table.cluster_load.peer_load
