@@ -150,10 +150,11 @@ async def interrupt_rollout(cluster: TemplatedCluster, writes: int) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("first", [1, 2], ids=["odd", "even"])
 @pytest.mark.parametrize("operation", [interrupt_drain, interrupt_node_drain, interrupt_restart, interrupt_rollout])
-async def test_daemon_is_killed_after_every_write(cluster: TemplatedCluster, operation: Any) -> None:
-    for writes in itertools.count(1):
+async def test_daemon_is_killed_after_every_write(cluster: TemplatedCluster, operation: Any, first: int) -> None:
+    for writes in itertools.count(first, 2):
         was_killed = await operation(cluster, writes)
         await assert_recovered(cluster)
         print(f"write {writes}: killed={was_killed}")

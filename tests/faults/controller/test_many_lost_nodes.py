@@ -61,6 +61,7 @@ async def test_groups_are_replaced_and_requests_do_not_wait(tmp_path: Path, repl
         await until(are_replaced, SETTLE_S, "the replacements serve", every=0.5)
         assert not {event.kind for event in await cluster.events()} & {"group.fenced", "group.removed"}
         for node in nodes:
+            await cluster.daemons[node].ended()
             cluster.daemons[node].start()
         assert len(await cluster.settled()) == 4
         await wait_until_clean(cluster)

@@ -61,7 +61,7 @@ async def test_gated_model_after_the_token_is_added(
             (tmp_path / "token").write_text(hub.token)
             if is_restarted:
                 assert (await cluster.cli("restart", last_group, "--yes", "--detach"))[0] == 0
-            assert "no token" not in await wait_for_status(cluster, "download", 60 if is_restarted else 400)
+            assert "no token" not in await wait_for_status(cluster, r"of \d+ MB", 60 if is_restarted else 400)
             hub.flowing.set()
             await cluster.settled()
             await wait_until_clean(cluster)
@@ -81,5 +81,5 @@ async def test_status_names_the_drain_that_uses_the_budget(tmp_path: Path) -> No
         await wait_for_status(cluster, cause)
         await wait_for_finding(cluster, "group/tiny-0", "streams of gw1")
         stream.cancel()
-        assert not await cluster.settled()
+        assert (await cluster.cli("rollout", "status", "pool/tiny"))[0] == 0
         await wait_until_clean(cluster)

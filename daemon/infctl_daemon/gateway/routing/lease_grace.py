@@ -185,7 +185,9 @@ class LeaseGrace:
         routable = {launch for launch, _ in unverified.items() if unverified.allows(launch)}
         results = dict(await asyncio.gather(*(self._probe_launch(launch) for launch, _ in unverified.items())))
         silent = {launch for launch, liveness in results.items() if liveness is Liveness.SILENT}
-        if len(results) >= 4 and 2 * len(silent) >= len(results):
+        # A rack that loses power also goes silent at once. Then etcd has lost just those hosts, and confirms the rest.
+        etcd_agrees = not self._table.is_interrupted and bool(self._table.unproven())
+        if len(results) >= 4 and 2 * len(silent) >= len(results) and not etcd_agrees:
             log.warning(
                 "probes.silent",
                 silent=len(silent),

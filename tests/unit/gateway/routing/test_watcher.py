@@ -232,7 +232,8 @@ async def test_grace_period_pauses_in_a_store_outage(cluster, monkeypatch):
 class FourLaunches:
     """A routing table of four launches in doubt, of which `silent` do not answer and one refuses."""
 
-    def __init__(self, silent):
+    def __init__(self, silent, confirmed=()):
+        self.unproven = lambda: list(confirmed)
         self.unverified = UnverifiedLaunches()
         self.is_interrupted = False
         self.silent = silent
@@ -267,6 +268,10 @@ async def test_half_of_probes_timing_out_blames_no_worker(monkeypatch):
         "one silent worker is that worker's matter"
     )
     assert await FourLaunches({"l0", "l1"}).probe_all(monkeypatch) == ["l0", "l1", "l2"], "a refusal is never held back"
+
+
+async def test_silent_hosts_that_etcd_has_lost_too_get_no_requests(monkeypatch):
+    assert await FourLaunches({"l0", "l1"}, confirmed=["l4"]).probe_all(monkeypatch) == ["l2"]
 
 
 async def test_interrupted_watch_is_an_outage(cluster):
