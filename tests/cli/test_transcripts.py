@@ -373,7 +373,7 @@ _MASKS = tuple(
         (r"\b\d+(\.\d+)? ?(ms|s|m|h|d)(\d+[smh])?\b", "AGE"),
         (r"\b[\d.]+KiB\b", "SIZE"),
         # what infctl doctor finds of this machine, and of its etcd
-        (r"^(\w+ +|  )(etcd|etcd version|compaction|clocks|leases)(  |: ).*\n", ""),
+        (r"^(\w+ +|  )(etcd|etcd version|compaction|clocks|leases|faults)(  |: ).*\n", ""),
         (r", \d+ warn, \d+ ok", ""),
         (r"\b[0-9a-f]{9,}\b", "DIGEST"),
         (r"\b\d{3,}\b|\b\d+\.\d+\b|\b\d+(?= ([a-z]+ )?tokens|%)", "N"),

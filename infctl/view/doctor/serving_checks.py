@@ -36,7 +36,8 @@ def _check_pool(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterato
         return
     outages = {group: outage for group in groups if (outage := find_outage(snapshot, group))}
     for group in failing_groups(snapshot, pool):
-        outages.setdefault(group, Outage(OutageKind.FAULT, "fails its requests", f"infctl logs group/{group}"))
+        text = "has failed many requests in the last minute"
+        outages.setdefault(group, Outage(OutageKind.FAULT, text, f"infctl logs group/{group}"))
     roles = [snapshot.groups[group].role for group in groups if group not in outages]
     workers = count_complete_workers(roles)
     group_causes = _merge_outages(outages)
