@@ -48,6 +48,9 @@ def check_gateways(snapshot: Snapshot) -> Iterator[Check]:
 
 def _check_gateway(gateway: GatewayRecord, groups: dict[str, str]) -> Iterator[Check]:
     """`groups` has the address of each published launch."""
+    if trouble := gateway.stats.get("own_trouble"):
+        cause, _, hint = str(trouble).partition("; ")
+        yield Check("gateways", "warn", cause, hint)
     for model in gateway.refused_per_s:
         hint = "add replicas, or raise maxRunning if the engines have room (docs/concepts/admission.md)"
         yield Check("gateways", "warn", f"sheds requests for {model}, because no group has room", hint)

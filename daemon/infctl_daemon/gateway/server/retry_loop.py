@@ -69,6 +69,7 @@ class RetryLoop:
             except ClientError as error:
                 if OTHER_VARIANTS in request:
                     continue
+                self._set_retry_after(error, target.model)
                 if error.was_admitted or self.context.stopping:
                     raise
                 if is_new and (successor := self._find_successor(request, target)) is not None:
@@ -93,6 +94,10 @@ class RetryLoop:
         except NoWorkerForTakeover as error:
             target = ResolvedModel(error.model, error.model)
         return await self.serve(request, target, lambda _: respond(), stream=stream)
+
+    def _set_retry_after(self, error: ClientError, model: str) -> None:
+        if error.status == 503 and (forecast := self.launches.forecast(model)) and not self.launches.has_worker(model):
+            error.retry_after = forecast.seconds_left or error.retry_after
 
     def _find_successor(self, request: web.Request, target: ResolvedModel) -> ResolvedModel | None:
         """During a rename, the model's last group may leave while a request for an alias waits for admission."""
