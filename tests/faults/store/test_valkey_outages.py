@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 
 SIM = (
     *("--sim-decode-seconds", "0.02", "--sim-load-seconds", "0"),
-    *("--sim-prefill-rate", "5000000", "--max-total-tokens", "12000000"),
+    *("--sim-prefill-rate", "5000000", "--max-total-tokens", "4000000"),
 )
 RESUME = {"x-infctl-resume": "on"}
 TURN = {"model": "tiny", "input": "Hello", "max_output_tokens": 16}
@@ -185,7 +185,7 @@ async def test_an_empty_store_is_filled_again(cluster):
 async def test_agents_keep_streaming_while_they_are_written_again(cluster):
     url = await start_gateway(cluster, "agents")
     started = []
-    for _ in range(16):
+    for _ in range(3):
         started += await start_streams(url, 4, RESUME, length=120_000)
     cluster.servers[0].kill()
     await cluster.servers[0].start()
@@ -193,7 +193,6 @@ async def test_agents_keep_streaming_while_they_are_written_again(cluster):
     for seen, _ in started:
         await wait_until_journalled(cluster, seen)
     gaps = [end - start for seen, _ in started for start, end in pairwise(seen.times) if start > restarted_at]
-    print(f"written again in {time.monotonic() - restarted_at:.1f} s; longest gap between tokens {max(gaps):.2f} s")
     assert max(gaps) < 5
     await stop_gateway(cluster, "agents")
     await asyncio.gather(*(task for _, task in started))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import sys
 from dataclasses import dataclass, field
 
@@ -18,12 +17,11 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from infctl.domain.ids import request_of, stream_id
+from infctl.domain.ids import request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.shedding import Excess, choose_to_shed
-from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.respond import UNBUFFERED
@@ -85,10 +83,10 @@ class LaunchQueue:
         self._join(model, waiter, entry)
         try:
             if sends_keep_alives and not is_new:
-                await _send_keep_alive(request)  # the SDK waits only 10 s for these headers
+                await _send_keep_alive(request, self.context)  # the SDK waits only 10 s for these headers
             while not (await asyncio.wait([entry.result], timeout=self.keep_alive))[0]:
                 if sends_keep_alives:
-                    await _send_keep_alive(request)
+                    await _send_keep_alive(request, self.context)
         finally:
             self._release(model, waiter, None)
         if (refusal := entry.result.result()) is not None:
@@ -174,11 +172,11 @@ def _unavailable_error(model: str, reason: str, forecast: Forecast) -> ClientErr
     return ClientError(ErrorType.UNAVAILABLE, message, retry_after=forecast.seconds_left)
 
 
-async def _send_keep_alive(request: web.Request) -> None:
+async def _send_keep_alive(request: web.Request, context: GatewayContext) -> None:
     """The first one begins the response. Raises ConnectionError."""
     if OPEN_RESPONSE not in request:
         stored_id = request.match_info.get("id", "")
-        request[REQUEST_ID] = request_of(stored_id) or stored_id or stream_id(int(now_ms()), os.urandom(11))
+        request[REQUEST_ID] = request_of(stored_id) or stored_id or context.make_request_id()
         headers = {"x-infctl-request-id": request[REQUEST_ID], "content-type": "text/event-stream", **UNBUFFERED}
         request[OPEN_RESPONSE] = SseResponse(request, headers | cors_headers(request))
         await request[OPEN_RESPONSE].prepare(request)
