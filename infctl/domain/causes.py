@@ -28,7 +28,7 @@ class Recovery(StrEnum):
 
     RESTART = "restart"
     CHANGE = "change"  # rarely before the spec or the host changes: few attempts
-    NEVER = "never"  # would fail again: wait for a new spec or an operator
+    NEVER = "never"  # would fail again: the group fails at once
     NONE = "none"  # planned, or not a fault
 
 

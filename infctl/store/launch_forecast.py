@@ -97,6 +97,8 @@ def _judge_group(
     if status.phase == Phase.FAILED:
         if is_replaceable and _will_revert(records, pool, group):
             return Prospect.COMING, "has failed, and its rollout will be reverted"
+        if status.retry_at:
+            return Prospect.NONE, f"has failed ({status.reason}) and is tried again at {status.retry_at}"
         return Prospect.NONE, f"has failed ({status.reason}) and is no longer restarted"
     if status.phase == Phase.READY and group.name not in draining:
         return Prospect.UNKNOWN, "is running, but cannot take the request"

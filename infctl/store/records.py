@@ -147,6 +147,7 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     interval: float = 600.0
     load_deadline: float = 900.0
     canary_deadline: float = 60.0
+    retry_failed: bool = True
 
     @property
     def longest_load(self) -> float:
@@ -358,6 +359,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     spec_revision: int = 0
     launch_hash: str = ""  # of the spec that the launch was started with; "": unknown, or no launch
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
+    retry_at: str = ""  # when a failed group is tried again; "" if it is not
     kv_use: str = ""  # a `KvUse`; "": unknown, or the launch has no KV store
     standby: StandbyStatus | None = None
     start_seconds: dict[str, float] = msgspec.field(default_factory=dict)  # of each finished stage of the launch

@@ -74,6 +74,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     gate_port: int = 0
     standby_inputs: str = ""
     start_seconds: dict[str, float] = msgspec.field(default_factory=dict)
+    served: str = ""  # the launch hash of the last spec that passed its canary here
     container: str = ""
     shm: list[str] = msgspec.field(default_factory=list)
 
@@ -156,8 +157,9 @@ class StateFile:
             return GroupState(group=group)
 
     def write(self, state: GroupState) -> None:
-        """Write `state`, never lowering the stored generation."""
+        """Write `state`, never lowering the stored generation or forgetting what has served."""
         stored = self.read(state.group)
+        state = msgspec.structs.replace(state, served=state.served or stored.served)
         if stored.generation > state.generation:
             state = msgspec.structs.replace(state, generation=stored.generation)
         write_durably(self._path(state.group), msgspec.json.encode(state))

@@ -46,6 +46,7 @@ class LaunchFound:
     generation: int
     reason: str = Cause.DAEMON_RESTARTED
     evidence: str = "left over from a previous run of the daemon"
+    has_served: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +66,11 @@ class LaunchAdopted:
 
 @dataclass(frozen=True, slots=True)
 class LaunchClaimed:
-    """The store holds the new launch and the generation that registers it."""
+    """The store holds the new launch and the generation that registers it. `has_served`: its spec has, earlier."""
 
     launch: str
     generation: int
+    has_served: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +157,20 @@ class EndpointPublished:
     launch: str
     generation: int
     state: str = "ready"
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointChanged:
+    """The launch has proved more capabilities than its endpoint lists."""
+
+    launch: str
+
+
+@dataclass(frozen=True, slots=True)
+class PoisonFound:
+    """A request crashed these launches, so their ends say nothing about their groups."""
+
+    launches: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +294,8 @@ GroupEvent = (
     | CanaryPassed
     | CanaryFailed
     | EndpointPublished
+    | EndpointChanged
+    | PoisonFound
     | ProcessExited
     | LaunchGone
     | FaultWritten

@@ -5,7 +5,7 @@
                       │                     └────────────┴──── death, refusal ───┴────────────┤
                       └── timer ── BACKOFF ◀── all gone ── ENDING ◀───────────────────────────┘
                                                  │ not wanted any more
-                                                 └──▶ IDLE            too many tries ──▶ FAILED
+                                                 └──▶ IDLE            too many tries ──▶ FAILED ── timer ──▶ CLAIMING
 
 Invariants, for any order of events: the generation never decreases; events of other launches are ignored; an endpoint
 is published only after the canary and with all ranks alive; a crash emits the kill and the fault notice in one step, so
@@ -21,7 +21,7 @@ from infctl.domain.causes import Cause, explains, traits
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health_events import MAY_BE_BUSY, Reason
-from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, describe_load_timeout, verdict, what_clears
+from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, describe_load_timeout, retry_delay, verdict, what_clears
 from infctl.domain.group.state import ALIVE, Group, Phase
 from infctl.domain.model import EndpointState
 
@@ -65,6 +65,7 @@ def step(group: Group, event: GroupEvent, now: float) -> Step:
                 reclaim=False,
                 kept_lease=0,
                 running=group.wanted,
+                has_served=event.has_served or (group.has_served and group.running == group.wanted),
                 ready_at=None,
                 doubt="",
                 doubt_why="",
@@ -76,6 +77,8 @@ def step(group: Group, event: GroupEvent, now: float) -> Step:
                 ev.SetTimer("load", launch, group.policy.load_deadline),
                 ev.Announce("launch.claimed", launch, f"generation {generation}"),
             )
+        case ev.PoisonFound(launches):
+            return _on_poison_found(group, launches, now)
         case ev.TimerFired(name, launch):
             return _on_timer(group, name, launch, now)
         case ev.ClaimRefused(launch, why) if group.phase is Phase.CLAIMING:
@@ -106,6 +109,9 @@ def _on_launch_event(group: Group, event: GroupEvent, now: float) -> Step:
             if group.reclaim:  # this generation is no longer valid
                 return group, ()
             return _on_published(group, state, now)
+        case ev.EndpointChanged() if group.phase is Phase.READY:
+            outdated = replace(group, published="")
+            return outdated, _republish(outdated)
         case ev.HealthDoubted(_, reason, why) if _is_publishable(group):
             if reason == group.doubt and why == group.doubt_why:
                 return group, ()
@@ -185,7 +191,7 @@ def _on_spec_applied(group: Group, digest: str) -> Step:
     wanted = replace(group, wanted=digest)
     may_be_fixed = group.phase is Phase.FAILED and digest != group.wanted
     if digest and (group.phase is Phase.IDLE or may_be_fixed):
-        return _claim(replace(wanted, failures=(), vain=(), own=(), gave_up=""))
+        return _claim(replace(_reset_budget(wanted), retries=0))
     return wanted, ()
 
 
@@ -218,20 +224,14 @@ def _stop_launch(group: Group, reason: str, grace: float) -> Step:
 
 def _on_launch_found(group: Group, event: ev.LaunchFound, now: float) -> Step:
     """End an unusable launch from before a daemon restart. The restart itself does not count as a failure."""
-    failures = _failures_of(group).with_end(group.policy, event.reason, now, 0.0)
-    ending = replace(
+    found = replace(
         group,
         launch=event.launch,
         generation=max(group.generation, event.generation),
-        phase=Phase.ENDING,
-        fault_pending=True,
-        gone=False,
-        end_reason=event.reason,
-        end_evidence=event.evidence,
-        failures=failures.at,
-        vain=failures.vain,
-        own=failures.own,
+        has_served=event.has_served,
+        ready_at=None,
     )
+    ending = _mark_ending(found, now, event.reason, event.evidence)
     return ending, (
         ev.KillLaunch(event.launch, event.reason),
         ev.WriteFault(event.launch, event.reason, event.evidence),
@@ -249,6 +249,7 @@ def _on_launch_adopted(group: Group, event: ev.LaunchAdopted) -> Step:
         gone=False,
         running=event.digest,
         kept_lease=event.lease,
+        has_served=event.checked,
     )
     announcement = ev.Announce("launch.adopted", event.launch, f"generation {adopted.generation}")
     if not event.checked:
@@ -307,7 +308,9 @@ def _republish(group: Group) -> tuple[GroupEffect, ...]:
 
 def _on_published(group: Group, state: str, now: float) -> Step:
     ready_at = now if group.ready_at is None else group.ready_at
-    ready = replace(group, phase=Phase.READY, published=state, ready_at=ready_at)
+    ready = replace(group, phase=Phase.READY, published=state, ready_at=ready_at, has_served=True)
+    if group.gave_up:  # or the next ordinary crash would fail it again
+        ready = _reset_budget(ready)
     if ready == group:
         return group, ()
     announcement = ev.Announce("endpoint.published", group.launch, f"generation {group.generation}, {state}")
@@ -333,20 +336,45 @@ def _failures_of(group: Group) -> Failures:
     return Failures(group.failures, group.vain, group.own)
 
 
+def _with_failures(group: Group, failures: Failures) -> Group:
+    ended = tuple((launch, at) for launch, at in group.ended if at in failures.at or at in failures.own)
+    return replace(group, failures=failures.at, vain=failures.vain, own=failures.own, ended=ended)
+
+
+def _reset_budget(group: Group) -> Group:
+    return replace(_with_failures(group, Failures()), gave_up="")
+
+
 def _mark_ending(group: Group, now: float, reason: str, evidence: str) -> Group:
     served = now - group.ready_at if group.ready_at is not None else 0.0
     failures = _failures_of(group).with_end(group.policy, reason, now, served)
-    return replace(
+    ending = replace(
         group,
         phase=Phase.ENDING,
         fault_pending=True,
         gone=False,
         end_reason=reason,
         end_evidence=evidence,
-        failures=failures.at,
-        vain=failures.vain,
-        own=failures.own,
+        retries=0 if served >= group.policy.good_life else group.retries,
+        ended=(*group.ended, (group.launch, now)),
     )
+    return _with_failures(ending, failures)
+
+
+def _on_poison_found(group: Group, launches: tuple[str, ...], now: float) -> Step:
+    """Take a request's crashes off the budget, and shorten the wait that they have caused."""
+    crashes = {launch: at for launch, at in group.ended if launch in launches}
+    if not crashes:
+        return group, ()
+    excused = _with_failures(group, _failures_of(group).without(set(crashes.values())))
+    message = f"a poison request crashed {', '.join(crashes)}, which does not count against the restart budget"
+    announcement = ev.Announce("group.excused", group.launch, message)
+    decision = verdict(group.policy, _failures_of(excused), group.launch, group.end_reason)
+    if group.phase not in (Phase.BACKOFF, Phase.FAILED) or isinstance(decision, GiveUp):
+        return excused, (announcement,)
+    _, last_failure_at = group.ended[-1]
+    delay = max(0.0, last_failure_at + decision.delay - now)
+    return replace(excused, phase=Phase.BACKOFF, gave_up=""), (ev.SetTimer("relaunch", "", delay), announcement)
 
 
 def _on_device_failed(group: Group, event: ev.DeviceFailed, now: float) -> Step:
@@ -394,16 +422,33 @@ def _settle(group: Group, now: float) -> Step:
         return replace(group, phase=Phase.IDLE), (ev.Announce("group.stopped", group.launch, group.end_reason),)
     match verdict(group.policy, _failures_of(group), group.launch, group.end_reason):
         case GiveUp(why):
-            gave_up = f"gave up after {why}; {what_clears(group.name)}"
-            last_failure = f"{group.end_reason}: {group.end_evidence}"
-            return replace(group, phase=Phase.FAILED, gave_up=gave_up), (
-                ev.Announce("group.failed", group.launch, f"{gave_up}; last failure: {last_failure}"),
-            )
+            return _fail(group, why)
         case retry:
             return replace(group, phase=Phase.BACKOFF), (ev.SetTimer("relaunch", "", retry.delay),)
 
 
+def _fail(group: Group, why: str) -> Step:
+    timers: tuple[GroupEffect, ...] = ()
+    gave_up = f"gave up after {why}; {what_clears(group.name)}"
+    if group.policy.retry_failed:
+        delay = retry_delay(group.retries, group.launch, has_served=group.has_served)
+        timers = (ev.SetTimer("retry", "", delay),)
+        gave_up = f"gave up after {why}; it is tried again after {delay:.0f} s"
+    message = f"{gave_up}; last failure: {group.end_reason}: {group.end_evidence}"
+    failed = replace(group, phase=Phase.FAILED, gave_up=gave_up)
+    return failed, (*timers, ev.Announce("group.failed", group.launch, message))
+
+
+def _retry(group: Group) -> Step:
+    """Try a failed group once. Its budget stays used up until it serves; only failures beyond that are dropped."""
+    kept = max(group.policy.attempts, group.policy.own_attempts) + 1
+    failures = Failures(group.failures[-kept:], group.vain[-kept:], group.own[-kept:])
+    return _claim(replace(_with_failures(group, failures), retries=group.retries + 1))
+
+
 def _on_timer(group: Group, name: str, launch: str, now: float) -> Step:
+    if name == "retry" and group.phase is Phase.FAILED and group.policy.retry_failed:
+        return _retry(group)
     if name == "relaunch" and group.phase is Phase.BACKOFF:
         return _claim(group) if group.wanted else (replace(group, phase=Phase.IDLE), ())
     if name == "claim" and group.phase is Phase.CLAIMING and group.leased:

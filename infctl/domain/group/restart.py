@@ -1,4 +1,4 @@
-"""Restart policy: backoff between launches, and when to give up.
+"""Restart policy: backoff between launches, when a group has failed, and when it is tried again.
 
 Invariants: a planned stop is not a failure; a long healthy run clears earlier failures; causes that a restart rarely
 fixes get fewer attempts. The jitter is derived from the launch id, so the module needs no random source.
@@ -6,12 +6,15 @@ fixes get fewer attempts. The jitter is derived from the launch id, so the modul
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from zlib import crc32
 
 from infctl.domain.causes import Recovery, traits
 
 LONGEST_LOAD = 8  # load deadlines, however well the load advances
+FIRST_RETRY = 15.0  # two tries fall within a minute, in which most late mounts and networks come up
+MAX_RETRY = 300.0  # bounds the outage after its cause has gone, for at most 12 wasted loads an hour
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +22,8 @@ class RestartPolicy:
     """Allows `attempts` restarts per `interval` seconds, but `change_attempts` for causes that need a change.
 
     `own_attempts` applies to causes with a separate budget (`Traits.own_budget`). With `count_in_a_row`, failures do
-    not expire while no launch serves; it is off only in the recordings of 0.1.0 and 0.2.0.
+    not expire while no launch serves; it is off only in the recordings of 0.1.0 and 0.2.0. With `retry_failed`,
+    a failed group is tried again.
     """
 
     first_delay: float = 2.0
@@ -34,6 +38,7 @@ class RestartPolicy:
     jitter: float = 0.2
     good_life: float = 300.0
     count_in_a_row: bool = False
+    retry_failed: bool = False
 
     def delay(self, failures: int, chance: float = 0.5) -> float:
         """Return the backoff after `failures` recent failures: doubling from `first_delay`, up to `max_delay`.
@@ -72,6 +77,13 @@ class Failures:
         vain = (*recent.vain, now) if cause_traits.recovery is Recovery.CHANGE else recent.vain
         return Failures((*recent.at, now), vain, recent.own)
 
+    def without(self, times: Container[float]) -> Failures:
+        return Failures(
+            tuple(t for t in self.at if t not in times),
+            tuple(t for t in self.vain if t not in times),
+            tuple(t for t in self.own if t not in times),
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class Again:
@@ -97,6 +109,12 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
     if gpu_failures > policy.own_attempts:
         return GiveUp(f"{_describe(policy, failures.own)} caused by a GPU")
     return Again(policy.delay(count + gpu_failures, chance(launch)))
+
+
+def retry_delay(retries: int, launch: str, *, has_served: bool) -> float:
+    """Return how long a failed group waits after `retries` tries. A spec that never served is probably wrong."""
+    backoff = RestartPolicy(first_delay=FIRST_RETRY if has_served else MAX_RETRY, max_delay=MAX_RETRY)
+    return backoff.delay(retries + 1, chance(launch))
 
 
 def _describe(policy: RestartPolicy, times: tuple[float, ...]) -> str:

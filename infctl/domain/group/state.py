@@ -32,6 +32,9 @@ class Group:
     `doubt`: why a GPU fault or a health check blocks new requests. `published`: the endpoint's state in the store.
     `reclaim`: the lease was lost or an operator raised the generation, so a new one must be claimed before publishing
     (R1). `kept_lease`: an adopted launch keeps its generation while this lease lives.
+
+    `has_served`: the launch's spec has served at some time. `retries`: how often the group was tried again after it had
+    failed. `ended`: the launches whose ends count as failures, each with its time.
     """
 
     name: str
@@ -52,6 +55,9 @@ class Group:
     vain: tuple[float, ...] = ()
     own: tuple[float, ...] = ()
     gave_up: str = ""
+    has_served: bool = False
+    retries: int = 0
+    ended: tuple[tuple[str, float], ...] = ()
     ready_at: float | None = None
     doubt: str = ""
     doubt_why: str = ""

@@ -12,6 +12,7 @@ from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
 from infctl.store.records import FaultNotice, GroupSpec
+from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
@@ -50,6 +51,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
         self.on_status_change: Callable[[], None] = lambda: None
         self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
+        self.retry_at = ""  # when the latest retry timer fires
         self.draining = False  # overrides the endpoint's health state
         self.health_state = "ready"  # the endpoint's health state
 
@@ -60,6 +62,8 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
             case ev.SetTimer(name, launch, delay):
                 if name == "relaunch" and self.standby.is_waiting:
                     delay = 0.0  # the standby's own start has kept the launches apart
+                if name == "retry":
+                    self.retry_at = text_of(now_ms() + delay * 1000.0)
                 self._set_timer(name, delay, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message, fault):
                 notice = self._registrar.notices.of(launch)
@@ -194,7 +198,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         try:
             launch = await adopt(self._context, self._group, self._on_exit)
         except AdoptionFailed as failure:
-            return ev.LaunchFound(state.launch, state.generation, failure.reason, failure.evidence)
+            return ev.LaunchFound(state.launch, state.generation, failure.reason, failure.evidence, bool(state.served))
         if launch is None:
             return None
         self.launch = launch

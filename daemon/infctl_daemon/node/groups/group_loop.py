@@ -31,6 +31,7 @@ from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 SLOW_STEP_SECONDS = 0.05
+HELD_RETRY_SECONDS = 15.0  # between looks at what holds up a retry; each one writes the status
 _NO_LAUNCH = (Phase.IDLE, Phase.BACKOFF, Phase.FAILED)
 
 
@@ -45,6 +46,7 @@ def restart_policy(spec: GroupSpec) -> RestartPolicy:
         canary_deadline=restart.canary_deadline,
         kill_deadline=spec.drain.kill_grace,
         count_in_a_row=True,
+        retry_failed=restart.retry_failed,
     )
 
 
@@ -56,12 +58,15 @@ def recorded_policy(spec: dict[str, Any] | None) -> RestartPolicy:
         return RestartPolicy()
 
 
-def _explain_state(state: Group) -> tuple[str, str, str]:
+def _explain_state(state: Group, retry_at: str) -> tuple[str, str, str]:
     """Return the reason, message and hint that explain why the group is not ready or gets no new requests."""
     if state.phase in (Phase.ENDING, Phase.BACKOFF):
         return state.end_reason, state.end_evidence, traits(state.end_reason).hint
     if state.phase is Phase.FAILED:
-        hints = "; ".join(filter(None, (traits(state.end_reason).hint, what_clears(state.name))))
+        way_back = what_clears(state.name)
+        if retry_at:
+            way_back = f"the next try is at {retry_at}, or at once with `infctl restart group/{state.name}`"
+        hints = "; ".join(filter(None, (traits(state.end_reason).hint, way_back)))
         return state.end_reason, f"{state.end_evidence}; {state.gave_up}", hints
     if state.phase is Phase.READY and state.device:
         return str(Cause.DEVICE), state.device, traits(Cause.DEVICE).hint
@@ -119,10 +124,21 @@ class GroupLoop:
             self._queue.task_done()
 
     def _handle(self, event: GroupEvent) -> None:
+        if event == ev.TimerFired("retry", "") and self.state.phase is Phase.FAILED and self._is_start_held():
+            self.executor.start(ev.SetTimer("retry", "", HELD_RETRY_SECONDS))
+            self.publish_status()
+            return
         try:
             self._step(event)
         except Exception:
             self._log.exception("a step failed", what=repr(event))
+
+    def _is_start_held(self) -> bool:
+        """Check for what also holds up a first launch: an operator may have cordoned a host to repair it."""
+        cluster = self._context.cluster
+        spec_entry = cluster.specs.get(self.name)
+        hosts = spec_entry[0].placement if spec_entry else ()
+        return bool(self.hold_reason) or any(host.node in cluster.cordons for host in hosts)
 
     async def caught_up(self) -> None:
         """Wait until adoption has finished and all queued events have been handled."""
@@ -230,7 +246,8 @@ class GroupLoop:
         processes = len(tree.living) if tree else 0
         if (notice := self._notice) is not None and notice.launch == state.launch:
             state = replace(state, end_reason=notice.reason, end_evidence=notice.evidence)
-        reason, message, hint = _explain_state(state)
+        retry_at = self.executor.retry_at if state.phase is Phase.FAILED and state.policy.retry_failed else ""
+        reason, message, hint = _explain_state(state, retry_at)
         if stuck := self.executor.stuck:
             reason = STUCK
         spec_entry = cluster.specs.get(self.name)
@@ -240,7 +257,7 @@ class GroupLoop:
         self._is_stopped_replica = is_replica and state.phase in _NO_LAUNCH and not processes
         running_hash = ""
         if launch and state.phase not in _NO_LAUNCH:
-            running_hash = launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
+            running_hash = launch.settings_hash
         status = GroupStatus(
             group=self.name,
             node=self._context.node,
@@ -255,6 +272,7 @@ class GroupLoop:
             hint=hint,
             conditions=self._conditions.update(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
+            retry_at=retry_at,
             kv_use=launch.kv_use if launch else "",
             standby=self.executor.standby.status,
             start_seconds=launch.start_seconds if launch else {},

@@ -72,7 +72,7 @@ async def _create_folder(context: NodeContext, launch: Launch) -> str:
 
 
 def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> str:
-    if context.kv_store_failures.get(_hash_settings(launch), 0) >= MAX_FAILED_STARTS:
+    if context.kv_store_failures.get(launch.settings_hash, 0) >= MAX_FAILED_STARTS:
         return "an earlier launch failed with it; see that launch's log"
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
@@ -83,14 +83,10 @@ def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> st
     return kv_store.why_not(launch.spec, version)
 
 
-def _hash_settings(launch: Launch) -> str:
-    return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
-
-
 def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
     """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
     failures = context.kv_store_failures
-    settings = _hash_settings(launch)
+    settings = launch.settings_hash
     if launch.kv_identity and kv_store.is_in_traceback(log):
         failures[settings] = MAX_FAILED_STARTS
     elif launch.kv_identity and not launch.checked:

@@ -142,6 +142,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
         gate_port=launch.gate_port,
         standby_inputs=launch.standby_inputs,
         start_seconds=launch.start_seconds,
+        served=launch.settings_hash if launch.checked else "",
         container=launch.container.name if living and launch.container else "",
         shm=sorted(tree.shm) if tree and living else [],
     )

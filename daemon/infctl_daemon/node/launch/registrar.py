@@ -81,7 +81,9 @@ class Registrar:
         spec = context.cluster.specs.get(self._group, spec_entry)[0]
         pool = pool_for_revision(context.cluster.pools.get(spec.pool, pool), pool_status, spec.template_hash)
         launch = Launch(claim.launch, spec, pool, claim.generation, lease=lease)
-        return ev.LaunchClaimed(claim.launch, claim.generation), launch
+        is_stable = pool_status is not None and pool_status.stable == spec.template_hash
+        has_served = is_stable or state.served == launch.settings_hash
+        return ev.LaunchClaimed(claim.launch, claim.generation, has_served), launch
 
     async def resolve_pool(self, spec: GroupSpec) -> PoolSpec | None:
         """Return the pool as a launch of this spec would get it."""

@@ -274,7 +274,7 @@ class Standby:
             launch = self.launch
             if launch is None:
                 return False
-            matches = launch.name == claim.name and _hash_settings(launch) == _hash_settings(claim)
+            matches = launch.name == claim.name and launch.settings_hash == claim.settings_hash
             if not matches or self._failure or claim.ending:
                 with contextlib.suppress(OSError):  # a cold start reports a broken disk
                     await self._end("it does not match the next launch")
@@ -353,10 +353,6 @@ async def _cancel(task: asyncio.Task[None] | None) -> None:
     if task is not None:
         task.cancel()
         await asyncio.wait([task])
-
-
-def _hash_settings(launch: Launch) -> str:
-    return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
 
 
 async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> str:

@@ -14,6 +14,7 @@ import msgspec
 from infctl.config.host_address import LOOPBACK, in_url
 from infctl.domain.causes import Precedence
 from infctl.store.records import FeatureUse, GroupSpec, LaunchPlan, PoolSpec
+from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.canary import Canary
 from infctl_daemon.engine.client import EngineClient, Parsers
@@ -107,6 +108,10 @@ class Launch:
     def task(self) -> str:
         """The task of a loaded embedding or rerank engine, else ""."""
         return self.engine.task if self.engine else ""
+
+    @property
+    def settings_hash(self) -> str:
+        return launch_hash(self.spec, self.pool.model, self.pool.kv_store)
 
     @property
     def url(self) -> str:
