@@ -36,6 +36,7 @@ spec:
     intervalSeconds: 600
     loadDeadlineSeconds: 900
     canaryDeadlineSeconds: 60
+    retryFailed: true
   drain:
     handOverSeconds: 120            # start migrating streams to other groups
     deadlineSeconds: 900            # SIGKILL any remaining processes

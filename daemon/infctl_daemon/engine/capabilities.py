@@ -1,8 +1,7 @@
 """Finds out which of the plugin's routes a launch serves, and which state of a request it restores in a replay.
 
 Each replay has a result that no model gives unless the state was restored. The check never costs a group that would
-serve without it: a failure or a timeout only shortens the list, and if the launch dies, the next one is not
-checked.
+serve without it: a failure or a timeout only shortens the list.
 """
 
 from __future__ import annotations
@@ -18,13 +17,18 @@ from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.model import CHAT, FRAMES, Role
 from infctl.store.records import GroupSpec
-from infctl_daemon.engine.client import EngineClient, GenerateResult
+from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
 
 DEADLINE = 60.0
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
 _REPEATS = 64
 _ROUTE_PROMPT = list(range(30, 38))  # not the warm-up's, which may have ended the previous launch
+# These four are in state files, also of earlier releases, and tell the next daemon to check a launch again.
+WARMUP_CRASHED = "an earlier launch failed during warm-up"
+CHECK_CRASHED = "not checked, because the previous launch failed during or after its check"
+_NO_TIME = "not checked, because the load deadline was near"
+_UNFINISHED = "the engine did not finish the check in time"
 _NOT_LOADED = "the plugin did not load; search the engine's log for infctl"
 
 
@@ -80,6 +84,8 @@ class _Probes:
         try:  # no grammar is sure to accept a made-up token, so expect carried ones to be refused
             await self._replay(_MARKED, 1, regex="[a-z]{8}", ignore_eos=False)
         except Rejected as error:
+            if error.reason == SHED:
+                raise
             return "carried tokens" in error.message
         return False
 
@@ -91,57 +97,51 @@ class _Probes:
         return first.ids[-1] == second.ids[-1]
 
 
-class CapabilityCheck:
-    """Checks the launches of one group."""
+def is_blamed(problem: str) -> bool:
+    """Check whether probes were left out because they may crash the engine."""
+    return WARMUP_CRASHED in problem or CHECK_CRASHED in problem
 
-    def __init__(self) -> None:
-        self._suspect: GroupSpec | None = None  # its last launch was checked and then did not answer its canary
 
-    def mark_safe(self) -> None:
-        """Record that the launch answered its canary, or is stopped on purpose."""
-        self._suspect = None
+def is_incomplete(problem: str) -> bool:
+    """Check whether a probe has had no result, so that another check may prove more."""
+    return is_blamed(problem) or _NO_TIME in problem or _UNFINISHED in problem
 
-    async def run(
-        self, engine: EngineClient, spec: GroupSpec, seconds: float, unsafe: Collection[str] = ()
-    ) -> tuple[list[str], str]:
-        """Return the launch's capabilities, and why any is missing. `unsafe` names the skipped warm-up steps."""
-        if spec == self._suspect:
-            return [], "not checked, because the previous launch failed during or after its check"
-        if seconds < 1:
-            return [], "not checked, because the load deadline was near"
-        self._suspect = spec
-        probes = _Probes(engine, spec)
-        proved = []
-        problems = []
-        planned_probes: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
-            ("stop_regex", probes.stop_regex, ""),
-            (FRAMES, probes.frames, ""),
-            (CHAT, probes.chat, ""),
-            ("penalties", probes.penalties, "penalties"),
-            ("grammar", probes.grammar, "grammar"),
-        ]
-        if value_of(spec.engine_args, "--speculative-algorithm") is None:
-            planned_probes.append(("seed", probes.seed, "seeded sampling"))
-        try:
-            async with asyncio.timeout(min(seconds, DEADLINE)):
-                for name, probe, step in planned_probes:
-                    if step in unsafe:
-                        problem = "an earlier launch failed during warm-up"
-                    else:
-                        problem = await _run_probe(probe)
-                    if problem:
-                        problems.append(f"{name}: {problem}")
-                    else:
-                        proved.append(name)
-        except _NoReceipt:
-            problems.append(f"{name}: no receipt" if proved else _NOT_LOADED)
-        except (TimeoutError, NotReady):
-            problems.append("the engine did not finish the check in time")
-            with contextlib.suppress(NotReady):
-                await engine.abort(probes.prefix)
-        if "grammar" in proved and value_of(spec.engine_args, "--enable-strict-thinking") is not None:
-            proved.append("thinking_budget")  # SGLang counts it in the grammar object
-        return sorted(proved), "; ".join(problems)
+
+async def prove(
+    engine: EngineClient, spec: GroupSpec, seconds: float, unsafe: Collection[str] = ()
+) -> tuple[list[str], str]:
+    """Return the launch's capabilities, and why any is missing. `unsafe` names the skipped warm-up steps."""
+    if seconds < 1:
+        return [], _NO_TIME
+    probes = _Probes(engine, spec)
+    proved = []
+    problems = []
+    planned_probes: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
+        ("stop_regex", probes.stop_regex, ""),
+        (FRAMES, probes.frames, ""),
+        (CHAT, probes.chat, ""),
+        ("penalties", probes.penalties, "penalties"),
+        ("grammar", probes.grammar, "grammar"),
+    ]
+    if value_of(spec.engine_args, "--speculative-algorithm") is None:
+        planned_probes.append(("seed", probes.seed, "seeded sampling"))
+    try:
+        async with asyncio.timeout(min(seconds, DEADLINE)):
+            for name, probe, step in planned_probes:
+                problem = WARMUP_CRASHED if step in unsafe else await _run_probe(probe)
+                if problem:
+                    problems.append(f"{name}: {problem}")
+                else:
+                    proved.append(name)
+    except _NoReceipt:
+        problems.append(f"{name}: no receipt" if proved else _NOT_LOADED)
+    except (TimeoutError, NotReady):
+        problems.append(_UNFINISHED)
+        with contextlib.suppress(NotReady):
+            await engine.abort(probes.prefix)
+    if "grammar" in proved and value_of(spec.engine_args, "--enable-strict-thinking") is not None:
+        proved.append("thinking_budget")  # SGLang counts it in the grammar object
+    return sorted(proved), "; ".join(problems)
 
 
 async def _run_probe(probe: Callable[[], Awaitable[bool]]) -> str:
@@ -149,4 +149,4 @@ async def _run_probe(probe: Callable[[], Awaitable[bool]]) -> str:
     try:
         return "" if await probe() else "not restored"
     except Rejected as error:
-        return error.message
+        return _UNFINISHED if error.reason == SHED else error.message

@@ -1,7 +1,7 @@
 """Runs the engine's code paths that compile on first use, before any client has to wait for them.
 
-Warm-up must not cost a group that would serve without it. A refused request is ignored, running out of time is no
-failure, and if a launch fails during warm-up the group's next launch stops before the step that failed.
+Warm-up must not cost a group that would serve without it. A refused request is ignored, and running out of time is no
+failure.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -49,27 +49,11 @@ FEATURES = frozenset(step.feature for step in STEPS)
 
 
 class Warmup:
-    """Warms up the launches of one group and remembers which steps are safe under its current specification."""
+    """Warms up the launches of one group."""
 
     def __init__(self) -> None:
-        self._spec: GroupSpec | None = None
-        self._safe_steps = len(STEPS)  # how many steps to run
-        self._fallback: int | None = None  # the next value of `_safe_steps`, unless this launch answers its canary
+        self.suspect: WarmupStep | None = None  # the first step of the latest run that was not answered
         self._timeout: asyncio.Timeout | None = None  # of the warm-up that is running
-
-    def plan(self, spec: GroupSpec) -> tuple[WarmupStep, ...]:
-        """Begin a launch and return the steps that it skips because an earlier launch failed."""
-        if spec != self._spec:
-            self._spec = spec
-            self._safe_steps = len(STEPS)
-        elif self._fallback is not None:
-            self._safe_steps = self._fallback
-        self._fallback = None
-        return STEPS[self._safe_steps :]
-
-    def mark_safe(self) -> None:
-        """Record that warm-up did this launch no harm: it answered its canary, or it is stopped on purpose."""
-        self._fallback = None
 
     def set_time_left(self, seconds: float) -> None:
         """Move the deadline of the warm-up that is running, if any."""
@@ -80,31 +64,32 @@ class Warmup:
         self,
         engine: EngineClient,
         spec: GroupSpec,
-        features: frozenset[str],
+        steps: Sequence[WarmupStep],
         seconds: float,
         report: Callable[[str], None],
     ) -> str:
-        """Run the planned steps of `features` on every replica within `seconds`. Return why it stopped early, or ""."""
+        """Run `steps` on every replica within `seconds`. Return why it stopped early, or ""."""
         prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
-        steps = [step for step in STEPS[: self._safe_steps] if step.feature in features]
         failed = False
-        self._fallback = 0
+        progress = "warm-up"
+        self.suspect = steps[0]
         longest = spec.restart.longest_load
         try:
             async with self._deadline(seconds):
                 replicas = max(spec.dp, len((await engine.loads(seconds)).stamps))  # --attn-dp-size adds some
                 for number, step in enumerate(steps):
-                    report(f"warming up: {step.name} ({number + 1} of {len(steps)})")
+                    progress = f"warming up: {step.name} ({number + 1} of {len(steps)})"
+                    report(progress)
                     if not failed:
-                        self._fallback = STEPS.index(step)
+                        self.suspect = step
                     # An engine that is crashing may still send a refusal, so the first refused step is the suspect.
                     failed |= not await _run_step(engine, spec, step, replicas, f"{prefix}-{number}", longest)
         except (TimeoutError, NotReady) as error:
             with contextlib.suppress(NotReady):
                 await engine.abort(prefix)
-            return str(error) or "the load deadline is near"
+            return f"{progress} did not finish: {str(error) or 'the load deadline is near'}"
         if not failed:
-            self._fallback = 0  # if the launch fails now, no single step can be blamed
+            self.suspect = None
         return ""
 
     @contextlib.asynccontextmanager

@@ -41,6 +41,7 @@ class RestartPart(Part):
     interval_seconds: SomeSeconds = 600.0
     load_deadline_seconds: SomeSeconds = 900.0
     canary_deadline_seconds: SomeSeconds = 60.0
+    retry_failed: bool = True
 
 
 class DrainPart(Part):

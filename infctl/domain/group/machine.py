@@ -21,7 +21,15 @@ from infctl.domain.causes import Cause, explains, traits
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health_events import MAY_BE_BUSY, Reason
-from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, describe_load_timeout, retry_delay, verdict, what_clears
+from infctl.domain.group.restart import (
+    Failures,
+    GiveUp,
+    RestartPolicy,
+    describe_load_timeout,
+    retry_delay,
+    verdict,
+    what_clears,
+)
 from infctl.domain.group.state import ALIVE, Group, Phase
 from infctl.domain.model import EndpointState
 

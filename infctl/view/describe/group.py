@@ -91,6 +91,8 @@ def describe(ctx: PageContext, name: str) -> Page:
         )
         page.fact("Restarts", str(group_restarts(snapshot, name)), _format_restart_policy(spec))
         _add_start_facts(page, status)
+        if status.retry_at:
+            page.fact("Next try", f"in {duration(max(0.0, -(ctx.since(status.retry_at) or 0.0)))}")
         if status.kill_at:
             remaining = -(ctx.since(status.kill_at) or 0.0)
             page.fact("Stalled", f"the launch will be terminated in {duration(remaining)} unless it recovers")

@@ -237,6 +237,7 @@ def _group_view(snapshot: Snapshot, name: str) -> m.GroupView:
             restarts=group_restarts(snapshot, name),
             hosts=[_host_part_view(part) for part in host_parts(snapshot, name)],
             kill_at=(status.kill_at or None) if status else None,
+            retry_at=(status.retry_at or None) if status else None,
             standby=_standby_view(status.standby) if status and status.standby else None,
             start_seconds=status.start_seconds if status else {},
             url=endpoint.url if endpoint else None,

@@ -214,6 +214,7 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     slow: bool
     last_fault: FaultView | None
     kill_at: str | None
+    retry_at: str | None
     standby: StandbyView | None
     start_seconds: dict[str, float]
     updated_at: str | None

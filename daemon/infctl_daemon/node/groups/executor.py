@@ -11,16 +11,15 @@ from infctl.domain.errors import NotReady, Rejected, StartFailed
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
-from infctl.store.records import FaultNotice, GroupSpec
+from infctl.store.records import FaultNotice
 from infctl.store.stamp import now_ms, text_of
-from infctl_daemon.engine.capabilities import CapabilityCheck
-from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK, BaseExecutor, classify_start_failure
-from infctl_daemon.node.launch import download, exit_record, features, gate, hosts, kv_store, lifecycle
+from infctl_daemon.node.launch import download, exit_record, gate, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
 from infctl_daemon.node.launch.exits import exit_of
+from infctl_daemon.node.launch.first_use import FirstUse
 from infctl_daemon.node.launch.health import HealthWatch
 from infctl_daemon.node.launch.load_deadline import extend_on_progress
 from infctl_daemon.node.launch.prepare import learn_special_tokens
@@ -35,6 +34,7 @@ READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
 SPECIAL_TOKENS_WAIT = 30.0  # seconds after the engine has loaded, which includes the same tokenizer
 WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the load deadline would end the launch
+VERDICT_SECONDS = 3600.0  # of serving; so a verdict that was right costs at most one more load an hour
 # Each posts its result as its last step, so that a retry is not dropped as a duplicate.
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
@@ -44,10 +44,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         super().__init__(context, group, post)
         self._registrar = Registrar(context, group)
         self._health: HealthWatch | None = None
-        self._warmup = Warmup()
-        self._capabilities = CapabilityCheck()
-        self._passed_spec: GroupSpec | None = None  # of the last launch, if it was checked and answered its canary
-        self._is_failure_excused = False  # for the launch that began its warm-up last
+        self.first_use = FirstUse(context, self._warn)
         self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_status_change())
         self.on_status_change: Callable[[], None] = lambda: None
         self.waiting_for = ""  # what a launch that is not ready yet is doing or waiting for
@@ -97,7 +94,6 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                 self._kill_now(launch)
                 self._spawn(effect, self._end(launch, 0.0, why))
             case ev.StopLaunch(launch, deadline):
-                self._mark_safe()
                 self._end_watches()
                 self._spawn(effect, self._end(launch, deadline))
 
@@ -189,7 +185,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
 
     def _set_load_deadline(self, launch: Launch, seconds: float) -> None:
         self.start(ev.SetTimer("load", launch.name, seconds))
-        self._warmup.set_time_left(self._time_left())
+        self.first_use.warmup.set_time_left(self._time_left())
 
     async def adopt_previous(self) -> GroupEvent | None:
         """Adopt the previous run's launch, if any, and return the group's first event."""
@@ -253,10 +249,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         await self._await_special_tokens(launch, special_tokens)
         await lifecycle.record(self._context, launch)
         launch.finish_stage("engine", launch.engine_stages)
-        self._excuse_accident(launch)
-        skipped = await self._warm_up(launch)
-        launch.finish_stage("warmup")
-        await self._prove_capabilities(launch, skipped)
+        await self.first_use.run(launch, self._time_left, self._show_wait)
         self._show_wait("")
         self._post(ev.EngineLoaded(launch.name, launch.spec.ranks))
 
@@ -277,47 +270,23 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
             message = f"cannot ask SGLang for BOS and end tokens: {problem}; using tokenizer.json and config.json"
             self._warn(launch, "launch.warning", message)
 
-    async def _warm_up(self, launch: Launch) -> list[str]:
-        """Warm the engine up, and return the names of the steps that it skips as unsafe."""
-        wanted_features = FEATURES if launch.spec.health.warmup else frozenset()
-        if not wanted_features and launch.spec.warmup_served:
-            wanted_features = await features.read_recent(self._context, launch.spec.pool)
-        if not wanted_features or launch.ending or launch.task:
-            return []
-        assert launch.engine is not None and launch.canary is not None
-        if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
-            launch.canary.use_logprobs = "logprobs" not in skipped
-            names = ", ".join(skipped)
-            self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
-        problem = await self._warmup.run(
-            launch.engine, launch.spec, wanted_features, self._time_left(), self._show_wait
-        )
-        if problem:
-            self._warn(launch, "warmup.incomplete", f"{self.waiting_for or 'warm-up'} did not finish: {problem}")
-        return skipped
-
-    async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
-        if launch.plugin_problem or launch.ending or launch.task:
-            return
-        assert launch.engine is not None
-        outcome = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
-        launch.capabilities, launch.plugin_problem = outcome
-        if launch.plugin_problem and not launch.ending:
-            self._log(launch.name).warning("some requests cannot be continued here", why=launch.plugin_problem)
-
     def _time_left(self) -> float:
         return self._timers["load"].when() - asyncio.get_running_loop().time() - WARMUP_MARGIN
 
-    def _excuse_accident(self, launch: Launch) -> None:
-        """Blame the warm-up or the check only for the second failure in a row, if the same spec has passed them."""
-        if self._is_failure_excused:
-            self._mark_safe()
-        self._is_failure_excused = launch.spec == self._passed_spec
-        self._passed_spec = None
+    def forget_verdicts(self) -> None:
+        """Let the next launch try everything that earlier ones had to leave out."""
+        self.first_use.reset()
+        self._forget_kv_failures()
 
-    def _mark_safe(self) -> None:
-        self._warmup.mark_safe()
-        self._capabilities.mark_safe()
+    async def _expire_verdicts(self) -> None:
+        await asyncio.sleep(VERDICT_SECONDS)
+        self.first_use.expire()
+        self._forget_kv_failures()
+
+    def _forget_kv_failures(self) -> None:
+        self._context.kv_events_failed.discard(self._group)
+        if self.launch is not None:
+            self._context.kv_store_failures.pop(self.launch.settings_hash, None)
 
     def _warn(self, launch: Launch, kind: str, message: str) -> None:
         self._log(launch.name).warning(kind, message=message)
@@ -338,9 +307,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                 await asyncio.sleep(0.5)  # the canary timer ends this
         if launch.ending:
             return
-        self._mark_safe()
-        if launch.capabilities:
-            self._passed_spec = launch.spec
+        self.first_use.note_answer(launch)
         if wrong_answer is not None:
             self._post(ev.CanaryFailed(name, wrong_answer.why))
             return
@@ -356,6 +323,14 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         hosts.publish_state(self._context, launch, hosts.LOADED)
         self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_status_change())
         self._watches.start(self._health.run())
+        self._watches.start(self._expire_verdicts())
+        self._watches.start(
+            self.first_use.keep_rechecking(
+                launch,
+                is_serving=lambda: self.health_state == "ready" and not self.draining,
+                publish=lambda: self._post(ev.EndpointChanged(launch.name)),
+            )
+        )
 
     def on_suspicions_changed(self, name: str) -> None:
         """Handle a gateway adding or withdrawing a suspicion about this launch."""
@@ -378,7 +353,10 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
     async def _publish(self, name: str, generation: int, state: str) -> None:
         launch = self._require_launch(name)
         self.health_state = state
+        capabilities = launch.capabilities
         self._post(await self._registrar.publish(launch, generation, state, lambda: self.draining))
+        if launch.capabilities != capabilities:  # the write for that change was dropped as a duplicate of this one
+            self._post(ev.EndpointChanged(name))
 
     async def _write_fault(self, notice: FaultNotice) -> None:
         await self._registrar.write_fault(notice)

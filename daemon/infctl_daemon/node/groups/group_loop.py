@@ -21,14 +21,14 @@ from infctl.domain.group.restart import RestartPolicy, what_clears
 from infctl.store.codec import encode
 from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
-from infctl.store.spec_hash import launch_hash
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.base_executor import STUCK
 from infctl_daemon.node.groups.conditions import ConditionTracker
 from infctl_daemon.node.groups.executor import GroupExecutor
+from infctl_daemon.node.groups.poison_lookup import look_for_poison
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.tasks import cancel_and_wait
+from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
 SLOW_STEP_SECONDS = 0.05
 HELD_RETRY_SECONDS = 15.0  # between looks at what holds up a retry; each one writes the status
@@ -98,6 +98,7 @@ class GroupLoop:
         self.since = now_text()  # when the current phase began
         self._changed = asyncio.Event()
         self.listeners: set[Callable[[], None]] = set()
+        self._lookups = TaskSet()
         self._task: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
@@ -157,6 +158,7 @@ class GroupLoop:
         if self.state.phase is not before.phase:
             self.since = now_text()
             self._time_launch(event, now)
+            self._review_verdicts()
         if self.state is not before:
             self._context.counters.record_step(before, event, self.state, now)
             self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
@@ -165,6 +167,21 @@ class GroupLoop:
             self._notify_listeners()
         if (seconds := time.monotonic() - now) > SLOW_STEP_SECONDS:
             self._log.warning("a step was slow", took_ms=round(seconds * 1000, 1))
+
+    def _review_verdicts(self) -> None:
+        """Look for what is to blame when a launch ends. A group that is stopped or restarted begins afresh."""
+        state = self.state
+        launch = self.executor.launch
+        if state.phase is Phase.IDLE:
+            self.executor.forget_verdicts()
+        if state.phase is not Phase.ENDING:
+            return
+        if launch is not None:
+            is_budget_spent = len(state.failures) >= state.policy.attempts
+            self.executor.first_use.note_end(launch, state.end_reason, is_budget_spent=is_budget_spent)
+        if state.ready_at is not None:
+            self._lookups.cancel()
+            self._lookups.start(look_for_poison(self._context, lambda: self.state, self.post))
 
     def _count_restarts(self, before: Group, event: GroupEvent) -> None:
         has_launched = before.launch not in ("", self._deleted_launch)
@@ -311,5 +328,5 @@ class GroupLoop:
     async def close(self) -> None:
         """Stop the actor. Engine processes keep running."""
         if self._task is not None:
-            await cancel_and_wait(self._task)
+            await cancel_and_wait(self._task, *self._lookups)
         await self.executor.close()

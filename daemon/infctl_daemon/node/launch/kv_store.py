@@ -21,7 +21,6 @@ from infctl.adapters.kv_folder import FolderReport, KvFolderUnusable, sweep
 from infctl.domain.engine.flags import value_of
 from infctl.domain.model import Role
 from infctl.store.kv_store import MANY_TOKENS, KvUse, folder_of
-from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import kv_store
 from infctl_daemon.engine.version import Version
 from infctl_daemon.node import metrics
