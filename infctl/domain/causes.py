@@ -52,6 +52,7 @@ class Cause(StrEnum):
     OVERLOADED = "overloaded"
     CANARY_FAILED = "canary-failed"
     SPAWN_FAILED = "spawn-failed"
+    DAEMON_LIMIT = "daemon-limit"
     PORT_TAKEN = "port-taken"
     MODEL_MISSING = "model-missing"
     WEIGHTS_WRONG = "weights-wrong"
@@ -128,6 +129,10 @@ _TRAITS: dict[Cause, Traits] = {
     Cause.OVERLOADED: Traits(Kind.DATA_PATH, Recovery.NONE, Routing.LOWER),
     Cause.CANARY_FAILED: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.STOP),
     Cause.SPAWN_FAILED: Traits(Kind.START, Recovery.RESTART, Routing.STOP),
+    Cause.DAEMON_LIMIT: Traits(
+        Kind.START, Recovery.NONE, Routing.STOP,
+        hint="check the daemon's disk space, memory, network and limit of open files; it keeps trying",
+    ),
     Cause.PORT_TAKEN: Traits(
         Kind.START, Recovery.RESTART, Routing.STOP, hint="find its process with ss -ltnp, or change spec.port"
     ),

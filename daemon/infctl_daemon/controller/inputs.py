@@ -86,6 +86,7 @@ def _build_node(snapshot: Snapshot, name: str, draining: bool) -> Node:
         cordoned=spec.cordoned or draining or (snapshot.is_alive(name) and is_unknown) or is_too_old(snapshot, name),
         drained=bool(spec.drain) or draining,
         knows_images=name not in snapshot.node_leases or snapshot.node_leases[name].images,
+        incarnation=snapshot.node_leases[name].incarnation if name in snapshot.node_leases else "",
     )
 
 

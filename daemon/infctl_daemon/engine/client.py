@@ -138,14 +138,6 @@ class EngineClient:
         except NotReady:
             return False
 
-    async def ready(self, timeout: float = 1.0) -> bool:
-        """Check that the engine has loaded and warmed up. This does not detect a stuck scheduler."""
-        try:
-            status, _ = await self._request("GET", "/ready", timeout)
-        except NotReady:
-            return False
-        return status == 200
-
     async def weight_version(self, timeout: float = 2.0) -> str:
         """Return the weight version that the engine reports. Raises NotReady or Rejected."""
         return str((await self._model_info(timeout)).get("weight_version", ""))

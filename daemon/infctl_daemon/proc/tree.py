@@ -256,7 +256,8 @@ class ProcessTree:
         """Scan until cancelled or until nothing is left alive."""
         scan_count = 0
         while self.living:
-            await self.scan(deep=self._is_deep(scan_count), age=SNAPSHOT_MAX_AGE)
+            with contextlib.suppress(OSError):  # the daemon is out of descriptors for now
+                await self.scan(deep=self._is_deep(scan_count), age=SNAPSHOT_MAX_AGE)
             scan_count += 1
             await self._wait_for_next_scan()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -14,12 +15,19 @@ import pytest_asyncio
 
 from infctl_daemon.engine.warmup import PROMPT
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.clients.stream_client import until
+from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
+from tests.support.doctor import wait_for_finding, wait_until_clean
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
 ON = {"warmup": True}
+SLOW_WARMUP = {
+    "tp": 1,
+    "sim": ["--sim-first-use-seconds", "0.4", "--sim-decode-seconds", "0.01"],
+    "health": ON,
+    "restart": {"firstDelaySeconds": 0.1},
+}
 FIRST_USES = (
     {"temperature": 0.9},
     {"temperature": 0.9, "seed": 7},
@@ -84,26 +92,70 @@ async def test_crashing_warm_up_is_skipped_next_launch(cluster: Cluster) -> None
     assert "warmup.skipped" in await until(lambda: warnings(cluster, "b"), 20, "a warning")
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_warm_up_that_has_passed_survives_one_kill(tmp_path: Path, kills: int) -> None:
-    pauses = ["--sim-first-use-seconds", "0.6"]
-    restart = {"attempts": 5, "firstDelaySeconds": 0.1}
-    async with running(tmp_path, ["a"], tp=1, sim=pauses, health=ON, restart=restart) as cluster:
-        (first,) = await cluster.ready("a")
-        killed = {first.launch}
-        (await cluster.rank("a", 0)).kill()
+async def kill_in_warm_up(cluster: Cluster, group: str, kills: int, number: int = signal.SIGKILL) -> None:
+    killed = set()
 
-        async def find_warming_launch():
-            state = StateFile(tmp_path / "node").read("a")
-            is_new = state.processes and state.launch not in killed
-            return is_new and count_first_uses(cluster, state.launch) and state
+    def find_warming_launch():
+        state = StateFile(cluster.folder / "node").read(group)
+        is_new = state.processes and state.launch not in killed
+        return is_new and count_first_uses(cluster, state.launch) and state
 
-        for _ in range(kills):
-            state = await until(find_warming_launch, 60, "the next launch warms up")
-            killed.add(state.launch)
-            os.kill(state.processes[0].pid, signal.SIGKILL)
-        (last,) = await cluster.ready("a", above=first.generation)
-        assert (last.capabilities == first.capabilities) == (kills == 1)
+    for _ in range(kills):
+        state = await until(find_warming_launch, 60, "the next launch warms up")
+        killed.add(state.launch)
+        os.kill(state.processes[0].pid, number)
+
+
+async def wait_for_grammar(cluster: Cluster, group: str) -> None:
+    async def is_listed() -> bool:
+        return "grammar" in (await cluster.ready(group))[0].capabilities
+
+    await until(is_listed, 90, f"{group} can continue a grammar")
+    await cluster.gateway_caught_up()
+
+
+@pytest.mark.parametrize("kills", [1, 2])
+async def test_group_killed_in_its_first_warm_up_continues_a_grammar(tmp_path: Path, kills: int) -> None:
+    async with running(tmp_path, ()) as cluster:
+        await asyncio.gather(cluster.apply_groups(["a"], **SLOW_WARMUP), kill_in_warm_up(cluster, "a", kills))
+        (survivor,) = await cluster.ready("a")
+        assert bool(await cluster.events("warmup.skipped")) == (kills == 2)
+        await wait_for_finding(cluster, "group/a", "process-exited", may_be_over=True)
+        await wait_for_grammar(cluster, "a")
+        await cluster.apply_groups(["b"], **SLOW_WARMUP)
+        await cluster.ready("b")
+        rank = await cluster.rank("b", 0)
+        seen = Seen()
+        request = body(tokens=200, regex="[a-z]{900}", ignore_eos=False)
+        stream = asyncio.create_task(watch(cluster.url, request, seen, group="b"))
+        await until(lambda: seen.ids, 30, "the stream has begun")
+        rank.kill()
+        await stream
+        assert seen.error is None and len(seen.ids) == 200 and re.fullmatch("[a-z]+", seen.text)
+
+        async def has_ended_on_survivor() -> bool:
+            return (await cluster.stream(seen.stream)).launch == survivor.launch
+
+        await until(has_ended_on_survivor, 20, "the stream's record names the other group")
+        await wait_until_clean(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way_back", ["restart", "peer"])
+async def test_warm_up_that_crashed_is_tried_again(tmp_path: Path, way_back: str) -> None:
+    async with running(tmp_path, ()) as cluster:
+        crashes = kill_in_warm_up(cluster, "a", 2, signal.SIGALRM)  # like SIGSEGV, but without a core file
+        await asyncio.gather(cluster.apply_groups(["a"], **SLOW_WARMUP), crashes)
+        await cluster.ready("a")
+        await asyncio.sleep(7)  # past the first recheck, which must not risk the serving engine
+        await wait_for_finding(cluster, "group/a", "failed during warm-up")
+        if way_back == "restart":
+            code, _, err = await cluster.cli("restart", "group/a", "--now", "--yes", "-m", "repaired")
+            assert code == 0, err
+        else:
+            await cluster.apply_groups(["b"], **SLOW_WARMUP)
+        await wait_for_grammar(cluster, "a")
+        await wait_until_clean(cluster)
 
 
 @pytest.mark.long

@@ -80,7 +80,10 @@ class Membership:
             try:
                 lease = await keeper.start(resume=self._previous_lease)
                 self._keeper = keeper
-                await asyncio.to_thread(self._save_lease, lease)
+                try:
+                    await asyncio.to_thread(self._save_lease, lease)
+                except OSError as error:
+                    self._log.error("cannot save the lease; the next daemon must wait for its end", why=str(error))
                 await self._write_key(keeper, lease)
             except StoreError as error:
                 await keeper.stop(revoke=False)

@@ -18,6 +18,7 @@ from infctl.store.codec import BadRecord
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import lifecycle
 from infctl_daemon.node.launch.state import ExitInfo, Launch
+from infctl_daemon.runtime.local_errors import is_local_error
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 
@@ -98,5 +99,7 @@ class BaseExecutor(ABC, Generic[Effect, Event]):
 
 
 def classify_start_failure(failure: Exception) -> Cause:
+    if is_local_error(failure):
+        return Cause.DAEMON_LIMIT
     reason = failure.reason if isinstance(failure, InfctlError) else ""
     return classify(Evidence(start_failed=True, start_reason=reason))

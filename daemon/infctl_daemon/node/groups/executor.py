@@ -29,6 +29,7 @@ from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
+from infctl_daemon.runtime.local_errors import is_local_error
 
 READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
@@ -222,7 +223,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
             others = hosts.describe_pending(self._context, launch)
             self._show_wait(f"waiting for other hosts: {others}" if others else "")
             await self._open_gate(launch)
-            if await launch.engine.ready():
+            if await self._is_loaded(launch):
                 try:
                     await launch.engine.learn_task()
                     version = await launch.engine.weight_version()
@@ -240,6 +241,16 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                         await self._finish_load(launch, special_tokens)
                         return
             await asyncio.sleep(READY_POLL)
+
+    async def _is_loaded(self, launch: Launch) -> bool:
+        """Ask the engine. The time in which the daemon cannot ask does not count against the load deadline."""
+        assert launch.engine is not None
+        try:
+            return await launch.engine.ready_status() == 200
+        except NotReady as error:
+            if is_local_error(error):
+                self._set_load_deadline(launch, launch.spec.restart.load_deadline)
+            return False
 
     async def _finish_load(self, launch: Launch, special_tokens: asyncio.Task[str]) -> None:
         assert launch.tree is not None
@@ -303,7 +314,9 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
                     context.store, context.keys, launch.spec.restart.canary_deadline
                 )
                 break
-            except NotReady:
+            except NotReady as error:
+                if is_local_error(error):
+                    self.start(ev.SetTimer("canary", name, launch.spec.restart.canary_deadline))
                 await asyncio.sleep(0.5)  # the canary timer ends this
         if launch.ending:
             return

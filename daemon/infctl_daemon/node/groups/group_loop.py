@@ -285,7 +285,7 @@ class GroupLoop:
             processes=processes,
             restarts=self.restarts,
             reason=reason,
-            message=stuck or self.hold_reason or message or self.executor.waiting_for,
+            message=stuck or self.hold_reason or message or self.executor.waiting_for or self._describe_old_address(),
             hint=hint,
             conditions=self._conditions.update(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
@@ -298,6 +298,14 @@ class GroupLoop:
         )
         stamped = msgspec.structs.replace(status, updated_at=now_text())
         self._context.status.set(self._context.keys.group_status(self.name), encode(stamped), compare=encode(status))
+
+    def _describe_old_address(self) -> str:
+        """An adopted launch may still be reachable there, so it is not ended."""
+        launch = self.executor.launch
+        address = self._context.address
+        if self.state.phase is not Phase.READY or launch is None or launch.address == address:
+            return ""
+        return f"it still listens on {launch.address}; `infctl restart group/{self.name}` moves it to {address}"
 
     @property
     def begun(self) -> bool:

@@ -24,7 +24,7 @@ from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.lifecycle import create_tree, find_container, record
 from infctl_daemon.node.launch.prepare import attach_engine, key_path
 from infctl_daemon.node.launch.state import Launch
-from infctl_daemon.proc import procfs
+from infctl_daemon.proc import ports, procfs
 from infctl_daemon.proc.container import Container
 from infctl_daemon.proc.state_file import GroupState
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
@@ -64,6 +64,9 @@ async def _adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, Wa
         return None
     container = await find_container(context, state) if state.container else None
     check_living(state, await _read_exit_text(container, state))
+    if state.address != context.address and not ports.is_local_address(state.address):
+        evidence = f"it listens on {state.address}, but the host's address is now {context.address}"
+        raise AdoptionFailed(Cause.DAEMON_RESTARTED, evidence)
     launch = _rebuild_launch(context, state)
     launch.container = container
     tree = await _watch_processes(context, launch, state, on_exit)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -101,7 +102,9 @@ class FirstUse:
         """Record that the launch has answered its canary, so nothing before did it any harm."""
         self._stage = ""
         self._failures = 0
-        self._may_be_accident |= bool(launch.capabilities) and not launch.plugin_problem
+        if launch.capabilities and not launch.plugin_problem:
+            self._may_be_accident = True
+            self._has_recheck_crashed = False
 
     def note_end(self, launch: Launch, reason: str, *, is_budget_spent: bool) -> None:
         """Blame what the launch was doing, if there is evidence. `is_budget_spent`: the next launch is the last."""
@@ -113,7 +116,7 @@ class FirstUse:
         if stage == "recheck":
             self._has_recheck_crashed = True
             return
-        self._may_be_accident |= reason == Cause.CRASH and launch.precedence is Precedence.KILLED
+        self._may_be_accident |= reason == Cause.CRASH and _was_killed(launch)
         self._failures += 1
         if self._failures < FAILURES_TO_BLAME and not is_budget_spent:
             return
@@ -131,11 +134,13 @@ class FirstUse:
         while capabilities.is_incomplete(launch.plugin_problem) and not self._has_recheck_crashed:
             tries += 1
             await asyncio.sleep(RECHECK_POLICY.delay(tries))
+            if not is_serving():
+                continue  # if the last probe has hung the engine, it keeps the blame
             self._stage = ""
             # the launch may be an adopted one, of whose verdict only the text is left
             is_blamed = self._has_verdict or capabilities.is_blamed(launch.plugin_problem)
             is_safe = not is_blamed or self._may_be_accident or await self._has_peer_passed(launch)
-            if is_safe and is_serving() and await self._recheck(launch):
+            if is_safe and await self._recheck(launch):
                 await lifecycle.record(self._context, launch)
                 publish()
 
@@ -168,6 +173,12 @@ class FirstUse:
                 if spec and _hash_without_place(decode(GroupSpec, spec.value)) == _hash_without_place(launch.spec):
                     return True
         return False
+
+
+def _was_killed(launch: Launch) -> bool:
+    """Check for a signal from outside. SGLang kills its own processes too, and a bad kernel ends in SIGSEGV."""
+    code = launch.code_of(launch.first_exit) if launch.first_exit else None
+    return launch.precedence is Precedence.KILLED and code in (-signal.SIGKILL, -signal.SIGTERM)
 
 
 def _hash_without_place(spec: GroupSpec) -> str:

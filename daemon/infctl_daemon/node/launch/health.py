@@ -25,6 +25,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hosts
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.stopped_ranks import stopped_ranks
+from infctl_daemon.runtime.local_errors import is_local_error
 from infctl_daemon.runtime.tasks import TaskSet, cancel_and_wait
 from infctl_daemon.runtime.ticker import last_tick
 
@@ -159,6 +160,8 @@ class HealthWatch:
         try:
             loads = await engine.loads(timeout)
         except NotReady as error:
+            if is_local_error(error):
+                return ev.Unasked(Layer.PROCESS)
             return ev.Polled(None, why=error.message, hold=hold(), stopped=stopped_ranks(self._launch))
         return ev.Polled(
             loads.stamps,
@@ -195,6 +198,8 @@ class HealthWatch:
         try:
             wrong_answer = await canary.recheck(timeout)
         except NotReady as error:
+            if is_local_error(error):
+                return ev.Unasked(Layer.CANARY)
             return ev.CanarySilent(error.message)
         except Rejected as error:
             if error.reason == SHED:

@@ -69,7 +69,7 @@ async def start(
         main = launch.container.main
         launch.tree = create_tree(context, launch, main, on_exit)
         launch.tree.begin(procfs.title(main.pid) or command.argv[2])
-        await record(context, launch)
+        await _write_state(context, launch)
         crash.point("recorded")
         return main.pid
     except ConfigError as error:
@@ -93,6 +93,17 @@ async def _prepare_spawn(
 
 
 async def record(context: NodeContext, launch: Launch) -> None:
+    """Update the state file of a started launch. A full disk must not cost an engine that runs.
+
+    The file already names the main process, from which the next daemon finds the others, and it checks them again.
+    """
+    try:
+        await _write_state(context, launch)
+    except OSError as error:
+        context.log_of(launch.spec.name, launch.name).error("cannot update the state file", why=str(error))
+
+
+async def _write_state(context: NodeContext, launch: Launch) -> None:
     """Write the launch and its live processes, main first, to the state file."""
     async with launch.recording:  # serialized, so that the last write has the newest state
         await asyncio.to_thread(context.state.write, _build_state(context, launch))

@@ -52,7 +52,7 @@ async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[st
         return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
     if spec.python and not os.access(spec.python, os.X_OK):
         raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
-    return await check_version(spec, _engine_env(context, spec), warn, **popen_as(context.containers.user))
+    return await check_version(spec, engine_env(context, spec), warn, **popen_as(context.containers.user))
 
 
 async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tuple[int | None, bytes]:
@@ -64,7 +64,7 @@ async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tup
     return result.code, result.out
 
 
-def _engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
+def engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
     if spec.image:
         return dict(spec.env)
     user = context.containers.user
@@ -163,7 +163,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     folder = context.state_dir / "tokenizers"
     user = context.containers.user
     tokenizer = await tokenizer_for(
-        spec, folder, _engine_env(context, spec), user, context.images if spec.image else None
+        spec, folder, engine_env(context, spec), user, context.images if spec.image else None
     )
     model = await asyncio.to_thread(
         identity.identify,
@@ -201,9 +201,7 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     try:
         version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
         images = context.images if spec.image else None
-        tokens = await special_tokens(
-            spec, version, folder, _engine_env(context, spec), context.containers.user, images
-        )
+        tokens = await special_tokens(spec, version, folder, engine_env(context, spec), context.containers.user, images)
     except StartFailed as error:
         return error.message
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))

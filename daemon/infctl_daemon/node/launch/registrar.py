@@ -25,6 +25,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import endpoint, engine_info, hosts, lifecycle
 from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.proc.state_file import GroupState
 from infctl_daemon.runtime import crash
 
 STORE_DEADLINE = 15.0
@@ -41,6 +42,7 @@ class Registrar:
     def __init__(self, context: NodeContext, group: str) -> None:
         self._context = context
         self._group = group
+        self._disk_problem = ""
         self.notices = FaultNotices(context.node, group)
 
     async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
@@ -59,6 +61,8 @@ class Registrar:
             return ev.ClaimDeferred(obstacle), None
         standby_id = await standby.offer()
         state = context.state.read(self._group)
+        if self._disk_problem and not await self._save_claim(state):  # or every try would use up a generation
+            return ev.ClaimDeferred(self._disk_problem), None
         lease = context.lease()
         crash.point("claim")
         async with asyncio.timeout(STORE_DEADLINE):
@@ -76,7 +80,8 @@ class Registrar:
             context.events.emit("store.replaced", f"group/{self._group}", message=message)
         crash.point("claimed")
         claimed = state.begun(claim.launch, lease=lease, generation=claim.generation)
-        await asyncio.to_thread(context.state.write, claimed)
+        if not await self._save_claim(claimed):
+            return ev.ClaimDeferred(self._disk_problem), None
         # use the latest specification, as the state machine assumes
         spec = context.cluster.specs.get(self._group, spec_entry)[0]
         pool = pool_for_revision(context.cluster.pools.get(spec.pool, pool), pool_status, spec.template_hash)
@@ -84,6 +89,15 @@ class Registrar:
         is_stable = pool_status is not None and pool_status.stable == spec.template_hash
         has_served = is_stable or state.served == launch.settings_hash
         return ev.LaunchClaimed(claim.launch, claim.generation, has_served), launch
+
+    async def _save_claim(self, state: GroupState) -> bool:
+        """Return whether it is on disk. Otherwise nothing may start, because the next daemon would not find it."""
+        try:
+            await asyncio.to_thread(self._context.state.write, state)
+            self._disk_problem = ""
+        except OSError as error:
+            self._disk_problem = f"waiting until the daemon can write to {self._context.state_dir}: {error.strerror}"
+        return not self._disk_problem
 
     async def resolve_pool(self, spec: GroupSpec) -> PoolSpec | None:
         """Return the pool as a launch of this spec would get it."""

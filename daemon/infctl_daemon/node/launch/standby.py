@@ -28,7 +28,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import download, gate, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import adapters_of
-from infctl_daemon.node.launch.prepare import attach_engine, check_engine
+from infctl_daemon.node.launch.prepare import attach_engine, check_engine, engine_env
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch_lock import LaunchLock
 from infctl_daemon.proc import exit_records, log_limit
@@ -366,7 +366,7 @@ async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -
     paths = [spec.model_path, spec.tokenizer, *adapters_of(spec.engine_args).values()]
     inputs = (
         (settings, pool.routing, pool.canary_revision),
-        (__version__, engine_version),
+        (__version__, engine_version, sorted(engine_env(context, spec).items())),
         (context.address, context.engine_tls is None, context.containers.user),
         (spec.name in context.kv_events_failed, context.kv_store_failures.get(settings, 0)),
         [await asyncio.to_thread(_stat_files, path) for path in paths if os.path.isabs(path)],

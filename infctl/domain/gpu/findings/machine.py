@@ -205,6 +205,8 @@ def _sweep(transition: Transition) -> None:
     transition.change(swept_at=state.time)
     for finding in tuple(state.open.values()):
         lifetime = {FaultClass.INFO: HOUR, FaultClass.IGNORE: HOUR, FaultClass.APP: DAY}.get(finding.fault_class)
+        if finding.key == "suspect":
+            lifetime = HOUR  # no check could run, and application faults alone prove nothing about the hardware
         still_applies = (finding.pci, finding.key) in transition.state.bad or finding.blocks_start
         if lifetime is None or still_applies or not finding.settled or state.epoch - finding.last_at < lifetime:
             continue

@@ -39,6 +39,7 @@ class Node:
     cordoned: bool = False
     drained: bool = False
     knows_images: bool = True
+    incarnation: str = ""  # changes when its daemon restarts
 
 
 class DrainedBy(StrEnum):

@@ -5,7 +5,7 @@ A host gets no group of that template during a back-off, and is the pool's last 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 
 from infctl.domain.operations.planner.availability import PARTNER
@@ -14,9 +14,8 @@ from infctl.domain.operations.planner.history import role_specs
 from infctl.domain.operations.planner.inventory import Inventory
 from infctl.domain.operations.planner.placement import Placer
 from infctl.domain.operations.planner.regression import Regression
-from infctl.domain.operations.planner.replicas import Replicas
+from infctl.domain.operations.planner.replicas import Context, Replicas
 from infctl.domain.operations.planner.spec import HostFailure, PoolStatus
-from infctl.domain.operations.planner.timers import Timers
 
 HOSTS_TO_START_ON = 3  # placement prefers empty hosts, and bad ones are empty
 HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
@@ -27,7 +26,7 @@ MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
 
 
-def expire(status: PoolStatus, groups: Sequence[Group], timers: Timers) -> PoolStatus:
+def expire(status: PoolStatus, groups: Sequence[Group], context: Context) -> PoolStatus:
     """End the back-offs that are over, and drop the failures that say nothing any more."""
     if not status.host_failures:
         return replace(status, host_failures=())
@@ -36,17 +35,37 @@ def expire(status: PoolStatus, groups: Sequence[Group], timers: Timers) -> PoolS
     failures = []
     for failure in status.host_failures:
         group = by_name.get(failure.group)
-        age = timers.age("host failure", status.pool, failure.template_hash, *failure.nodes, failure.count)
+        key = (status.pool, failure.template_hash, *failure.nodes, failure.count)
+        age = context.timers.age("host failure", *key)
         has_recovered = group is not None and group.ready and not failure.while_serving
         is_forgotten = group is None and age >= FORGET_AFTER
         if has_recovered or is_forgotten or failure.template_hash not in (status.target, status.stable):
             continue
-        backoff = min(MAX_BACKOFF, FIRST_BACKOFF * 2 ** min(failure.count - 1, 10))
-        # a template that works nowhere is not started again and again
-        may_retry = age >= backoff and failure.template_hash in working and not (group and group.is_starting)
+        is_over = age >= _backoff(failure, status, is_working=failure.template_hash in working)
+        # whoever repairs a host restarts its daemon or the host itself
+        is_over |= _has_daemon_restarted(failure, context, key) and not _is_on_trial(status, failure.template_hash)
+        may_retry = is_over and not (group and group.is_starting)
         name = failure.group if group else ""  # the next group of that name has not failed
         failures.append(replace(failure, group=name, backing_off=failure.backing_off and not may_retry))
     return replace(status, host_failures=tuple(failures))
+
+
+def _is_on_trial(status: PoolStatus, template_hash: str) -> bool:
+    return status.stable not in ("", template_hash)
+
+
+def _backoff(failure: HostFailure, status: PoolStatus, *, is_working: bool) -> float:
+    if is_working or failure.template_hash == status.stable:
+        return min(MAX_BACKOFF, FIRST_BACKOFF * 2.0 ** min(failure.count - 1, 10))
+    if _is_on_trial(status, failure.template_hash):
+        return FORGET_AFTER  # a rollout must run out of hosts to be reverted, however slowly its groups fail
+    return MAX_BACKOFF  # it has never served, and each new host may have to download its model
+
+
+def _has_daemon_restarted(failure: HostFailure, context: Context, key: Hashable) -> bool:
+    nodes = (context.nodes.by_name.get(name) for name in failure.nodes)
+    incarnations = {node.incarnation for node in nodes if node and node.alive}
+    return bool(incarnations - context.timers.first(("failed under", key), incarnations))
 
 
 def record(status: PoolStatus, regression: Regression) -> PoolStatus:
@@ -77,7 +96,10 @@ def working_hosts(status: PoolStatus, group: Group, replicas: Replicas) -> set[t
 def why_not_move(status: PoolStatus, group: Group, replicas: Replicas, inventory: Inventory) -> str:
     """Say why no other host is worth trying, or return "". `status` has the group's failure recorded."""
     failures = status.host_failures
-    failed_hosts = {failure.nodes for failure in failures if failure.template_hash == group.template_hash}
+    is_on_trial = _is_on_trial(status, group.template_hash)
+    # outside a rollout, the verdict on the template ends with the back-offs on which it rests
+    evidence = (failure for failure in failures if failure.backing_off or is_on_trial)
+    failed_hosts = {failure.nodes for failure in evidence if failure.template_hash == group.template_hash}
     limit = HOSTS_TO_SERVE_ON if group.ready else HOSTS_TO_START_ON
     if group.ready and group.role in PARTNER:
         limit += 1  # one bad host fails both halves of a pair

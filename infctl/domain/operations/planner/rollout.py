@@ -32,7 +32,7 @@ NO_BUDGET = "budgets.disruptions is 0, so no group that serves may be drained"
 
 def plan_pool(pool: Pool, groups: Sequence[Group], context: Context, stamp: str) -> tuple[list[Action], PoolStatus]:
     """Plan a pool that has templates. `groups` include the hand-written ones."""
-    status = host_failures.expire(history.record_spec(pool, stamp), groups, context.timers)
+    status = host_failures.expire(history.record_spec(pool, stamp), groups, context)
     rollout = Assessment(pool, status, groups, context)
     if (decided := decide(rollout)) != rollout.status:
         rollout = Assessment(pool, decided, groups, context)

@@ -535,14 +535,17 @@ def test_two_app_faults_make_gpu_suspect() -> None:
     assert not views(script.state, script.epoch)[0].held
 
 
-def test_skipped_canary_keeps_gpu_suspect() -> None:
+def test_skipped_canary_keeps_gpu_suspect_for_an_hour() -> None:
     script = ready()
     for pid in (11, 31):
         script.xid(31, pid=pid)
-        script.advance(3600.0)
+        script.advance(1800.0)
     assert script.state.of(A, "suspect") is not None
     script.feed(ev.CanaryEnded(2, (A,), tried=False))
     assert script.state.of(A, "suspect") is not None and not script.state.needs_canary
+    script.advance(1900.0)
+    script.samples(1)
+    assert script.state.of(A, "suspect") is None and A in script.state.needs_canary
 
 
 def test_shared_fault_makes_no_suspect() -> None:

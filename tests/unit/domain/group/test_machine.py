@@ -64,6 +64,8 @@ SOME_EVENTS: tuple[ev.GroupEvent, ...] = tuple(
         ev.SpecApplied("v2"),
         ev.SpecDeleted(),
         ev.GroupHeld(),
+        ev.EndpointChanged(launch),
+        ev.PoisonFound((launch,)),
         ev.LaunchDrained(launch, "drained", 5.0),
         ev.LaunchFound(launch, 4),
         ev.LaunchAdopted(launch, 4, True, 1),

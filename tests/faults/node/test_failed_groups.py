@@ -1,0 +1,119 @@
+"""A failed group serves again by itself once the cause has gone."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from infctl.store.poison_records import PoisonRecord
+from infctl.store.records import GroupStatus, NodeSpec, Restart
+from infctl.store.stamp import ms_of, now_ms
+from infctl_daemon.engine.sim.model import write_model
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.loopback_hosts import hosts_cluster
+from tests.support.clusters.noded import CALM, Noded, killed, node_cluster
+from tests.support.clusters.serve import Home, serving
+from tests.support.clusters.templated import templated
+from tests.support.doctor import wait_for_finding, wait_until_clean
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio]
+
+
+async def cut_power(daemon: Noded) -> None:
+    daemon.signal(signal.SIGKILL)
+    await daemon.ended()
+    for group in daemon.state.groups():
+        for process in daemon.known(group).processes:
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
+
+
+def seconds_to_retry(status: GroupStatus) -> float:
+    return (ms_of(status.retry_at) - now_ms()) / 1000
+
+
+@pytest.mark.parametrize("nodes", [2, pytest.param(4, marks=pytest.mark.long)])
+async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes: int) -> None:
+    async with templated(tmp_path, nodes, replicas=2) as cluster:
+        for daemon in cluster.daemons.values():
+            await cut_power(daemon)
+        unmounted = (tmp_path / "model").rename(tmp_path / "unmounted")
+        for daemon in cluster.daemons.values():
+            daemon.start()
+
+        async def has_given_up() -> bool:
+            keys = map(cluster.keys.group_status, await cluster.groups())
+            statuses = [await cluster.read_record(key, GroupStatus) for key in keys]
+            pool = await cluster.pool_status()
+            return pool.state == "failed" and all(status and status.phase == "failed" for status in statuses)
+
+        await until(has_given_up, 90, "every group has failed")
+        await wait_for_finding(cluster, "^BAD", "pool/tiny", "model-missing", "tried again")
+        unmounted.rename(tmp_path / "model")
+        await cluster.settled(timeout=120)
+        assert len((await watch(cluster.url, body(tokens=4))).ids) == 4
+        await wait_until_clean(cluster)
+
+
+async def test_group_across_hosts_remembers_that_it_has_served(tmp_path: Path) -> None:
+    async with hosts_cluster(tmp_path, ("a", "b"), lease=60, stallSeconds=10, probeSeconds=5) as cluster:
+        await cluster.apply(cluster.spread(over=("a", "b")))
+        first = await cluster.ready("g")
+        await cut_power(cluster.noded)
+        unmounted = cluster.model_path.rename(tmp_path / "unmounted")
+        cluster.noded.start()
+        await cluster.apply(cluster.spec("new", node="a"))
+        status = await cluster.status("g", phase="failed")
+        assert seconds_to_retry(status) < 60
+        assert status.retry_at in status.hint
+        assert seconds_to_retry(await cluster.status("new", phase="failed")) > 200
+        unmounted.rename(cluster.model_path)
+        await cluster.ready("g", not_launch=first.launch)
+        assert not (await cluster.status("g", phase="ready")).retry_at
+
+
+async def test_poison_verdict_revives_a_group_that_is_not_retried(tmp_path: Path) -> None:
+    async with node_cluster(tmp_path, limits=CALM) as cluster:
+        await cluster.apply(cluster.spec(tp=1, restart=Restart(first_delay=0.1, attempts=0, retry_failed=False)))
+        launch = (await cluster.ready()).launch
+        await cluster.status(phase="ready")
+        key = f"{cluster.keys.poison_requests}d"
+        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,)))  # a mere suspect
+        await killed(cluster.noded.pid("a", "main"))
+        assert not (await cluster.status(phase="failed")).retry_at
+        await cluster.put(key, PoisonRecord(digest="d", model="tiny", launches=(launch,), is_refused=True))
+        await cluster.ready(not_launch=launch)
+
+
+@pytest.mark.long
+async def test_retry_waits_while_the_node_is_cordoned(tmp_path: Path) -> None:
+    async with node_cluster(tmp_path, limits=CALM) as cluster:
+        await cluster.apply(cluster.spec(tp=1, restart=Restart(attempts=0)))
+        launch = (await cluster.ready()).launch
+        await cluster.status(phase="ready")
+        await cluster.put(cluster.keys.node_spec("n1"), NodeSpec(cordoned=True))
+        await killed(cluster.noded.pid("a", "main"))
+        await asyncio.sleep(seconds_to_retry(await cluster.status(phase="failed")) + 3)
+        assert (await cluster.status()).launch == launch
+        await cluster.put(cluster.keys.node_spec("n1"), NodeSpec())
+        await cluster.ready(not_launch=launch)
+
+
+@pytest.mark.long
+async def test_serve_outlasts_a_lost_mount(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    model = tmp_path / "model"
+    write_model(model)
+    with serving(home, str(model), "--engine", "sim"):
+        (name,) = home.wait_ready()
+        unmounted = model.rename(tmp_path / "unmounted")
+        home.scheduler(name).kill()
+        await until(lambda: home.groups()[name]["retryAt"], 90, "the group has failed")
+        await until(lambda: "Next try" in home.infctl("describe", f"group/{name}"), 30, "describe says when")
+        unmounted.rename(model)
+        home.wait_ready(120)
