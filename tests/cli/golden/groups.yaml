@@ -41,6 +41,7 @@ items:
       intervalSeconds: 600.0
       loadDeadlineSeconds: 900.0
       canaryDeadlineSeconds: 60.0
+      retryFailed: true
     drain:
       handOverSeconds: 120.0
       deadlineSeconds: 900.0
@@ -84,6 +85,7 @@ items:
       launch: a-old
       at: '2026-01-02T03:04:05.678Z'
     killAt: null
+    retryAt: null
     standby: null
     startSeconds: {}
     updatedAt: '2026-01-02T03:04:05.678Z'
@@ -124,6 +126,7 @@ items:
       intervalSeconds: 600.0
       loadDeadlineSeconds: 900.0
       canaryDeadlineSeconds: 60.0
+      retryFailed: true
     drain:
       handOverSeconds: 120.0
       deadlineSeconds: 900.0
@@ -154,6 +157,7 @@ items:
     slow: false
     lastFault: null
     killAt: null
+    retryAt: null
     standby: null
     startSeconds: {}
     updatedAt: null

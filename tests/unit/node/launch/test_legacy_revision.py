@@ -17,7 +17,7 @@ from tests.support.store.memory_store import MemoryStore
 @pytest.mark.parametrize("older", [False, True])
 async def test_an_older_daemon_on_an_unrelated_node(tmp_path, monkeypatch, older):
     monkeypatch.setattr(identity, "LEGACY_CHEAP_UP_TO", 0)
-    monkeypatch.setattr(prepare, "_engine_env", lambda context, spec: {})
+    monkeypatch.setattr(prepare, "engine_env", lambda context, spec: {})
     write_model(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(b"weights")
     store = MemoryStore()

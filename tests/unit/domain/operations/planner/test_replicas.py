@@ -235,10 +235,22 @@ def test_bad_host_backs_off():
     assert cluster.run(3600).status.state == "complete"
 
 
-def test_a_template_that_works_nowhere_is_given_up():
+def test_a_template_that_works_nowhere_tries_more_hosts_after_an_hour():
     cluster = ModelCluster(*(node(name) for name in "abcdef"))
     cluster.apply("broken", role(1))
-    assert (len(cluster.run(7200).did(Create)), cluster.status.state) == (3, "failed")
+    assert (len(cluster.run(3000).did(Create)), cluster.status.state) == (3, "failed")
+    assert (len(cluster.run(3000).did(Create)), cluster.status.state) == (5, "failed")
+
+
+@pytest.mark.parametrize(("incarnation", "seconds"), [("", 400), ("restarted", 60)])
+def test_verdicts_on_a_template_that_has_served_expire(incarnation, seconds):
+    cluster = running(role(1), "ab")
+    cluster.bad_hosts = {"a", "b"}
+    cluster.set_group(cluster.ready()[0].name, ready=False, phase="failed")
+    assert not cluster.run(100).ready()
+    cluster.bad_hosts = {"b"}
+    cluster.set_node("a", incarnation=incarnation)
+    assert [group.nodes for group in cluster.run(seconds).ready()] == [("a",)]
 
 
 def test_a_new_leader_still_avoids_a_bad_host():
