@@ -391,7 +391,7 @@ async def test_restart_with_and_without_drain(cluster: Cluster) -> None:
 
 
 async def test_a_restart_clears_failed(tmp_path: Path) -> None:
-    one_attempt = {"restart": {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1}}
+    one_attempt = {"restart": {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1, "retryFailed": False}}
     async with running(tmp_path, ["a"], tp=1, sim=SIM, **one_attempt) as cluster:
         for _ in range(2):
             (endpoint,) = await cluster.ready("a")

@@ -40,6 +40,7 @@ def seconds_to_retry(status: GroupStatus) -> float:
 @pytest.mark.parametrize("nodes", [2, pytest.param(4, marks=pytest.mark.long)])
 async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes: int) -> None:
     async with templated(tmp_path, nodes, replicas=2) as cluster:
+        before = await cluster.groups()
         for daemon in cluster.daemons.values():
             await cut_power(daemon)
         unmounted = (tmp_path / "model").rename(tmp_path / "unmounted")
@@ -55,7 +56,7 @@ async def test_pool_starts_when_its_model_is_mounted_late(tmp_path: Path, nodes:
         await until(has_given_up, 90, "every group has failed")
         await wait_for_finding(cluster, "^BAD", "pool/tiny", "model-missing", "tried again")
         unmounted.rename(tmp_path / "model")
-        await cluster.settled(timeout=120)
+        assert await cluster.settled(timeout=120) == before
         assert len((await watch(cluster.url, body(tokens=4))).ids) == 4
         await wait_until_clean(cluster)
 

@@ -185,7 +185,7 @@ async def test_crash_loop_fails_until_spec_changes(cluster: Cluster) -> None:
     failed = await cluster.status(phase="failed", seconds=60.0)
     assert failed.reason == "process-exited"
     assert "gave up after 3 failures within 600 s" in failed.message
-    assert "infctl restart group/a" in failed.hint and "change its spec" in failed.hint
+    assert "infctl restart group/a" in failed.hint and "the next try" in failed.hint
     assert {c.type: c.status for c in failed.conditions} == {"Live": "False", "Ready": "False"}
     await asyncio.sleep(1.0)
     await cluster.nothing_left(first)

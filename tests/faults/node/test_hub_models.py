@@ -85,7 +85,7 @@ async def test_cached_model_starts_while_hub_is_down(hub: Hub, tmp_path: Path) -
         await hub.runner.cleanup()
 
 
-async def test_hub_refusal_is_not_retried(hub: Hub, tmp_path: Path) -> None:
+async def test_hub_refusal_fails_the_group_at_once(hub: Hub, tmp_path: Path) -> None:
     async with node_cluster(tmp_path) as cluster:
 
         async def assert_refused(group: str, model: str, why: str) -> None:

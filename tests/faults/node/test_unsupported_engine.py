@@ -14,7 +14,7 @@ from tests.unit.engine.test_version import install
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(120)]
 
 
-async def test_unsupported_engine_is_not_retried(tmp_path: Path) -> None:
+async def test_unsupported_engine_fails_at_once(tmp_path: Path) -> None:
     async with node_cluster(tmp_path) as cluster:
         for name, version in (("old", "0.5.10"), ("new", "1.1.0")):
             (tmp_path / name).mkdir()

@@ -66,6 +66,7 @@ def _assign_blame(rollout: Assessment) -> PoolStatus | None:
     groups = [group for group in rollout.old if group.template_hash == rollout.status.stable]
     if rollout.is_judged or not rollout.on_trial:
         groups += rollout.new
+    excused = host_failures.find_shared_outage(rollout.status, groups, rollout.context.timers)
     start_failures = list(find_start_failures(groups, rollout.context.timers))
     regressions = [*start_failures, *rollout.regressions]
     status = rollout.status
@@ -75,7 +76,7 @@ def _assign_blame(rollout: Assessment) -> PoolStatus | None:
         if not regression.proven or len(moved) >= MAX_MOVES:
             continue
         group = regression.groups[0]
-        if group.name in moved or (group.role, group.template_hash) in given_up:
+        if group.name in moved | excused or (group.role, group.template_hash) in given_up:
             continue
         replicas = rollout.roles[group.role]
         blamed = host_failures.record(status, regression)

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 
+from infctl.domain.group.restart import MAX_RETRY
+from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.availability import PARTNER
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.history import role_specs
@@ -16,12 +18,14 @@ from infctl.domain.operations.planner.placement import Placer
 from infctl.domain.operations.planner.regression import Regression
 from infctl.domain.operations.planner.replicas import Context, Replicas
 from infctl.domain.operations.planner.spec import HostFailure, PoolStatus
+from infctl.domain.operations.planner.timers import Timers
 
 HOSTS_TO_START_ON = 3  # placement prefers empty hosts, and bad ones are empty
 HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
 FIRST_BACKOFF = 300.0
 MAX_BACKOFF = 3600.0
 FORGET_AFTER = 4 * 3600.0
+SHARED_OUTAGE_WAIT = 2 * MAX_RETRY  # by then the daemons have tried five times where the groups are
 MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
 
@@ -66,6 +70,28 @@ def _has_daemon_restarted(failure: HostFailure, context: Context, key: Hashable)
     nodes = (context.nodes.by_name.get(name) for name in failure.nodes)
     incarnations = {node.incarnation for node in nodes if node and node.alive}
     return bool(incarnations - context.timers.first(("failed under", key), incarnations))
+
+
+def find_shared_outage(status: PoolStatus, groups: Sequence[Group], timers: Timers) -> set[str]:
+    """Return the groups whose failures say nothing about their hosts yet, because their peers were down too.
+
+    After a power loss the model's mount is late everywhere. Moving groups then would leave them all on the host that
+    was tried last. A group stays until it fails a launch that began while a peer served.
+    """
+    excused = set()
+    for role in status.roles:
+        peers = [group for group in groups if group.role == role and group.template_hash == status.stable]
+        is_shared = len({group.nodes for group in peers}) > 1 and not any(group.ready for group in peers)
+        for group in peers:
+            key = ("restarts in a shared outage", group.name)
+            restarts = group.restarts if is_shared else timers.recall(key, None)
+            if group.ready or restarts is None:
+                continue
+            has_failed_alone = group.restarts > restarts and group.phase in (Phase.BACKOFF, Phase.FAILED)
+            if not has_failed_alone and timers.age("shared outage", group.name) < SHARED_OUTAGE_WAIT:
+                timers.remember(key, restarts)
+                excused.add(group.name)
+    return excused
 
 
 def record(status: PoolStatus, regression: Regression) -> PoolStatus:

@@ -253,6 +253,20 @@ def test_verdicts_on_a_template_that_has_served_expire(incarnation, seconds):
     assert [group.nodes for group in cluster.run(seconds).ready()] == [("a",)]
 
 
+@pytest.mark.parametrize("peer_recovers", [False, True])
+def test_groups_that_fail_together_stay_for_a_while(peer_recovers):
+    cluster = running(role(2), "abcd")
+    first, second = cluster.groups
+    for name in (first, second):
+        cluster.set_group(name, ready=False, phase="failed")
+    assert not cluster.run(120).status.host_failures
+    if peer_recovers:
+        cluster.set_group(first, phase="loading")
+        assert not cluster.run(60).status.host_failures
+        cluster.set_group(second, restarts=1)
+    assert len(cluster.run(60 if peer_recovers else 600).ready()) == 2
+
+
 def test_a_new_leader_still_avoids_a_bad_host():
     cluster = running(role(1), "ab", 4)
     cluster.bad_hosts = {"b"}
