@@ -276,7 +276,7 @@ async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, ht
 
 
 async def test_a_refused_rerun_supersedes_the_old_call_and_can_be_retried(cluster, client, http, database):
-    headers = {"idempotency-key": "deposit"}
+    headers = {"idempotency-key": "deposit", "x-infctl-journal": "off"}
     request, old_call = await generate(http, cluster.url, **headers)
     await until(lambda: cluster.store.get(cluster.keys.stream(request)), 30, "the request is recorded")
     kill_gateway(cluster)  # without a journal, the response is lost
