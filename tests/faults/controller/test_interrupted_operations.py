@@ -141,7 +141,12 @@ async def interrupt_restart(cluster: TemplatedCluster, writes: int) -> bool:
 async def interrupt_rollout(cluster: TemplatedCluster, writes: int) -> bool:
     async def roll_out() -> None:
         await cluster.apply_pool(1, cluster.template(max_queued=100 + writes), max_per_node=3)
-        assert [group.max_queued for group in (await cluster.settled()).values()] == [100 + writes]
+        settled = asyncio.create_task(cluster.settled())
+        while not settled.done():  # these requests are also the rollout's evidence
+            seen = await watch(cluster.url, body(tokens=3))
+            assert seen.done and seen.error is None, seen
+            await asyncio.sleep(0.05)
+        assert [group.max_queued for group in settled.result().values()] == [100 + writes]
 
     async with ready_counts(cluster) as counts:
         was_killed = await interrupt(cluster, writes, roll_out())
