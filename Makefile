@@ -62,7 +62,7 @@ test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: fault
 
 # It runs alone, because it takes half of the machine's engine ports.
 .PHONY: test-soak
-test-soak: $(STAMP) ## Run two minutes of the soak with a fixed seed, and the tests of its verdict
+test-soak: $(STAMP) ## Run one short round of the soak with a fixed seed, and the tests of its verdict
 	$(BIN)/pytest -m 'not long' tests/soak $(ARGS)
 
 .PHONY: test-long

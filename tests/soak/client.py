@@ -1,86 +1,138 @@
-"""The soak's clients. They never retry a request, and judge each answer against the one from before the faults."""
+"""The soak's clients. They compare each answer with the one from before the faults, and note its errors and pauses."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import uuid
-from dataclasses import asdict
+from dataclasses import dataclass, field
 from typing import Any
 
 import aiohttp
 
 from infctl.sdk.events import Reader
 from tests.soak.answers import Answer, find_difference, read_answer, select_event, walk
-from tests.soak.cluster import WAIT_SECONDS, SoakCluster
+from tests.soak.cluster import API_KEYS, SoakCluster
+from tests.soak.judge import Judge
 from tests.soak.report import Report
-from tests.soak.schedule import LONGEST_SECONDS
-from tests.soak.verdict import AFTERMATH_SECONDS, DISCONNECTED, EVENTS_GONE, Exchange, is_error_allowed
+from tests.soak.settings import WAIT_SECONDS
+from tests.soak.timeline import Action, Exchange, Span
+from tests.soak.verdict import DISCONNECTED, EVENTS_GONE, RAN_TWICE
 from tests.soak.workload import CHAT, COMPLETIONS, GENERATE, MESSAGES, RESPONSES, Case, Mode
 
-TOOL_LEDGER = "tool-ledger"
+MAX_RETRY_SECONDS = 8.0  # as in OpenAI's client
+MIN_PAUSE_SECONDS = 1.0  # shorter ones are not worth a record
+_RETRYABLE = (DISCONNECTED, "unavailable", "overloaded", "not_recoverable")
 COLD_SHARE = 0.1  # of requests, which miss the prefix cache
 _LAST_EVENTS = ("message_stop", "response.completed", "response.incomplete")
 
-References = dict[tuple[str, bool], Answer]  # by case, and whether it is streamed
+
+@dataclass(frozen=True)
+class ClientContext:
+    """`token_seconds` is the longest that a token may take in an answer that is not streamed."""
+
+    cluster: SoakCluster
+    report: Report
+    judge: Judge
+    token_seconds: float
+    references: dict[tuple[str, bool], Answer] = field(default_factory=dict)  # by case, and whether it is streamed
 
 
 def _set_error(exchange: Exchange, body: dict[str, Any]) -> None:
     error = body.get("error") or body
     exchange.error = error["code"]
     exchange.message = error["message"]
+    if exchange.message.endswith("retrieve it without stream"):
+        exchange.error = EVENTS_GONE
 
 
 class Client:
     """Sends one request at a time. The first answer to each case becomes its reference."""
 
-    def __init__(self, cluster: SoakCluster, report: Report, references: References, seed: str) -> None:
-        self._cluster = cluster
-        self._report = report
-        self._references = references
-        self._rng = random.Random(seed)
+    def __init__(self, context: ClientContext, number: int, *, retries: bool = False) -> None:
+        self._context = context
+        self._cluster = context.cluster
+        self._report = context.report
+        self._references = context.references
+        self._retries = retries
+        self._rng = random.Random(f"{context.cluster.settings.seed}/{number}")
+        self._authorization = {"authorization": f"Bearer {API_KEYS[number % len(API_KEYS)]}"}
+        self._stop = asyncio.Event()
         self._event_id = ""
         self._events_until_id = 0
 
     async def run(self, cases: list[Case], pause_seconds: float, stop: asyncio.Event) -> None:
+        self._stop = stop
         while not stop.is_set():
             case = self._rng.choice(cases)
             await self.run_case(case, self._rng.choice(case.modes))
             await asyncio.sleep(self._rng.uniform(0, 2 * pause_seconds))
 
-    async def run_case(self, case: Case, mode: Mode, earlier: Exchange | None = None) -> None:
+    async def run_case(self, case: Case, mode: Mode, earlier: Exchange | None = None) -> Exchange:
         body = self._make_body(case, mode, earlier)
         headers = {"x-infctl-priority": self._rng.choice(("interactive", "standard", "batch"))}
-        exchange = Exchange(self._report.now(), earlier=earlier)
-        if not case.can_continue and mode.is_streamed:
-            exchange.contract = "none"  # a stream that waits for a launch gets no header
         if mode is Mode.RESUME:
             journal = "sync" if case.path == RESPONSES else self._rng.choice(("interval", "interval", "sync"))
             headers |= {"x-infctl-resume": "on", "x-infctl-journal": journal}
-            exchange.is_resumable = True
-            exchange.needs_store = journal == "sync"
         elif mode is Mode.IDEMPOTENT:
             headers["idempotency-key"] = uuid.uuid4().hex
-            exchange.needs_store = True
-        await self._send(exchange, "POST" if body else "GET", case.path, body, headers, mode)
-        if mode is Mode.RESUME and exchange.request_id and exchange.error in ("", DISCONNECTED):
-            await self._resume(exchange, case)
-        if exchange.message.endswith(EVENTS_GONE):
-            await self._check_stored_response(exchange, case)
-        if not self._judge_answer(exchange, case, mode):
-            return
-        if mode is Mode.IDEMPOTENT:
-            repeat = Exchange(self._report.now(), needs_store=True, earlier=exchange)
-            await self._send(repeat, "POST", case.path, body, headers)
-            if not self._judge_answer(repeat, case, mode):
-                return
-            if repeat.request_id != exchange.request_id:
-                exchange = repeat  # it ran again, which supersedes the first answer's tool calls
+        exchange = await self._request(case, mode, body, headers, earlier)
+        delay = 1.0
+        while self._retries and exchange.error in _RETRYABLE and not self._stop.is_set():
+            await asyncio.sleep(min(max(delay, exchange.retry_after), MAX_RETRY_SECONDS))
+            delay *= 2
+            exchange = await self._request(case, mode, body, headers, earlier)
+            self._report.successes["retry"] += not exchange.error
+        if mode is Mode.IDEMPOTENT and not exchange.error:
+            exchange = await self._request(case, mode, body, headers, exchange)
+        if exchange.error:
+            return exchange
         if case.next_turn:
             await self.run_case(case.next_turn, mode, exchange)
         if body and "tools" in body and exchange.is_complete:
             await self._run_tool(exchange)
+        return exchange
+
+    async def _request(
+        self, case: Case, mode: Mode, body: dict[str, Any] | None, headers: dict[str, str], earlier: Exchange | None
+    ) -> Exchange:
+        """Send the request once, and follow it to its end."""
+        exchange = Exchange(
+            self._report.now(),
+            name=case.name,
+            pool=case.pool,
+            journal=headers.get("x-infctl-journal", ""),
+            can_continue=case.can_continue,
+            earlier=earlier,
+        )
+        if case.is_poison:
+            exchange.action = Action.POISON
+        elif mode is Mode.IDEMPOTENT:
+            exchange.action = Action.IDEMPOTENT
+        elif earlier:
+            exchange.action = Action.READ_RESPONSE
+        if not mode.is_streamed:
+            exchange.generation_seconds = case.max_tokens * self._context.token_seconds
+        self._event_id = ""
+        self._events_until_id = 0
+        await self._send(exchange, "POST" if body else "GET", case.path, body, headers, mode)
+        if mode is Mode.RESUME and exchange.request_id and exchange.error in ("", DISCONNECTED):
+            await self._resume(exchange, case)
+        self._check_answer(exchange, case, mode)
+        if exchange.error == EVENTS_GONE:
+            await self._check_stored_response(exchange, case)
+        return exchange
+
+    def _begin(self, action: Action, earlier: Exchange | None = None) -> Exchange:
+        return Exchange(self._report.now(), name=action.value, action=action, earlier=earlier)
+
+    def _note_event(self, exchange: Exchange) -> None:
+        now = self._report.now()
+        since = max(exchange.start, exchange.last_event_at)
+        if now - since > MIN_PAUSE_SECONDS:
+            exchange.pauses.append(Span(since, now))
+        exchange.first_event_at = min(exchange.first_event_at, now)
+        exchange.last_event_at = now
 
     def _make_body(self, case: Case, mode: Mode, earlier: Exchange | None) -> dict[str, Any] | None:
         if case.body is None:
@@ -90,12 +142,14 @@ class Client:
             body["stream"] = True
         if mode.is_streamed and case.path in (CHAT, COMPLETIONS):
             body["stream_options"] = {"include_usage": True}
-        if case.path in (CHAT, COMPLETIONS, MESSAGES, GENERATE) and self._rng.random() < COLD_SHARE:
+        if (
+            case.path in (CHAT, COMPLETIONS, MESSAGES, GENERATE)
+            and not case.is_poison
+            and self._rng.random() < COLD_SHARE
+        ):
             body["cache_salt"] = uuid.uuid4().hex
         if earlier:
             body["previous_response_id"] = earlier.bodies[0].get("response", earlier.bodies[0])["id"]
-        self._event_id = ""
-        self._events_until_id = 0
         return body
 
     async def _send(
@@ -112,12 +166,14 @@ class Client:
         exchange.gateways.append(gateway)
         exchange.error = ""
         accepted_at = None
+        headers = self._authorization | (headers or {})
         try:
             async with self._cluster.http.request(method, url + path, json=body, headers=headers) as response:
                 exchange.request_id = exchange.request_id or response.headers.get("x-infctl-request-id", "")
                 exchange.contract = response.headers.get("x-infctl-recovery", exchange.contract)
                 if not response.ok:
                     _set_error(exchange, await response.json())
+                    exchange.retry_after = float(response.headers.get("retry-after", 0))
                     return None
                 accepted_at = self._report.now()
                 if response.content_type == "text/event-stream":
@@ -136,6 +192,7 @@ class Client:
         reader = Reader()
         async for data in response.content.iter_any():
             for event in reader.feed(data):
+                self._note_event(exchange)
                 if event.body is None:
                     exchange.is_complete = True
                     return
@@ -146,6 +203,8 @@ class Client:
                     return
                 exchange.bodies.append(event.body)
                 self._report.migrated_streams += event.migrated
+                if event.mark or event.body.get("type", "").endswith(".delta"):
+                    exchange.first_token_at = min(exchange.first_token_at, exchange.last_event_at)
                 if event.mark:
                     self._event_id = event.mark
                     self._events_until_id = len(exchange.bodies)
@@ -157,19 +216,22 @@ class Client:
                     if interrupt_after == 0 and mode is Mode.CANCEL:
                         exchange.has_cancelled = True
                         await self._cancel(exchange)
+                        exchange.last_event_at = self._report.now()  # it was not reading
                     elif interrupt_after == 0:
                         return
         raise ConnectionError("the stream has no last event")
 
     async def _cancel(self, stream: Exchange) -> None:
-        exchange = Exchange(self._report.now(), earlier=stream)
+        exchange = self._begin(Action.CANCEL, stream)
         await self._send(exchange, "DELETE", f"/v1/streams/{stream.request_id}")
-        self._judge(exchange, "delete")
+        self._finish(exchange)
 
     async def _resume(self, exchange: Exchange, case: Case) -> None:
         """Reconnect until the stream ends. A takeover may have to wait for etcd, or for its owner's lease."""
-        left_at = self._report.now()
+        accepted_at: float | None = exchange.start
         while not exchange.is_complete and self._report.now() < exchange.start + WAIT_SECONDS:
+            if accepted_at:
+                exchange.absences.append(Span(self._report.now()))
             path = f"/v1/streams/{exchange.request_id}"
             if case.path == RESPONSES and exchange.bodies:
                 cursor = exchange.bodies[-1]["sequence_number"]
@@ -178,17 +240,16 @@ class Client:
                 del exchange.bodies[self._events_until_id :]  # events without an id are sent again
             headers = {"last-event-id": self._event_id} if self._event_id else {}
             accepted_at = await self._send(exchange, "GET", path, None, headers)
-            exchange.longest_absence = max(exchange.longest_absence, (accepted_at or self._report.now()) - left_at)
-            if accepted_at:
-                left_at = self._report.now()
+            exchange.absences[-1].end = accepted_at or self._report.now()
             must_wait = not accepted_at and exchange.error in ("unavailable", "conflict")
             if exchange.error != DISCONNECTED and not must_wait:
                 return
+            exchange.refusals.append(f"{self._report.now():.1f} {exchange.gateways[-1]}: {exchange.message}")
             await asyncio.sleep(0.5)
 
     async def _check_stored_response(self, stream: Exchange, case: Case) -> None:
         """Follow the error's advice. The response must equal the last event of an uninterrupted stream."""
-        exchange = Exchange(self._report.now(), earlier=stream)
+        exchange = self._begin(Action.READ_RESPONSE, stream)
         await self._send(exchange, "GET", f"{RESPONSES}/{stream.bodies[0]['response']['id']}")
         difference = ""
         if exchange.is_complete:
@@ -197,7 +258,7 @@ class Client:
             answer = read_answer([{"type": event_type, "response": response}])
             reference = select_event(self._references[case.name, True], event_type)
             difference = find_difference(answer, reference, is_complete=True)
-        self._judge(exchange, "stored-response", difference)
+        self._finish(exchange, difference)
 
     async def _run_tool(self, answer: Exchange) -> None:
         """Claim the answer's tool call and record a result. A second claim must get that result."""
@@ -215,13 +276,13 @@ class Client:
             (path, call, result),
         ]
         for step_path, body, expected in steps:
-            exchange = Exchange(self._report.now(), needs_store=True)
+            exchange = self._begin(Action.TOOL_LEDGER)
             await self._send(exchange, "POST", step_path, body)
             is_wrong = exchange.is_complete and not expected.items() <= exchange.bodies[0].items()
-            if not self._judge(exchange, TOOL_LEDGER, f"it lacks {expected}" if is_wrong else ""):
+            if not self._finish(exchange, f"it lacks {expected}" if is_wrong else ""):
                 return
 
-    def _judge_answer(self, exchange: Exchange, case: Case, mode: Mode) -> bool:
+    def _check_answer(self, exchange: Exchange, case: Case, mode: Mode) -> None:
         answer = read_answer(exchange.bodies)
         reference = self._references.setdefault((case.name, mode.is_streamed), answer)
         difference = find_difference(answer, reference, is_complete=exchange.is_complete)
@@ -230,44 +291,22 @@ class Client:
             difference = "its sequence numbers have a gap or a repeat"
         if len({body["id"] for body in exchange.bodies if "id" in body}) > 1:
             difference = "its id changes"
-        has_weak_contract = exchange.contract.startswith("none") or exchange.error == "journal_impossible"
-        if case.can_continue and has_weak_contract:
-            duration = self._report.now() - exchange.start
-            if not self._cluster.had_unchecked_launch(duration + LONGEST_SECONDS + AFTERMATH_SECONDS):
-                difference = "its contract is too weak"
-        if mode is Mode.IDEMPOTENT and self._has_run_twice(exchange):
-            difference = "it ran again despite its idempotency key"
-        is_success = self._judge(exchange, case.name, difference)
+        if case.can_continue and exchange.contract.startswith(("none", "restart-only")):
+            difference = f"its contract is only {exchange.contract}"
+        first = exchange.earlier
+        if mode is Mode.IDEMPOTENT and first and exchange.is_complete and exchange.request_id != first.request_id:
+            _set_error(exchange, {"code": RAN_TWICE, "message": f"{first.request_id} had the same idempotency key"})
         is_cancel_too_late = mode is Mode.CANCEL and exchange.is_complete
-        if is_success and not is_cancel_too_late:
+        if self._finish(exchange, difference) and not is_cancel_too_late:
             self._report.successes[mode.value] += 1
-        return is_success
 
-    def _has_run_twice(self, repeat: Exchange) -> bool:
-        first = repeat.earlier
-        if first is None or not repeat.is_complete or repeat.request_id == first.request_id:
-            return False
-        # The first response may have been lost with its gateway.
-        return all(injection.target not in first.gateways for injection in self._report.find_injections(first.start))
-
-    def _judge(self, exchange: Exchange, name: str, difference: str = "") -> bool:
-        """Count the outcome, and return whether it is a success."""
-        report = self._report
-        outcome = "wrong" if difference else exchange.error or "ok"
-        report.outcomes[outcome] += 1
-        if outcome == "ok":
-            report.successes[name] += 1
-            return True
-        injections = report.find_injections((exchange.earlier or exchange).start - AFTERMATH_SECONDS)
-        faults = ", ".join(f"{injection.kind} {injection.target}" for injection in injections)
-        message = (
-            f"{name} {exchange.request_id}, sent at {exchange.start:.1f} to {exchange.gateways[0]}: "
-            f"{outcome}: {difference or exchange.message} (during {faults or 'no fault'})"
-        )
-        if not difference and is_error_allowed(exchange, injections):
-            report.log(f"allowed: {message}")
-        else:
-            file = report.folder / f"problem-{len(report.problems)}.json"
-            file.write_text(json.dumps(asdict(exchange)))
-            report.add_problem(f"{message}; see {file.name}")
-        return False
+    def _finish(self, exchange: Exchange, difference: str = "") -> bool:
+        """Hand the exchange to the judge, and return whether it is a success."""
+        self._note_event(exchange)
+        exchange.end = self._report.now()
+        if difference:
+            _set_error(exchange, {"code": "wrong", "message": difference})
+        self._report.outcomes[exchange.error or "ok"] += 1
+        self._report.successes[exchange.name] += not exchange.error
+        self._context.judge.submit(exchange)
+        return not exchange.error

@@ -1,39 +1,31 @@
-"""Injects and reverts the soak's faults: signals to its own processes, and an operator's commands.
+"""Injects and reverts the soak's faults: signals to its own processes, harmful requests and an operator's commands.
 
-Faults overlap freely, except that those of one daemon, one gateway or etcd take turns.
+Faults overlap freely, except that those of one daemon, one gateway, one store or a whole pool take turns.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
-from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
-from typing import TypeVar
+from collections.abc import Sequence
+from dataclasses import replace
 
-from infctl.client.local.plan import POOL
+from infctl.adapters.etcd_server import start_ticks
+from infctl.client.local.plan import POOL, Engine
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
-from infctl.view.state.rollout import Progress, rollout_progress, scale_progress
 from infctl_daemon.proc.state_file import GroupState
-from tests.soak.cluster import GATEWAYS, NODES, REPLICAS, WAIT_SECONDS, SoakCluster, wait_for
-from tests.soak.report import Injection, Report
+from tests.soak.client import ClientContext
+from tests.soak.cluster import wait_for
+from tests.soak.harmful_requests import send_overload, send_poison
+from tests.soak.operations import Operator
 from tests.soak.schedule import Fault, Kind
-from tests.soak.verdict import AFTERMATH_SECONDS, STORE_OUTAGES
-
-T = TypeVar("T")
+from tests.soak.settings import GATEWAYS, NODES, PLAIN_POOL, WAIT_SECONDS
+from tests.soak.timeline import Injection
 
 ETCD = "etcd"
-ROLLOUT_SECONDS = 1800.0  # it may wait ten minutes for evidence, besides its launches
-EXIT_STORE = 3
-EXIT_DEADLINE = 4
-EXIT_NOT_FOUND = 5
-EXIT_REFUSED = 6
-EXIT_STREAMS_CUT = 7
-
-
-def _choose(fault: Fault, targets: Sequence[T]) -> T:
-    return targets[fault.choice % len(targets)]
+VALKEY = "valkey"
+LATE_MODEL_SECONDS = 25.0  # beyond the few tries that a missing model gets
+MOMENT_POLL_SECONDS = 0.1  # to catch a warm-up or a drain, which last about a second
 
 
 def _list_processes(launch: GroupState, title: str = "") -> list[ProcessRecord]:
@@ -57,11 +49,11 @@ async def _freeze(processes: Sequence[ProcessRecord], seconds: float) -> bool:
 class Injector:
     """The method of each fault returns whether it took effect."""
 
-    def __init__(self, cluster: SoakCluster, report: Report, drain_seconds: float) -> None:
-        self._cluster = cluster
-        self._report = report
-        self._drain_flags = ("--yes", "--deadline", f"{drain_seconds:g}s")
-        self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+    def __init__(self, clients: ClientContext, drain_seconds: float) -> None:
+        self._clients = clients
+        self._cluster = clients.cluster
+        self._report = clients.report
+        self._operator = Operator(clients.cluster, clients.report, drain_seconds)
         self._restart_lock = asyncio.Lock()
 
     async def inject(self, fault: Fault) -> None:
@@ -76,173 +68,200 @@ class Injector:
         match fault.kind:
             case Kind.KILL_RANK | Kind.FREEZE_RANK | Kind.KILL_GROUP:
                 return await self._signal_engine(fault)
+            case Kind.KILL_POOL:
+                return await self._kill_pool(fault)
+            case Kind.KILL_IN_WARMUP:
+                return await self._kill_in_warmup(fault)
+            case Kind.LATE_MODEL:
+                return await self._hide_model(fault)
             case Kind.KILL_DAEMON | Kind.KILL_NODE:
-                return await self._kill_service(fault, _choose(fault, NODES[1:]))
+                return await self._kill_node(fault, fault.choose(NODES[1:]))
+            case Kind.KILL_NODES:
+                return all(await asyncio.gather(*(self._kill_node(fault, node) for node in NODES[1:])))
             case Kind.KILL_GATEWAY:
                 return await self._kill_gateway(fault, GATEWAYS[1])
+            case Kind.KILL_GATEWAY_WORKER:
+                return await self._kill_gateway_worker(fault, GATEWAYS[1])
             case Kind.KILL_ETCD:
-                return await self._kill_service(fault, ETCD)
+                async with self._report.record(fault.kind, ETCD):
+                    return await self._kill_and_restart(ETCD, fault.seconds)
+            case Kind.KILL_VALKEY | Kind.KILL_SHARD:
+                return await self._kill_valkey(fault)
             case Kind.FREEZE_DAEMON:
-                return await self._freeze_service(fault, _choose(fault, NODES))
+                return await self._freeze_service(fault, fault.choose(NODES))
             case Kind.FREEZE_GATEWAY:
-                return await self._freeze_service(fault, _choose(fault, GATEWAYS))
+                return await self._freeze_service(fault, fault.choose(GATEWAYS))
             case Kind.FREEZE_ETCD:
                 return await self._freeze_service(fault, ETCD)
-            case Kind.DRAIN_GROUP:
+            case Kind.FREEZE_VALKEY:
+                return await self._freeze_service(fault, VALKEY)
+            case Kind.POISON:
+                is_simulated = self._cluster.settings.engine is Engine.SIM
+                return await send_poison(
+                    self._clients, fault.choose((POOL, PLAIN_POOL)) if is_simulated else PLAIN_POOL
+                )
+            case Kind.OVERLOAD:
+                return await send_overload(self._clients)
+            case Kind.DRAIN_GROUP | Kind.KILL_IN_DRAIN:
                 # A group that has just failed may always be drained, so two drains could empty the pool.
-                async with self._locks[Kind.DRAIN_GROUP]:
+                async with self._report.locks[Kind.DRAIN_GROUP]:
+                    if fault.kind is Kind.KILL_IN_DRAIN:
+                        return await self._kill_in_drain(fault)
                     launch = await self._choose_launch(fault, POOL)
-                    return await self._drain(fault, f"group/{launch.group}")
+                    return await self._operator.drain(fault, f"group/{launch.group}")
             case Kind.DRAIN_NODE:
-                return await self._drain(fault, f"node/{_choose(fault, NODES)}")
+                return await self._operator.drain(fault, f"node/{fault.choose(NODES)}")
             case Kind.DRAIN_GATEWAY:
-                return await self._drain_gateway(fault, GATEWAYS[1])
+                return await self._operator.drain_gateway(fault, GATEWAYS[1])
             case Kind.ROLLOUT:
-                return await self._roll_out(fault)
+                return await self._operator.roll_out(fault)
             case Kind.SCALE:
-                return await self._scale(fault)
-
-    @contextlib.asynccontextmanager
-    async def _record(self, fault: Fault, target: str) -> AsyncIterator[None]:
-        async with self._locks[target]:
-            injection = Injection(fault.kind, target, self._report.now())
-            self._report.injections.append(injection)
-            self._report.log(f"begin {fault.kind} {target}")
-            try:
-                yield
-            finally:
-                injection.end = self._report.now()
-                self._report.log(f"end   {fault.kind} {target}")
+                return await self._operator.scale(fault)
 
     async def _choose_launch(self, fault: Fault, pool: str) -> GroupState:
         async def list_launches() -> list[GroupState]:
-            launches = [launch for node in NODES for launch in self._cluster.read_launches(node)]
-            return [
-                launch
-                for launch in launches
-                if launch.group.startswith(pool) and _list_processes(launch, "::scheduler")
-            ]
+            return [launch for launch in self._cluster.list_launches(pool) if _list_processes(launch, "::scheduler")]
 
-        return _choose(fault, await wait_for(list_launches, "an engine runs"))
+        return fault.choose(await wait_for(list_launches, "an engine runs"))
 
     async def _signal_engine(self, fault: Fault) -> bool:
-        is_whole_group = fault.kind is Kind.KILL_GROUP
-        launch = await self._choose_launch(fault, "" if is_whole_group else POOL)
-        processes = _list_processes(launch, "" if is_whole_group else "::scheduler")
-        if processes and not is_whole_group:
-            processes = [_choose(fault, processes)]
-        async with self._record(fault, launch.launch):
+        launch = await self._choose_launch(fault, "" if fault.kind is Kind.KILL_GROUP else POOL)
+        async with self._report.record(fault.kind, launch.launch) as injection:
+            if fault.kind is Kind.KILL_GROUP:
+                return self._kill_launches(injection, [launch])
+            if not (ranks := _list_processes(launch, "::scheduler")):
+                return False
+            self._note_hit(injection, launch)
             if fault.kind is Kind.FREEZE_RANK:
-                return await _freeze(processes, fault.seconds)
-            self._note_kill(launch)
-            return _signal_all(processes, signal.SIGKILL)
+                return await _freeze([fault.choose(ranks)], fault.seconds)
+            return send(fault.choose(ranks), signal.SIGKILL)
 
-    def _note_kill(self, launch: GroupState) -> None:
+    def _note_hit(self, injection: Injection, launch: GroupState) -> None:
+        injection.launches.add(launch.launch)
         if launch.stage != "checked":
             self._cluster.killed_in_start.add(launch.launch)
 
+    def _kill_launches(self, injection: Injection, launches: Sequence[GroupState]) -> bool:
+        for launch in launches:
+            self._note_hit(injection, launch)
+        return _signal_all([process for launch in launches for process in _list_processes(launch)], signal.SIGKILL)
+
+    async def _kill_pool(self, fault: Fault) -> bool:
+        async with self._report.record(fault.kind, POOL) as injection:
+            return self._kill_launches(injection, self._cluster.list_launches(POOL))
+
+    async def _kill_in_warmup(self, fault: Fault) -> bool:
+        async def list_warming() -> list[GroupState]:
+            starting = [launch for launch in self._cluster.list_launches(POOL) if launch.stage == "started"]
+            compiling = self._cluster.search_engine_logs(POOL, "first use of") if starting else set()
+            return [launch for launch in starting if launch.launch in compiling]
+
+        try:
+            launch, *_ = await wait_for(list_warming, "a launch warms up", fault.seconds, MOMENT_POLL_SECONDS)
+        except TimeoutError:
+            await self._signal_engine(replace(fault, kind=Kind.KILL_RANK))
+            launch, *_ = await wait_for(list_warming, "a launch warms up", WAIT_SECONDS, MOMENT_POLL_SECONDS)
+        async with self._report.record(fault.kind, launch.launch) as injection:
+            return self._kill_launches(injection, [launch])
+
+    async def _hide_model(self, fault: Fault) -> bool:
+        """As after a power loss, the pool's engines are gone, and its model is mounted late."""
+        folder = self._cluster.folder / PLAIN_POOL
+        async with self._report.record(fault.kind, PLAIN_POOL) as injection:
+            hidden = folder.rename(folder.with_suffix(".hidden"))
+            self._kill_launches(injection, self._cluster.list_launches(PLAIN_POOL))
+            await asyncio.sleep(LATE_MODEL_SECONDS)
+            hidden.rename(folder)
+            return True
+
     def _find_service(self, name: str) -> list[ProcessRecord]:
+        cluster = self._cluster
         if name == ETCD:
-            members = self._cluster.local.etcd.running.values()
+            members = cluster.local.etcd.running.values()
             return [ProcessRecord(ETCD, member.pid, member.start_ticks, boot_id()) for member in members]
-        return [self._cluster.processes.read()[name]]
+        if name == VALKEY:
+            pids = [server.process.pid for server in cluster.valkey.servers]
+            return [ProcessRecord(VALKEY, pid, start_ticks(pid) or 0, boot_id()) for pid in pids]
+        return [cluster.processes.read()[name], *cluster.list_workers(name)]
 
     async def _freeze_service(self, fault: Fault, name: str) -> bool:
-        async with self._record(fault, name):
+        async with self._report.record(fault.kind, name):
             return await _freeze(self._find_service(name), fault.seconds)
 
-    async def _kill_and_restart(self, processes: Sequence[ProcessRecord], seconds: float) -> bool:
-        """The restart also brings back what other faults have killed meanwhile."""
-        async with self._restart_lock:
+    async def _kill_and_restart(self, name: str, seconds: float) -> bool:
+        """A daemon or gateway needs etcd's address, so its restart also brings back a killed etcd."""
+        local = self._cluster.local
+        members = {NODES[1]: local.nodes, NODES[2]: local.nodes, GATEWAYS[1]: local.gateways}.get(name, {})
+        processes = self._find_service(name)
+        members.pop(name, None)  # or the end of another fault would start it
+        try:
             was_running = _signal_all(processes, signal.SIGKILL)
             await wait_gone(processes, WAIT_SECONDS)
-        await asyncio.sleep(seconds)
+            await asyncio.sleep(seconds)
+        finally:
+            members[name] = name
         async with self._restart_lock:
-            await self._cluster.local.revive()
+            await local.revive()
         return was_running
 
-    async def _kill_service(self, fault: Fault, name: str) -> bool:
-        async with self._record(fault, name):
-            processes = self._find_service(name)
-            if fault.kind is Kind.KILL_NODE:
-                for launch in self._cluster.read_launches(name):
-                    self._note_kill(launch)
-                    processes += _list_processes(launch)
-            return await self._kill_and_restart(processes, fault.seconds)
+    async def _kill_node(self, fault: Fault, node: str, group: str = "") -> bool:
+        """Kill a daemon, and with it the engines of one group or of all."""
+        async with self._report.record(fault.kind, node) as injection:
+            if fault.kind is not Kind.KILL_DAEMON:
+                _signal_all(self._find_service(node), signal.SIGSTOP)  # it must not see its engines die
+                launches = [launch for launch in self._cluster.read_launches(node) if group in ("", launch.group)]
+                self._kill_launches(injection, launches)
+            return await self._kill_and_restart(node, fault.seconds)
+
+    async def _kill_in_drain(self, fault: Fault) -> bool:
+        """Kill a daemon that holds a disruption permit. The engine ends before the daemon is back."""
+
+        async def list_groups() -> list[tuple[str, str]]:
+            endpoints = (await self._cluster.read_state()).endpoints.values()
+            return [
+                (e.node, e.group) for e in endpoints if e.pool == POOL and e.state == "ready" and e.node != NODES[0]
+            ]
+
+        async def has_begun() -> bool:
+            return drain.done() or group in await self._cluster.list_permits()
+
+        try:
+            node, group = fault.choose(await wait_for(list_groups, "a group serves there", LATE_MODEL_SECONDS))
+        except TimeoutError:
+            return False
+        async with asyncio.TaskGroup() as tasks:
+            drain = tasks.create_task(
+                self._operator.drain(replace(fault, kind=Kind.DRAIN_GROUP, seconds=0), f"group/{group}")
+            )
+            await wait_for(has_begun, f"group/{group} drains", WAIT_SECONDS, MOMENT_POLL_SECONDS)
+            return not drain.done() and await self._kill_node(fault, node, group)
 
     async def _kill_gateway(self, fault: Fault, gateway: str) -> bool:
-        async def is_listening() -> bool:
-            return len(self._cluster.read_listeners(gateway)) > starts
-
-        async with self._record(fault, gateway):
+        async with self._report.record(fault.kind, gateway):
             starts = len(self._cluster.read_listeners(gateway))
             self._cluster.urls.pop(gateway, None)
-            was_running = await self._kill_and_restart(self._find_service(gateway), fault.seconds)
-            await wait_for(is_listening, f"{gateway} listens")
-            await self._cluster.add_gateway(gateway)
+            was_running = await self._kill_and_restart(gateway, fault.seconds)
+            await self._cluster.add_gateway(gateway, starts)
             return was_running
 
-    async def _run_command(self, *arguments: str, allowed: Sequence[int] = ()) -> bool:
-        """Run a command, and again if it met an outage of etcd. Return whether it succeeded."""
-        while True:
-            start = self._report.now()
-            code, output = await self._cluster.run_cli(*arguments)
-            injections = self._report.find_injections(start - AFTERMATH_SECONDS)
-            has_met_outage = code == EXIT_STORE and any(injection.kind in STORE_OUTAGES for injection in injections)
-            if not has_met_outage and "LostRace" not in output:
-                break
-            await asyncio.sleep(1)
-        message = f"infctl {' '.join(arguments)} exited with {code}: {output[-400:]!r}"
-        drains = sum(injection.kind in (Kind.DRAIN_GROUP, Kind.DRAIN_NODE) for injection in injections)
-        is_cancelled_by_other_drain = drains > 1 and "reason: Undrained" in output
-        if code in allowed or is_cancelled_by_other_drain:
-            self._report.log(message)
-        elif code:
-            self._report.add_problem(message)
-        return code == 0
+    async def _kill_gateway_worker(self, fault: Fault, gateway: str) -> bool:
+        async with self._report.record(fault.kind, gateway):
+            worker = fault.choose(self._cluster.list_workers(gateway))
+            return send(worker, signal.SIGKILL) and await wait_gone([worker], WAIT_SECONDS)
 
-    async def _drain(self, fault: Fault, target: str) -> bool:
-        async with self._record(fault, target):
-            # The controller may be removing the same group, and other faults may leave no group to spare.
-            allowed = (EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STREAMS_CUT)
-            is_drained = await self._run_command("drain", target, *self._drain_flags, allowed=allowed)
+    async def _kill_valkey(self, fault: Fault) -> bool:
+        """Restart all servers empty, or one shard that has no replica."""
+        valkey = self._cluster.valkey
+        servers = valkey.servers if fault.kind is Kind.KILL_VALKEY else [fault.choose(valkey.servers[2:])]
+
+        async def is_serving() -> bool:
+            states = (server.client.execute_command("CLUSTER", "INFO") for server in valkey.servers)
+            return len(valkey.servers) == 1 or all(b"cluster_state:ok" in state for state in states)
+
+        async with self._report.record(fault.kind, VALKEY):
+            for server in servers:
+                server.kill()
+                (server.folder / "dump.rdb").unlink(missing_ok=True)  # left by replication
             await asyncio.sleep(fault.seconds)
-            # An intent expires if the group is relaunched or removed at that moment.
-            if not await self._run_command("undrain", target, allowed=(EXIT_NOT_FOUND, EXIT_REFUSED)):
-                await self._run_command("undrain", target, allowed=(EXIT_NOT_FOUND,))
-            return is_drained
-
-    async def _drain_gateway(self, fault: Fault, gateway: str) -> bool:
-        async with self._record(fault, gateway):
-            self._cluster.urls.pop(gateway, None)
-            allowed = (EXIT_DEADLINE,)  # its streams may outlast the deadline
-            is_drained = await self._run_command("drain", f"gateway/{gateway}", *self._drain_flags, allowed=allowed)
-            await self._run_command("undrain", f"gateway/{gateway}")
-            await self._cluster.add_gateway(gateway)
-            return is_drained
-
-    async def _roll_out(self, fault: Fault) -> bool:
-        async def read_result() -> Progress | None:
-            progress = rollout_progress(await self._cluster.read_state(), POOL)
-            return progress if progress.over else None
-
-        if self._locks[f"pool/{POOL}"].locked():  # the last round's rollout is still running
-            return False
-        async with self._record(fault, f"pool/{POOL}"):
-            await self._run_command("rollout", "restart", f"pool/{POOL}", "--yes", "--detach")
-            progress = await wait_for(read_result, "the rollout is over", ROLLOUT_SECONDS)
-            if progress.failed:
-                self._report.add_problem(f"the rollout of a good template is {progress.text}")
-                await self._run_command("rollout", "resume", f"pool/{POOL}")
-            return not progress.failed
-
-    async def _scale(self, fault: Fault) -> bool:
-        async def has_its_size() -> bool:
-            return scale_progress(await self._cluster.read_state(), POOL).over
-
-        command = ("scale", f"pool/{POOL}", "--yes", "--detach", "--replicas")
-        async with self._record(fault, "replicas"):
-            await self._run_command(*command, str(REPLICAS + _choose(fault, (-1, 1))))
-            await wait_for(has_its_size, "the pool is scaled", ROLLOUT_SECONDS)
-            await asyncio.sleep(fault.seconds)
-            return await self._run_command(*command, str(REPLICAS))
+            await asyncio.gather(*(server.start() for server in servers))
+            return await wait_for(is_serving, "Valkey serves")

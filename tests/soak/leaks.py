@@ -14,17 +14,19 @@ from datetime import datetime
 import psutil
 
 from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, wait_until_idle
+from infctl.ports.store import KeyValue
 from infctl.store.codec import decode
 from infctl.store.records import StreamRecord
 from infctl.view.describe.context import TERMINAL
-from tests.soak.cluster import GATEWAYS, NODES, POOLS, RESUME_SECONDS, SoakCluster
+from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report
-from tests.soak.schedule import LONGEST_SECONDS, Kind
-from tests.soak.verdict import AFTERMATH_SECONDS, STORE_OUTAGES
+from tests.soak.schedule import DAEMON_KILLS, LONGEST_SECONDS, Kind
+from tests.soak.settings import GATEWAYS, NODES, POOLS
+from tests.soak.timeline import AFTERMATH_SECONDS, Span
 from tests.support.processes.leftovers import Footprint, footprint, left_of
 
 SAMPLE_SECONDS = 2.0
-CLEANUP_SECONDS = RESUME_SECONDS + 60
+CLEANUP_SECONDS = 60.0  # beyond the resume window
 MAX_GROWTH_MIB = 16.0
 MAX_GROWTH_FILES = 8
 
@@ -34,7 +36,7 @@ _EXPIRING_KEYS = re.compile(
     r"(nodes|gateways|events|faults|suspicions|intents|streams|idem|responses|tools|tool-data)/.*"
 )
 _JOURNAL_KEYS = re.compile(r"(prompts|tokens)/.*")
-_KILLS = (Kind.KILL_DAEMON, Kind.KILL_NODE, Kind.KILL_GATEWAY)
+_KILLS = (*DAEMON_KILLS, Kind.KILL_GATEWAY)
 
 
 def measure_growth(samples: Sequence[float]) -> float:
@@ -50,14 +52,18 @@ class LeakCheck:
         self._footprints: dict[str, Footprint] = {}
         self._pids: dict[str, set[int]] = {name: set() for name in (*NODES, *GATEWAYS)}
         self._log_lines: Counter[str] = Counter()
-        self._memory: dict[str, list[float]] = {NODES[0]: [], GATEWAYS[0]: []}
+        self._survivors = {name: cluster.processes.read()[name] for name in (NODES[0], GATEWAYS[0])}
+        for worker in cluster.list_workers(GATEWAYS[0]):
+            self._survivors[f"worker {worker.pid}"] = worker
+        self._memory: dict[str, list[float]] = {name: [] for name in self._survivors}
         self._open_files: dict[str, int] = {name: self._count_open_files(name) for name in self._memory}
 
     def sample(self) -> None:
         cluster = self._cluster
         for name, record in cluster.processes.read().items():
             self._pids[name].add(record.pid)
-            if name in self._memory and record.alive:
+        for name, record in self._survivors.items():
+            if record.alive:
                 process = psutil.Process(record.pid)
                 self._memory[name].append(process.memory_info().rss / 2**20)
         for node in NODES:
@@ -94,10 +100,13 @@ class LeakCheck:
         self.check_logs()
 
     def _check_services(self) -> None:
-        kills = Counter(injection.target for injection in self._report.injections if injection.kind in _KILLS)
+        kills = Counter(injection.target for injection in self._report.timeline.injections if injection.kind in _KILLS)
         for name, pids in self._pids.items():
             if len(pids) > kills[name] + 1 or not self._cluster.processes.alive(name):
                 self._report.add_problem(f"{name} exited by itself")
+        lost_workers = sum("gateway.worker_lost" in line for name in GATEWAYS for line in self._cluster.read_log(name))
+        if lost_workers > self._report.faults[Kind.KILL_GATEWAY_WORKER]:
+            self._report.add_problem("a gateway's worker exited by itself; search the logs for gateway.worker_lost")
         for name in self._memory:
             memory = measure_growth(self._memory[name])
             message = f"{name} grew by {memory:.1f} MiB"
@@ -107,7 +116,7 @@ class LeakCheck:
                 self._report.log(message)
 
     async def _expect_none(self, find: Callable[[], Awaitable[list[str]]]) -> None:
-        deadline = self._report.now() + CLEANUP_SECONDS
+        deadline = self._report.now() + self._cluster.settings.resume_seconds + CLEANUP_SECONDS
         while leftovers := await find():
             if self._report.now() > deadline:
                 self._report.add_problem(f"{len(leftovers)} left over: {'; '.join(leftovers[:30])}")
@@ -129,6 +138,8 @@ class LeakCheck:
     async def _find_keys(self) -> list[str]:
         root = self._cluster.keys.nodes.removesuffix("nodes/")
         entries = {kv.key.removeprefix(root): kv for kv in (await self._cluster.store.range(root)).kvs}
+        if self._cluster.valkey:
+            entries |= {kv.key.removeprefix(root): kv for kv in await self._read_valkey(root)}
         streams = [decode(StreamRecord, kv.value) for key, kv in entries.items() if key.startswith("streams/")]
         leftovers = [
             f"stream {record.stream} of {record.owner} is {record.state}"
@@ -143,14 +154,23 @@ class LeakCheck:
                 leftovers.append(f"key {key}{' (leased)' if kv.lease else ''}")
         return leftovers
 
+    async def _read_valkey(self, root: str) -> list[KeyValue]:
+        store = self._cluster.valkey.connect()
+        try:
+            return [
+                kv for prefix in ("streams/", "prompts/", "tokens/") for kv in (await store.range(root + prefix)).kvs
+            ]
+        finally:
+            await store.close()
+
     def _can_delete_journal(self, record: StreamRecord) -> bool:
-        """A gateway tries once, after the resume window. If it or etcd is gone then, the journal's lease ends it."""
+        """A gateway tries once, after the resume window. If it or the store is gone then, the journal expires."""
         age = time.time() - datetime.fromisoformat(record.updated_at).timestamp()
         ended_at = self._report.now() - age
-        latest_try = ended_at + RESUME_SECONDS + LONGEST_SECONDS + AFTERMATH_SECONDS  # the gateway may be frozen
-        injections = self._report.find_injections(ended_at - AFTERMATH_SECONDS)
-        has_outage = any(injection.kind in STORE_OUTAGES and injection.start < latest_try for injection in injections)
-        return record.owner == GATEWAYS[0] and not has_outage
+        delay = self._cluster.settings.resume_seconds + LONGEST_SECONDS + AFTERMATH_SECONDS  # the gateway may be frozen
+        timeline = self._report.timeline
+        has_outage = timeline.find(timeline.store_outages, Span(ended_at, ended_at + delay))
+        return not record.owner.startswith(GATEWAYS[1]) and not has_outage
 
     async def _find_files(self) -> list[str]:
         """Find whatever is named after a group or a launch, except the logs."""
@@ -160,7 +180,7 @@ class LeakCheck:
         return [f"file {path}" for path in paths if path.name.lstrip(".").startswith(POOLS) and path.suffix != ".log"]
 
     def _count_open_files(self, name: str) -> int:
-        return psutil.Process(self._cluster.processes.read()[name].pid).num_fds()
+        return psutil.Process(self._survivors[name].pid).num_fds()
 
     async def _find_open_files(self) -> list[str]:
         growth = {name: self._count_open_files(name) - before for name, before in self._open_files.items()}

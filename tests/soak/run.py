@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
+import os
 import random
 import signal
 import sys
@@ -15,17 +17,25 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from infctl.client.local.plan import Engine
-from tests.soak.client import TOOL_LEDGER, Client, References
+from tests.soak.client import Client, ClientContext
 from tests.soak.cluster import SoakCluster, start_cluster, wait_for
 from tests.soak.faults import Injector
+from tests.soak.harmful_requests import OVERLOAD_CLIENTS
+from tests.soak.judge import Judge
 from tests.soak.leaks import SAMPLE_SECONDS, LeakCheck
+from tests.soak.pauses import MAX_PAUSE_SECONDS
+from tests.soak.recovery import check_recovery, read_capacity
 from tests.soak.report import Report
-from tests.soak.schedule import ROUND_SECONDS, SHORTEST_SECONDS, Fault, Kind, make_schedule
-from tests.soak.verdict import MIN_SUCCESS_SHARE
-from tests.soak.workload import Case, Mode, make_cases
+from tests.soak.schedule import ROUND_SECONDS, SHORTEST_SECONDS, Fault, Kind, list_kinds, make_schedule
+from tests.soak.settings import PLAIN_POOL, POOLS, RequestStore, Settings, Timers
+from tests.soak.timeline import Action, Timeline
+from tests.soak.verdict import compute_limit, find_excesses
+from tests.soak.workload import Case, Mode, make_cases, make_full_size_cases, make_plain_cases
 from tests.support.processes import preload
 
-DEFAULT_SECONDS = 120.0
+FULL_SIZE_PAUSE_SECONDS = 8.0  # each of these prompts costs as much CPU as dozens of the others
+PLAIN_REFERENCE_CLIENTS = 8  # too few to crash an engine
+BACKOFF_SECONDS = 66.0  # the longest default restart delay, with its jitter
 SAMPLES_PER_LINE = 15
 
 
@@ -37,49 +47,86 @@ class Pace:
     pause_seconds: float
     round_seconds: float
     drain_seconds: float
+    token_seconds: float  # the most for a token on a busy machine
+    max_pause_seconds: float
+    launch_seconds: float  # the most from a crash to the next ready launch
 
 
 PACES = {
-    Engine.SIM: Pace(clients=14, pause_seconds=0.3, round_seconds=ROUND_SECONDS, drain_seconds=90),
-    Engine.SGLANG: Pace(clients=6, pause_seconds=1.0, round_seconds=400, drain_seconds=240),
+    Engine.SIM: Pace(
+        clients=10,
+        pause_seconds=0.6,
+        round_seconds=ROUND_SECONDS,
+        drain_seconds=90,
+        token_seconds=0.05,
+        max_pause_seconds=MAX_PAUSE_SECONDS,
+        launch_seconds=30,
+    ),
+    Engine.SGLANG: Pace(
+        clients=6,
+        pause_seconds=1.0,
+        round_seconds=800,
+        drain_seconds=240,
+        token_seconds=0.5,
+        max_pause_seconds=60,
+        launch_seconds=240,
+    ),
 }
 
 
-async def run_soak(folder: Path, *, seed: int, duration: float, engine: Engine) -> list[str]:
+async def run_soak(folder: Path, settings: Settings) -> list[str]:
     """Return the problems. Logs stay in `folder`."""
-    report = Report(folder)
-    command = f"make soak ARGS='--seed {seed} --duration {duration:g} --engine {engine}'"
-    schedule = make_schedule(seed, duration, PACES[engine].round_seconds)
-    report.log(f"{command}; logs are in {folder}")
+    report = Report(folder, Timeline(has_valkey=settings.store is not RequestStore.ETCD))
+    schedule = make_schedule(settings, PACES[settings.engine].round_seconds)
+    report.log(f"{settings.command}; logs are in {folder}")
     try:
-        async with start_cluster(engine, report) as cluster:
-            await _run_phases(cluster, report, schedule, seed=seed, duration=duration, engine=engine)
+        async with start_cluster(settings, report) as cluster:
+            await _run_phases(cluster, report, schedule)
     except Exception:
         report.add_problem(f"the soak stopped early: {traceback.format_exc()}")
-    report.log(f"faults: {', '.join(f'{kind} {count}' for kind, count in sorted(report.faults.items()))}")
-    report.log(f"successes: {dict(report.successes)}")
-    report.log(f"outcomes: {dict(report.outcomes)}; {report.migrated_streams} migrations in mid-stream")
+    _summarise(report)
     if report.problems:
         report.log("\n".join(["schedule:", *map(str, schedule), "first problems:", *report.problems[:20]]))
-    report.log(f"{'FAILED' if report.problems else 'PASSED'}: {command}; logs are in {folder}")
+    report.log(f"{'FAILED' if report.problems else 'PASSED'}: {settings.command}; logs are in {folder}")
     return report.problems
 
 
-async def _run_phases(
-    cluster: SoakCluster, report: Report, schedule: list[Fault], *, seed: int, duration: float, engine: Engine
-) -> None:
-    pace = PACES[engine]
-    cases = make_cases(seed, engine)
-    references = await _record_references(cluster, report, cases)
+def _summarise(report: Report) -> None:
+    requests = report.outcomes.total()
+    report.log(f"faults: {', '.join(f'{kind} {count}' for kind, count in sorted(report.faults.items()))}")
+    report.log(f"successes: {dict(report.successes)}", is_printed=False)
+    report.log(f"{requests} requests: {dict(report.outcomes)}; {report.migrated_streams} migrations in mid-stream")
+    report.log(f"longest pause beyond its faults: {report.longest_pause:.1f} s")
+    for allowance, count in report.errors.most_common():
+        report.log(f"errors: {count:4} (at most {compute_limit(allowance, requests)}) {allowance.name}")
+    for allowance in find_excesses(report.errors, requests):
+        report.add_problem(f"too many errors: {allowance.name}")
+
+
+def _make_judge(cluster: SoakCluster, report: Report, pace: Pace) -> Judge:
+    max_outages = dict.fromkeys(POOLS, pace.launch_seconds)
+    max_outages[PLAIN_POOL] += BACKOFF_SECONDS
+    return Judge(cluster, report, pace.max_pause_seconds, max_outages)
+
+
+async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault]) -> None:
+    settings = cluster.settings
+    pace = PACES[settings.engine]
+    context = ClientContext(cluster, report, _make_judge(cluster, report, pace), pace.token_seconds)
+    capacity = await read_capacity(cluster)
+    cases = make_cases(settings.seed, settings.engine)
+    plain_cases = make_plain_cases(OVERLOAD_CLIENTS)
+    full_size_cases = make_full_size_cases(settings.seed) if settings.engine is Engine.SIM else []
+    await _record_references(context, cases + full_size_cases, plain_cases)
     if report.problems:
         return
     report.log("the references are recorded; the schedule starts")
     report.origin = time.monotonic()
     report.successes.clear()
     report.outcomes.clear()
-    required = {case.name for case in cases} | set(Mode) | {case.next_turn.name for case in cases if case.next_turn}
-    if engine is Engine.SIM:  # the tiny model calls no tools
-        required.add(TOOL_LEDGER)
+    required = {case.name for case in cases + full_size_cases} | {*Mode, "next-turn"}
+    if settings.engine is Engine.SIM:  # the tiny model calls no tools
+        required.add(Action.TOOL_LEDGER)
 
     async def has_used_every_api() -> bool:
         return bool(report.problems) or all(report.successes[name] for name in required)
@@ -87,41 +134,53 @@ async def _run_phases(
     leaks = LeakCheck(cluster, report)
     stop = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
+        judging = tasks.create_task(context.judge.run())
         tasks.create_task(_monitor(leaks, report, stop))
-        for number in range(pace.clients):
-            client = Client(cluster, report, references, f"{seed}/{number}")
-            tasks.create_task(client.run(cases, pace.pause_seconds, stop))
-        await _inject_faults(Injector(cluster, report, pace.drain_seconds), report, schedule)
-        await asyncio.sleep(duration - report.now())
-        await wait_for(cluster.is_settled, "the pools are whole again")
+        runs = [
+            Client(context, number, retries=number % 2 == 0).run(cases, pace.pause_seconds, stop)
+            for number in range(pace.clients)
+        ]
+        runs.append(Client(context, len(runs), retries=True).run(plain_cases, pace.pause_seconds, stop))
+        if full_size_cases:
+            runs.append(Client(context, len(runs)).run(full_size_cases, FULL_SIZE_PAUSE_SECONDS, stop))
+        clients = [tasks.create_task(run) for run in runs]
+        await _inject_faults(Injector(context, pace.drain_seconds), report, schedule, list_kinds(settings))
+        await asyncio.sleep(settings.duration - report.now())
+        await check_recovery(cluster, report, capacity)
         await wait_for(has_used_every_api, f"a success of each of {sorted(required)}")
         stop.set()
-    if report.outcomes["ok"] < MIN_SUCCESS_SHARE * report.outcomes.total():
-        report.add_problem(f"fewer than {MIN_SUCCESS_SHARE:.0%} of the requests succeeded")
+        await asyncio.wait(clients)
+        judging.cancel()
+    context.judge.judge_until(math.inf)
     if not report.migrated_streams:
         report.add_problem("no stream migrated")
     await leaks.check_end()
 
 
-async def _record_references(cluster: SoakCluster, report: Report, cases: list[Case]) -> References:
-    references: References = {}
+async def _record_references(context: ClientContext, cases: list[Case], plain_cases: list[Case]) -> None:
+    async def run_in_turn(client: Client, share: list[Case]) -> None:
+        for case in share:
+            await client.run_case(case, Mode.STREAM)
+
     async with asyncio.TaskGroup() as tasks:
-        for case in cases:
+        for number, case in enumerate(cases):
             for mode in {Mode.STREAM if mode.is_streamed else Mode.WHOLE for mode in case.modes}:
-                tasks.create_task(Client(cluster, report, references, case.name).run_case(case, mode))
-    for (name, _), answer in references.items():
+                tasks.create_task(Client(context, number).run_case(case, mode))
+        for number in range(PLAIN_REFERENCE_CLIENTS):
+            tasks.create_task(run_in_turn(Client(context, number), plain_cases[number::PLAIN_REFERENCE_CLIENTS]))
+    context.judge.judge_references()
+    for (name, _), answer in context.references.items():
         if not answer.output and not answer.final:
-            report.add_problem(f"the reference of {name} is empty")
-    return references
+            context.report.add_problem(f"the reference of {name} is empty")
 
 
-async def _inject_faults(injector: Injector, report: Report, schedule: list[Fault]) -> None:
+async def _inject_faults(injector: Injector, report: Report, schedule: list[Fault], kinds: list[Kind]) -> None:
     async with asyncio.TaskGroup() as tasks:
         for fault in schedule:
             await asyncio.sleep(fault.start - report.now())
             tasks.create_task(injector.inject(fault))
     # Other faults may have taken away a kind's only target, or made the cluster refuse its drain.
-    for kind in Kind:
+    for kind in kinds:
         for choice in range(3):
             if not report.faults[kind]:
                 await injector.inject(Fault(report.now(), kind, SHORTEST_SECONDS, choice))
@@ -136,15 +195,19 @@ async def _monitor(leaks: LeakCheck, report: Report, stop: asyncio.Event) -> Non
             return
         if number % SAMPLES_PER_LINE == 0:
             leaks.check_logs()
-            report.log(f"{len(report.problems)} problems; {dict(report.outcomes)}; {leaks.describe_memory()}")
+            machine = f"{leaks.describe_memory()}; load {os.getloadavg()[0]:.1f}"
+            report.log(f"{len(report.problems)} problems; {dict(report.outcomes)}; {machine}")
         await asyncio.sleep(SAMPLE_SECONDS)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
-    parser.add_argument("--duration", type=float, default=DEFAULT_SECONDS, help="seconds of faults (default: 120)")
+    parser.add_argument("--duration", type=float, default=Settings.duration, help="seconds of faults (default: 240)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="default: a random one")
     parser.add_argument("--engine", type=Engine, choices=list(Engine), default=Engine.SIM)
+    parser.add_argument("--store", type=RequestStore, choices=list(RequestStore), default=Settings.store)
+    parser.add_argument("--workers", type=int, default=Settings.workers, help="of each gateway (default: 2)")
+    parser.add_argument("--timers", type=Timers, choices=list(Timers), default=Settings.timers)
     parser.add_argument("--folder", type=Path, help="an empty folder for the logs (default: a temporary one)")
     args = parser.parse_args()
     if args.duration <= 0:
@@ -157,7 +220,9 @@ def main() -> int:
 
     async def run_until_terminated() -> list[str]:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-        return await run_soak(folder, seed=args.seed, duration=args.duration, engine=args.engine)
+        return await run_soak(
+            folder, Settings(args.seed, args.duration, args.engine, args.store, args.workers, args.timers)
+        )
 
     try:
         return 1 if asyncio.run(run_until_terminated()) else 0

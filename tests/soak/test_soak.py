@@ -1,4 +1,4 @@
-"""Two minutes of the soak, and a sabotaged gateway that must fail it."""
+"""One short round of the soak, and a sabotaged gateway that must fail it."""
 
 import os
 import shlex
@@ -25,13 +25,15 @@ def run_soak(folder, *arguments, **env):
 
 
 def test_soak_passes(tmp_path):
-    code, log = run_soak(tmp_path, "--seed", "1")
+    code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short")
     assert code == 0, log.partition("first problems:")[2]
 
 
 @pytest.mark.long
 def test_sabotaged_gateway_fails_the_soak(tmp_path):
     gateway = shlex.join([sys.executable, str(SABOTAGE), "replay-cut-off-by-one"])
-    code, log = run_soak(tmp_path, "--seed", "2", "--duration", "40", INFCTL_GATEWAY_COMMAND=gateway)
+    code, log = run_soak(
+        tmp_path, "--seed", "2", "--duration", "60", "--timers", "short", INFCTL_GATEWAY_COMMAND=gateway
+    )
     assert code == 1 and ": wrong: " in log
     assert "schedule:" in log and "FAILED: make soak ARGS='--seed 2 " in log

@@ -1,50 +1,108 @@
 """The soak's verdict excuses an error only by a fault that explains it, and notices any change to an answer."""
 
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
 import pytest
 
 from tests.soak.answers import find_difference, read_answer
 from tests.soak.leaks import measure_growth
-from tests.soak.report import Injection
-from tests.soak.schedule import Kind, make_schedule
-from tests.soak.verdict import EVENTS_GONE, Exchange, is_error_allowed
+from tests.soak.pauses import measure_outage, measure_pause
+from tests.soak.schedule import (
+    ETCD_OUTAGES,
+    GATEWAY_FAULTS,
+    GATEWAY_KILLS,
+    VALKEY_OUTAGES,
+    Kind,
+    make_schedule,
+)
+from tests.soak.settings import PLAIN_POOL, Settings
+from tests.soak.timeline import Action, Exchange, Injection, Span, Timeline
+from tests.soak.verdict import ALLOWANCES, RAN_TWICE, find_allowance, find_excesses
+
+DOCS = Path(__file__).parents[2] / "docs"
+EARLIER = Exchange(0, 1, gateways=["gateway"], first_event_at=0)
+ELSEWHERE = replace(EARLIER, gateways=["other"])
+
+
+def make_exchange(error="", **fields):
+    return Exchange(10, 60, **{"gateways": ["gateway"], "pool": "demo", "first_event_at": 10, "error": error} | fields)
+
+
+def make_timeline(*kinds, target="gateway"):
+    return Timeline(has_valkey=True, injections=[Injection(20, 40, kind=kind, target=target) for kind in kinds])
+
+
+@pytest.mark.parametrize("allowance", ALLOWANCES, ids=lambda allowance: allowance.name)
+def test_the_manual_has_the_sentence(allowance):
+    assert allowance.sentence in " ".join((DOCS / allowance.page).read_text().split())
 
 
 @pytest.mark.parametrize(
     ("error", "fields", "excuses"),
     [
-        ("internal", {}, set()),
-        ("overloaded", {}, set()),
-        ("poison", {}, set()),
-        ("unavailable", {}, set()),
-        ("unavailable", {"needs_store": True}, {Kind.KILL_ETCD, Kind.FREEZE_ETCD} | {Kind.FREEZE_GATEWAY}),
-        ("disconnected", {}, {Kind.KILL_GATEWAY}),
-        ("disconnected", {"is_resumable": True, "request_id": "r1"}, set()),
-        ("not_found", {"is_resumable": True}, set()),
-        ("not_recoverable", {"contract": "continuable"}, set()),
-        ("not_recoverable", {"contract": "none"}, {Kind.KILL_RANK, Kind.KILL_GROUP, Kind.KILL_NODE, Kind.FREEZE_RANK}),
+        ("internal", {}, ()),
+        ("overloaded", {}, ()),
+        ("poison", {}, ()),
+        ("journal_impossible", {}, ()),
+        ("unavailable", {}, ()),
+        ("unavailable", {"action": Action.IDEMPOTENT}, VALKEY_OUTAGES),
+        ("unavailable", {"action": Action.CANCEL, "earlier": ELSEWHERE}, ETCD_OUTAGES),
+        ("unavailable", {"action": Action.CANCEL, "earlier": EARLIER}, GATEWAY_KILLS),
+        ("disconnected", {}, GATEWAY_KILLS),
+        ("disconnected", {"gateways": ["other"]}, ()),
+        ("disconnected", {"journal": "interval", "request_id": "r1"}, ()),
+        ("not_found", {"journal": "interval"}, ()),
+        ("not_found", {"journal": "interval", "first_event_at": 19.9}, GATEWAY_FAULTS),
+        ("not_found", {"journal": "sync", "first_event_at": 19.9, "first_token_at": 19.9}, ()),
+        ("cancelled", {"journal": "interval", "absences": [Span(10, 60)]}, ()),
+        ("previous_response_not_found", {"action": Action.READ_RESPONSE, "earlier": ELSEWHERE}, ()),
+        (RAN_TWICE, {"action": Action.IDEMPOTENT, "earlier": EARLIER}, ()),
+        ("not_recoverable", {"can_continue": False, "first_token_at": 10}, ()),
     ],
 )
 def test_single_faults_that_excuse_an_error(error, fields, excuses):
-    exchange = Exchange(0.0, gateways=["gateway"], error=error, **fields)
-    assert {kind for kind in Kind if is_error_allowed(exchange, [Injection(kind, "gateway", 60.0)])} == excuses
+    exchange = make_exchange(error, **fields)
+    assert {kind for kind in Kind if find_allowance(exchange, make_timeline(kind))} == set(excuses)
+    assert not find_allowance(exchange, make_timeline())
 
 
-def test_a_cancel_may_time_out_only_if_its_own_gateway_or_the_owner_froze():
-    stream = Exchange(0.0, gateways=["owner"])
-    cancel = Exchange(1.0, earlier=stream, gateways=["entry"], error="unavailable")
-    freezes = [Injection(Kind.FREEZE_GATEWAY, name, 2.0) for name in ("owner", "entry", "other")]
-    assert [freeze.target for freeze in freezes if is_error_allowed(cancel, [freeze])] == ["owner", "entry"]
+def test_only_the_crashes_of_its_own_workers_count_against_a_request():
+    timeline = Timeline(injections=[Injection(20, 20, kind=Kind.KILL_POOL, target="demo", launches=set("abcd"))])
+    exchange = make_exchange("unavailable", message="migration limit reached", lost_launches=list("abcd"))
+    assert find_allowance(exchange, timeline)
+    assert not find_allowance(replace(exchange, lost_launches=list("abcx")), timeline)
+    assert not find_allowance(replace(exchange, error="poison"), timeline)
 
 
-def test_events_may_be_gone_only_if_their_gateway_died_without_a_journal():
-    exchange = Exchange(0.0, is_resumable=True, gateways=["owner"], error="invalid_request", message=EVENTS_GONE)
-    kill = Injection(Kind.KILL_GATEWAY, "owner", 60.0)
-    outage = Injection(Kind.FREEZE_ETCD, "etcd", 0.0)
-    assert is_error_allowed(exchange, [kill, outage])
-    assert not is_error_allowed(exchange, [kill])
-    assert not is_error_allowed(exchange, [outage])
-    exchange.message = "another mistake"
-    assert not is_error_allowed(exchange, [kill, outage])
+def test_only_a_pool_that_is_down_and_does_not_wait_may_refuse_requests():
+    timeline = Timeline()
+    timeline.outages |= {"demo": [Span(50)], PLAIN_POOL: [Span(20, 40)]}
+    assert not find_allowance(make_exchange("unavailable"), timeline)
+    assert not find_allowance(make_exchange("unavailable", pool=PLAIN_POOL), timeline)
+    timeline.outages[PLAIN_POOL].append(Span(50))
+    assert find_allowance(make_exchange("unavailable", pool=PLAIN_POOL), timeline)
+
+
+@pytest.mark.parametrize(
+    ("journal", "causes"), [("interval", GATEWAY_FAULTS), ("sync", GATEWAY_FAULTS + VALKEY_OUTAGES)]
+)
+def test_a_fault_explains_only_its_own_part_of_a_pause(journal, causes):
+    exchange = make_exchange(journal=journal, first_token_at=10, pauses=[Span(20, 60)])
+    for kind in Kind:
+        assert measure_pause(exchange, make_timeline(kind)) == (15 if kind in causes else 40)
+
+
+def test_an_outage_counts_from_the_last_fault_of_its_own_pool():
+    timeline = make_timeline(Kind.LATE_MODEL, target=PLAIN_POOL)
+    assert measure_outage(PLAIN_POOL, Span(20, 100), timeline) == 60
+    assert measure_outage("demo", Span(20, 100), timeline) == 80
+
+
+def test_each_kind_of_error_has_its_own_limit():
+    common, rare, *_ = ALLOWANCES
+    assert find_excesses(Counter({common: 100, rare: 100}), requests=5000) == [rare]
 
 
 def test_only_the_framing_of_an_answer_may_differ():
@@ -64,6 +122,6 @@ def test_growth_ignores_the_warm_up():
 
 
 def test_a_longer_schedule_extends_a_shorter_one():
-    schedule = make_schedule(7, 120)
+    schedule = make_schedule(Settings(7))
     assert {fault.kind for fault in schedule} == set(Kind)
-    assert schedule == make_schedule(7, 3600)[: len(schedule)] != make_schedule(8, 120)
+    assert schedule == make_schedule(Settings(7, 3600))[: len(schedule)] != make_schedule(Settings(8))

@@ -1,95 +1,274 @@
-"""Which errors the manual allows, given a request's contract and the faults that overlapped it. No I/O."""
+"""Which errors a soak allows: each needs a sentence of the manual, and its fault must have touched the request. No I/O.
+
+When a soak fails, fix the product. Do not write a sentence into the manual in order to quote it here.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
 
-from tests.soak.cluster import RESUME_SECONDS
-from tests.soak.report import Injection
-from tests.soak.schedule import Kind
+from tests.soak.pauses import find_obstacles
+from tests.soak.schedule import ETCD_OUTAGES, GATEWAY_FAULTS, GATEWAY_KILLS, VALKEY_LOSSES, Kind
+from tests.soak.settings import PLAIN_POOL
+from tests.soak.timeline import AFTERMATH_SECONDS, Action, Exchange, Injection, Span, Timeline
 
-DISCONNECTED = "disconnected"  # the client's own code for a connection that broke
-EVENTS_GONE = "retrieve it without stream"  # ends the error for a stored response that has no journal
-AFTERMATH_SECONDS = 5.0  # for processes to notice a kill, or to reconnect to etcd
+# The clients' own codes.
+DISCONNECTED = "disconnected"
+RAN_TWICE = "ran_twice"
+EVENTS_GONE = "events_gone"  # a 400 for streaming a stored response that has no journal
+
+# The manual's figures.
 MIGRATION_LIMIT = 3
-POISON_CRASHES = 3
-MIN_SUCCESS_SHARE = 0.9
+DETACH_GRACE_SECONDS = 15.0
+CATCH_UP_SECONDS = 10.0
+WRITE_SECONDS = 1.0  # a background write takes up to 0.25 s on an idle machine
 
-STORE_OUTAGES = (Kind.KILL_ETCD, Kind.FREEZE_ETCD)
-_CRASHES = (Kind.KILL_RANK, Kind.KILL_GROUP, Kind.KILL_NODE)
-
-
-@dataclass
-class Exchange:
-    """A request as its client saw it, over all its connections. `error` is a code, or "".
-
-    `needs_store`: it depends on etcd. `earlier` is the request whose stream or stored response it names.
-    `longest_absence`: the seconds that a reconnect took.
-    """
-
-    start: float
-    needs_store: bool = False
-    is_resumable: bool = False
-    earlier: Exchange | None = None
-    gateways: list[str] = field(default_factory=list)
-    request_id: str = ""
-    contract: str = ""
-    bodies: list[Any] = field(default_factory=list)
-    is_complete: bool = False
-    has_cancelled: bool = False
-    longest_absence: float = 0.0
-    error: str = ""
-    message: str = ""
+MIN_LIMIT = 16  # one fault may hit every client at once, however short the run
 
 
-def is_error_allowed(exchange: Exchange, injections: Sequence[Injection]) -> bool:
-    """`injections` are the faults that overlapped the exchange or its earlier request."""
+@dataclass(frozen=True)
+class Allowance:
+    """`sentence` stands in `page` under docs/. At most `share` of a run's requests may end this way."""
+
+    name: str
+    codes: tuple[str, ...]
+    page: str
+    sentence: str
+    applies: Callable[[Exchange, Timeline], object]
+    share: float = 0.005
+
+
+def _find_owner_faults(exchange: Exchange, timeline: Timeline) -> list[Injection]:
+    """Return the kills and freezes of the gateways that may have had the stream or the response."""
     original = exchange.earlier or exchange
-    kinds = [injection.kind for injection in injections]
-    crashes = sum(kind in _CRASHES for kind in kinds)
-    worker_faults = crashes + kinds.count(Kind.FREEZE_RANK)
-    has_store_outage = any(kind in STORE_OUTAGES for kind in kinds)
-    gateway_kills = [injection for injection in injections if injection.kind is Kind.KILL_GATEWAY]
-    owner_faults = [
-        injection
-        for injection in injections
-        if injection.kind in (Kind.KILL_GATEWAY, Kind.FREEZE_GATEWAY) and injection.target in original.gateways
-    ]
-    # The journal is written in the background, so a gateway that dies or freezes early or without etcd may leave none.
-    may_lack_journal = any(
-        fault.target == original.gateways[0] and (has_store_outage or fault.start < original.start + AFTERMATH_SECONDS)
-        for fault in owner_faults
+    return timeline.find(GATEWAY_FAULTS, Span(original.start, exchange.end), original.gateways, aftermath=0)
+
+
+def _needs_other_gateway(exchange: Exchange, timeline: Timeline) -> bool:
+    """Check whether the gateway that was asked lacks the earlier request in its memory."""
+    is_owner = exchange.earlier is not None and exchange.earlier.gateways == exchange.gateways
+    return not is_owner or any(fault.kind in GATEWAY_KILLS for fault in _find_owner_faults(exchange, timeline))
+
+
+def _was_unwritten(written_at: float, fault: Injection, timeline: Timeline) -> bool:
+    """Check whether the store gave a gateway no time for a background write before its fault."""
+    span = Span(written_at, fault.start)
+    outages = timeline.find(timeline.store_outages, span)
+    return span.measure_uncovered(outage.extend() for outage in outages) < WRITE_SECONDS
+
+
+def _lost_its_gateway(exchange: Exchange, timeline: Timeline) -> bool:
+    can_reconnect = exchange.journal and exchange.request_id
+    return not can_reconnect and bool(timeline.find(GATEWAY_KILLS, exchange, exchange.gateways, aftermath=0))
+
+
+def _was_cancelled_by_takeover(exchange: Exchange, timeline: Timeline) -> object:
+    may_lack_lease = timeline.find(ETCD_OUTAGES, exchange) or _find_owner_faults(exchange, timeline)
+    return exchange.has_cancelled and may_lack_lease
+
+
+def _cannot_leave_lost_worker(exchange: Exchange, timeline: Timeline) -> bool:
+    return not exchange.can_continue and exchange.has_tokens and timeline.count_lost_workers(exchange) > 0
+
+
+def _lost_too_many_workers(exchange: Exchange, timeline: Timeline) -> bool:
+    return "migration limit" in exchange.message and timeline.count_lost_workers(exchange) > MIGRATION_LIMIT
+
+
+def _had_no_group(exchange: Exchange, timeline: Timeline) -> bool:
+    end = Span(exchange.end - WRITE_SECONDS, exchange.end + WRITE_SECONDS)  # outages are sampled
+    return exchange.pool == PLAIN_POOL and any(outage.overlaps(end) for outage in timeline.outages[PLAIN_POOL])
+
+
+def _met_overload(exchange: Exchange, timeline: Timeline) -> object:
+    return timeline.find([Kind.OVERLOAD], exchange, [exchange.pool])
+
+
+def _key_met_outage(exchange: Exchange, timeline: Timeline) -> object:
+    return exchange.action is Action.IDEMPOTENT and timeline.find(timeline.store_outages, exchange)
+
+
+def _claim_met_outage(exchange: Exchange, timeline: Timeline) -> object:
+    is_away = timeline.find(ETCD_OUTAGES, exchange) or timeline.find(GATEWAY_FAULTS, exchange, exchange.gateways, 0)
+    return exchange.action is Action.TOOL_LEDGER and is_away
+
+
+def _cancel_missed_owner(exchange: Exchange, timeline: Timeline) -> object:
+    if exchange.action is not Action.CANCEL or not _needs_other_gateway(exchange, timeline):
+        return False
+    return _find_owner_faults(exchange, timeline) or timeline.find(ETCD_OUTAGES, exchange)
+
+
+def _lookup_missed_store_and_owner(exchange: Exchange, timeline: Timeline) -> object:
+    outages = timeline.find(timeline.store_outages, exchange, aftermath=AFTERMATH_SECONDS + CATCH_UP_SECONDS)
+    return exchange.action is Action.READ_RESPONSE and outages and _find_owner_faults(exchange, timeline)
+
+
+def _names_stream(exchange: Exchange) -> bool:
+    return bool(exchange.journal) or exchange.action in (Action.CANCEL, Action.IDEMPOTENT)
+
+
+def _lost_gateway_before_record(exchange: Exchange, timeline: Timeline) -> bool:
+    if not _names_stream(exchange) or (exchange.journal == "sync" and exchange.has_tokens):
+        return False
+    original = exchange.earlier or exchange
+    faults = [fault for fault in _find_owner_faults(exchange, timeline) if fault.target == original.gateways[0]]
+    return any(_was_unwritten(original.first_event_at, fault, timeline) for fault in faults)
+
+
+def _lost_gateway_before_response(exchange: Exchange, timeline: Timeline) -> bool:
+    if exchange.action is not Action.READ_RESPONSE or exchange.earlier is None:
+        return False
+    kills = [fault for fault in _find_owner_faults(exchange, timeline) if fault.kind in GATEWAY_KILLS]
+    return any(_was_unwritten(exchange.earlier.end, kill, timeline) for kill in kills)
+
+
+def _find_losses(exchange: Exchange, timeline: Timeline) -> list[Injection]:
+    return timeline.find(VALKEY_LOSSES, Span((exchange.earlier or exchange).start, exchange.end), aftermath=0)
+
+
+def _lost_both_copies(exchange: Exchange, timeline: Timeline) -> bool:
+    """Valkey lost the data, and its gateway failed before it could write them again."""
+    return (_names_stream(exchange) or exchange.action is Action.READ_RESPONSE) and any(
+        _was_unwritten(loss.start, fault, timeline)
+        for loss in _find_losses(exchange, timeline)
+        for fault in _find_owner_faults(exchange, timeline)
     )
-    has_expired = exchange.longest_absence >= RESUME_SECONDS
-    cannot_resume = exchange.is_resumable and (may_lack_journal or has_expired)
-    # Until its background write, only the owner knows a stream or a response.
-    is_earlier_unreachable = exchange.earlier is not None and (bool(owner_faults) or has_store_outage)
-    match exchange.error:
-        case "disconnected" if exchange.has_cancelled and (has_store_outage or owner_faults):
-            return True  # the owner had lost its lease, so the cancel was a takeover, after which it is silent (R3)
-        case "disconnected":
-            can_reconnect = exchange.is_resumable and exchange.request_id
-            return not can_reconnect and any(kill.target == exchange.gateways[-1] for kill in gateway_kills)
-        case "not_recoverable":
-            return cannot_resume or (exchange.contract.startswith("none") and worker_faults > 0)
-        case "not_found" | "previous_response_not_found":
-            return cannot_resume or is_earlier_unreachable
-        case "invalid_request" if exchange.message.endswith(EVENTS_GONE):
-            return cannot_resume  # the client then checks the stored response
-        case "cancelled":
-            return has_expired
-        case "unavailable":
-            # A frozen gateway finds that its call to etcd has timed out, as may one for an earlier request's record.
-            was_frozen = any(
-                fault.kind is Kind.FREEZE_GATEWAY and fault.target in exchange.gateways for fault in injections
-            )
-            uses_store = exchange.needs_store or exchange.earlier is not None
-            lacks_store = uses_store and (has_store_outage or was_frozen)
-            return lacks_store or is_earlier_unreachable or worker_faults > MIGRATION_LIMIT
-        case "journal_impossible":
-            return exchange.message.endswith("not-continuable")  # the client checks why its contract is that weak
-        case "poison":
-            return crashes >= POISON_CRASHES
-    return False
+
+
+def _was_kept_away(exchange: Exchange, timeline: Timeline) -> bool:
+    """Faults kept the client from reconnecting for the whole grace period."""
+    return any(
+        absence.end - absence.start >= DETACH_GRACE_SECONDS
+        and absence.measure_uncovered(find_obstacles(exchange, absence, timeline)) < AFTERMATH_SECONDS
+        for absence in exchange.absences
+    )
+
+
+ALLOWANCES = (
+    Allowance(
+        "gateway killed",
+        (DISCONNECTED,),
+        "concepts/recovery.md",
+        "Other clients lose their stream.",
+        _lost_its_gateway,
+        share=0.03,
+    ),
+    Allowance(
+        "cancelled by a takeover",
+        (DISCONNECTED,),
+        "clients/cancel.md",
+        "An owner that is still alive then closes the connection without an error event.",
+        _was_cancelled_by_takeover,
+    ),
+    Allowance(
+        "worker lost under the contract none",
+        ("not_recoverable",),
+        "concepts/recovery.md",
+        "The response ends with `not_recoverable`. A request with no token yet is restarted instead.",
+        _cannot_leave_lost_worker,
+    ),
+    Allowance(
+        "fourth worker lost",
+        ("unavailable",),
+        "design.md",
+        "A migration after a fault counts against the request's limit (three)",
+        _lost_too_many_workers,
+    ),
+    Allowance(
+        "no group, and no launchWaitSeconds",
+        ("unavailable",),
+        "operate/one-replica.md",
+        "Without it, streams fail after 30 s and new requests get 503.",
+        _had_no_group,
+        share=0.1,
+    ),
+    Allowance(
+        "pool full",
+        ("overloaded",),
+        "concepts/admission.md",
+        "What the pool cannot hold is rejected with a retry time.",
+        _met_overload,
+    ),
+    Allowance(
+        "poison prompt",
+        ("poison",),
+        "clients/errors.md",
+        "The request crashed engines repeatedly",
+        lambda exchange, _: exchange.action is Action.POISON,
+        share=0.02,
+    ),
+    Allowance(
+        "idempotency key without the store",
+        ("unavailable",),
+        "clients/resume.md",
+        "While the store is unreachable, requests with a key get a retryable 503.",
+        _key_met_outage,
+        share=0.04,
+    ),
+    Allowance(
+        "tool ledger without etcd",
+        ("unavailable",),
+        "clients/tools.md",
+        "The claim failed because etcd or the gateways are away.",
+        _claim_met_outage,
+        share=0.02,
+    ),
+    Allowance(
+        "cancel without the owner",
+        ("unavailable",),
+        "clients/cancel.md",
+        "The owner did not confirm. It is safe to retry.",
+        _cancel_missed_owner,
+    ),
+    Allowance(
+        "response without the store and the owner",
+        ("unavailable",),
+        "clients/responses.md",
+        "During a store outage and for ten seconds after it, an id that the gateway cannot find gets 503.",
+        _lookup_missed_store_and_owner,
+    ),
+    Allowance(
+        "gateway lost before it wrote the stream",
+        ("not_found", "not_recoverable", EVENTS_GONE, RAN_TWICE),
+        "clients/resume.md",
+        "So a gateway that is killed or frozen may leave no record of a new stream",
+        _lost_gateway_before_record,
+    ),
+    Allowance(
+        "gateway lost before it wrote the response",
+        ("not_found", "previous_response_not_found"),
+        "clients/responses.md",
+        "No request waits for that write or fails with it.",
+        _lost_gateway_before_response,
+    ),
+    Allowance(
+        "Valkey's data and the gateway lost",
+        ("not_found", "previous_response_not_found", "not_recoverable", "position_unknown", EVENTS_GONE, RAN_TWICE),
+        "operate/request-store.md",
+        "A client notices a loss only if the gateway is gone before it has written the data again",
+        _lost_both_copies,
+    ),
+    Allowance(
+        "no reconnect within the grace period",
+        ("cancelled",),
+        "clients/cancel.md",
+        "the request is cancelled once no reader is left and the grace period ends.",
+        _was_kept_away,
+    ),
+)
+
+
+def find_allowance(exchange: Exchange, timeline: Timeline) -> Allowance | None:
+    candidates = (allowance for allowance in ALLOWANCES if exchange.error in allowance.codes)
+    return next((allowance for allowance in candidates if allowance.applies(exchange, timeline)), None)
+
+
+def compute_limit(allowance: Allowance, requests: int) -> int:
+    return MIN_LIMIT + int(allowance.share * requests)
+
+
+def find_excesses(errors: Counter[Allowance], requests: int) -> list[Allowance]:
+    return [allowance for allowance, count in errors.items() if count > compute_limit(allowance, requests)]

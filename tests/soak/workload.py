@@ -1,7 +1,8 @@
 """The soak's requests: agents, chats and long reasoning in every API, scaled down for a small machine.
 
 In production an agent's step adds 870 tokens to a cached prefix of 120,000, a chat's prompt has 6,900 tokens (85,000 at
-p99), and reasoning generates 30,000. Prompts keep these proportions. Each request has only one right answer.
+p99), and reasoning generates 30,000. Prompts keep these proportions, and two have their full size. Each request has
+only one right answer.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from enum import StrEnum
 from typing import Any
 
 from infctl.client.local.plan import MODEL, Engine
+from tests.soak.settings import PLAIN_POOL
 from tests.support.inputs import images
 
 CHAT = "/v1/chat/completions"
@@ -24,6 +26,7 @@ GENERATE = "/generate"
 AGENT_TOKENS = 120
 CHAT_TOKENS = 85
 REASONING_TOKENS = 400
+POISON_BYTE = 0x7F  # a token that no other prompt has, and that the simulated engine never generates
 _WORDS = ("the", "worker", "gateway", "daemon", "sends", "keeps", "counts", "lease", "queue", "request", "again")
 _SCHEMA = {"type": "object", "properties": {"path": {"type": "string"}}, "required": ["path"]}
 
@@ -57,6 +60,44 @@ class Case:
     modes: tuple[Mode, ...] = _ALL_MODES
     next_turn: Case | None = None
     can_continue: bool = True
+    is_poison: bool = False
+
+    @property
+    def pool(self) -> str:
+        return self.body["model"] if self.body else ""
+
+    @property
+    def max_tokens(self) -> int:
+        return (self.body or {}).get("max_tokens", AGENT_TOKENS)
+
+
+def make_poison(pool: str, number: int) -> Case:
+    body = {"model": pool, "prompt": f"request {number} {POISON_BYTE:c}", "max_tokens": CHAT_TOKENS}
+    return Case("poison", COMPLETIONS, body, _PLAIN_MODES, is_poison=True)
+
+
+def make_plain_cases(count: int) -> list[Case]:
+    """Return different requests for the pool with default settings."""
+    greedy = {"model": PLAIN_POOL, "temperature": 0, "max_tokens": CHAT_TOKENS}
+    cases = []
+    for number in range(count // 2):
+        text = f"request {number}"
+        messages = [{"role": "user", "content": text}]
+        cases.append(Case(f"plain-{number}", COMPLETIONS, greedy | {"prompt": text}, (Mode.STREAM,)))
+        cases.append(Case(f"plain-chat-{number}", CHAT, greedy | {"messages": messages}, (Mode.STREAM,)))
+    return cases
+
+
+def make_full_size_cases(seed: int) -> list[Case]:
+    """The longer one is sent as token ids, because tokenising it would take much of the soak's CPU."""
+    rng = random.Random(seed)
+    greedy = {"model": MODEL, "temperature": 0, "max_tokens": AGENT_TOKENS}
+    messages = [{"role": "user", "content": " ".join(rng.choices(_WORDS, k=20_000))}]
+    token_ids = rng.choices(range(300, 600), k=120_000)  # words
+    return [
+        Case("full-size-chat", CHAT, greedy | {"messages": messages}),
+        Case("full-size-completion", COMPLETIONS, greedy | {"prompt": token_ids}),
+    ]
 
 
 def make_cases(seed: int, engine: Engine) -> list[Case]:
@@ -118,8 +159,14 @@ def make_cases(seed: int, engine: Engine) -> list[Case]:
         Case("grammar", COMPLETIONS, make_completion(CHAT_TOKENS, regex="[0-9]{20}-[a-z]{40}")),
         Case("penalty", COMPLETIONS, make_completion(CHAT_TOKENS, presence_penalty=1.0)),
         Case("generate", GENERATE, generate),
-        Case("embeddings", "/v1/embeddings", {"model": "embed", "input": documents}, whole),
-        Case("rerank", "/v1/rerank", {"model": "rerank", "query": "lease", "documents": documents}, whole),
+        Case("embeddings", "/v1/embeddings", {"model": "embed", "input": documents}, whole, can_continue=False),
+        Case(
+            "rerank",
+            "/v1/rerank",
+            {"model": "rerank", "query": "lease", "documents": documents},
+            whole,
+            can_continue=False,
+        ),
         Case("count-tokens", f"{MESSAGES}/count_tokens", messages_agent, whole),
         Case("tokenize", "/tokenize", {"model": MODEL, "prompt": make_text(6900)}, whole),
         Case("model", f"/v1/models/{MODEL}", None, whole),

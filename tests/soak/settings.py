@@ -1,0 +1,46 @@
+"""What can differ between two soaks, and the names that all of them use."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+from infctl.client.local.plan import POOL, Engine
+
+# Processes, nodes and gateways share these names. The first of each is never killed, so that a leak can add up.
+NODES = ("noded", "noded-2", "noded-3")
+GATEWAYS = ("gateway", "gateway-2")
+PLAIN_POOL = "plain"  # has the default settings of a pool, and engines that crash under load
+POOLS = (POOL, PLAIN_POOL, "embed", "rerank")
+REPLICAS = 3
+WAIT_SECONDS = 600.0  # ends whatever hangs
+
+
+class RequestStore(StrEnum):
+    ETCD = "etcd"
+    VALKEY = "valkey"
+    VALKEY_CLUSTER = "valkey-cluster"
+
+
+class Timers(StrEnum):
+    DEFAULT = "default"
+    SHORT = "short"  # those that the checks at the end wait for: the resume window and the restart back-off
+
+
+@dataclass(frozen=True)
+class Settings:
+    seed: int
+    duration: float = 240.0
+    engine: Engine = Engine.SIM
+    store: RequestStore = RequestStore.VALKEY_CLUSTER
+    workers: int = 2
+    timers: Timers = Timers.DEFAULT
+
+    @property
+    def resume_seconds(self) -> float:
+        return 120.0 if self.timers is Timers.DEFAULT else 30.0
+
+    @property
+    def command(self) -> str:
+        flags = " ".join(f"--{name} {value}" for name, value in asdict(self).items())
+        return f"make soak ARGS='{flags}'"
