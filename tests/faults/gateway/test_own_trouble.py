@@ -45,6 +45,9 @@ async def test_no_engine_is_blamed(tmp_path):
                     error = (await response.json())["error"]
                 assert (response.status, error["retryable"], response.headers["retry-after"]) == (503, True, "1")
                 assert "the gateway cannot connect to an engine: too many open files" in error["message"]
+            for _ in range(8):  # the port must outlive failed accepts on each of its descriptors
+                with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+                    await watch(cluster.url, body(), timeout=0.2)
             await wait_for_finding(cluster, "gateway/gw1", "too many open files", "LimitNOFILE")
             record = await cluster.read_record(cluster.keys.gateway("gw1"), GatewayRecord)
         assert not record.stats["quarantined"] and "breaker_opened" not in record.stats["counters"]
