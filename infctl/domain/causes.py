@@ -274,6 +274,11 @@ def precedence(exit_code: int | None, output: str) -> Precedence:
     return Precedence.FOLLOWED if lost_peer else Precedence.FAILED
 
 
+def was_killed(reason: str, exit_precedence: int) -> bool:
+    """Check whether a signal from outside ended the engine, other than that of the OOM killer."""
+    return reason == Cause.CRASH and exit_precedence == Precedence.KILLED
+
+
 def classify(evidence: Evidence) -> Cause:
     """Return the most definite cause that the evidence supports."""
     if evidence.ordered is not None:

@@ -46,6 +46,12 @@ class Run(NamedTuple):
     generated: int
     committed: int
     is_on_trial: bool
+    was_killed: bool = False  # the engine was, from outside
+
+    @property
+    def is_likely_victim(self) -> bool:
+        """Whether it was making progress until somebody ended its engine."""
+        return self.was_killed and self.generated > 1
 
 
 class Engine(NamedTuple):
@@ -74,6 +80,8 @@ def blame(run: Run, *, load: int, on_trial: int) -> tuple[int, bool]:
     """
     marks = run.suspect.marks
     if on_trial and not run.is_on_trial and is_cleared(run.generated, run.suspect.tokens):
+        return marks, False
+    if run.is_likely_victim and marks >= MARKS_FOR_TRIAL:
         return marks, False
     if run.is_on_trial and on_trial == 1:
         return max(marks + 1, MARKS_FOR_ISOLATION), marks >= MARKS_FOR_ISOLATION and load == 1

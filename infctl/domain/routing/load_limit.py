@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 EVIDENCE_SECONDS = 1800.0  # holds three crashes of a model that takes ten minutes to load
-MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number
+MIN_LOAD = 8  # with fewer requests, one of them is a likelier cause than their number,
+MIN_LIGHT_CRASHES = 5  # unless there are more crashes than a poison request causes among others
+NEAR_LIMIT = 0.75  # of a limit; gateways round their shares down, and slots take a moment to refill
 MIN_CRASHES = 3  # two happen by chance, and to every poison request
 MIN_MEMORY_CRASHES = 2  # these name their cause
 CRASHED_SHARE = 0.25  # of the groups; a large pool has a few crashes at any load
@@ -16,32 +18,39 @@ END_FACTOR = 1.5  # of the load that crashed; gateways round their shares down, 
 
 
 class Crash(NamedTuple):
-    """`launch` exited for no known reason while it had `load` requests."""
+    """`launch` exited for no known reason while it had `load` requests. `was_killed`: by a signal."""
 
     launch: str
     at: float
     load: int
     is_out_of_memory: bool = False
+    was_killed: bool = False
 
 
-def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, *, is_limited: bool) -> list[Crash]:
+def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: int = 0) -> list[Crash]:
     """Return the crashes that call for a lower limit after the last one, or [].
 
-    `sustained` is the most requests that one of the `groups` has lately run for a while.
+    `sustained` is the most requests that one of the `groups` has lately run for a while. `limit` is the present one.
     """
 
     def follows_load(crash: Crash) -> bool:
         if crash.is_out_of_memory:  # memory grows with the contexts too, so surviving a load proves little
             return crash.load > max(1, sustained // 2)
-        return crash.load > max(1, sustained) and (is_limited or crash.load >= MIN_LOAD)
+        return crash.load > max(1, sustained)
 
     if not follows_load(crashes[-1]):
         return []
-    if is_limited:
+    if limit and crashes[-1].load >= NEAR_LIMIT * limit:
         return [crashes[-1]]
-    evidence = list(filter(follows_load, crashes))
-    needed = MIN_MEMORY_CRASHES if all(crash.is_out_of_memory for crash in evidence) else MIN_CRASHES
-    return evidence if len(evidence) >= max(needed, CRASHED_SHARE * groups) else []
+    candidates = list(filter(follows_load, crashes))
+    for needed, evidence in (
+        (MIN_MEMORY_CRASHES, [crash for crash in candidates if crash.is_out_of_memory]),
+        (MIN_CRASHES, [crash for crash in candidates if crash.load >= MIN_LOAD]),
+        (MIN_LIGHT_CRASHES, [crash for crash in candidates if not crash.was_killed]),
+    ):
+        if crashes[-1] in evidence and len(evidence) >= max(needed, CRASHED_SHARE * groups):
+            return evidence
+    return []
 
 
 def lower_limit(crash_load: int, sustained: int) -> int:

@@ -128,3 +128,17 @@ async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
             await wait_for_crashes(cluster, hangs)
             await cluster.healthy("a")
         assert "is refused until" in (await watch(cluster.url, request)).error["message"]
+
+
+async def test_stream_whose_engines_are_killed_is_not_poison(tmp_path):
+    async with running(tmp_path, ("a",), tp=1, sim=("--sim-decode-seconds", "0.2"), **FAST_RESTART) as cluster:
+        seen = Seen()
+        stream = asyncio.create_task(watch(cluster.url, body(tokens=500), seen, timeout=200))
+        for kills in range(1, 5):
+            goal = len(seen.ids) + 3
+            await until(lambda goal=goal: len(seen.ids) >= goal, 60, "the stream runs")
+            (await cluster.rank("a", 0)).kill()
+            await wait_for_crashes(cluster, kills)
+        await stream
+        assert (seen.error["type"], seen.error["retryable"]) == ("unavailable", True)
+        assert await list_refused(cluster) == []

@@ -13,10 +13,11 @@ from dataclasses import dataclass, field
 import structlog
 from msgspec.structs import replace
 
-from infctl.domain.causes import Cause
+from infctl.domain.causes import Cause, was_killed
 from infctl.domain.routing.load_limit import (
     END_FACTOR,
     EVIDENCE_SECONDS,
+    MIN_CRASHES,
     Crash,
     find_evidence,
     lower_limit,
@@ -35,6 +36,7 @@ from infctl_daemon.gateway.scheduler.verdict_store import VerdictStore
 
 log = structlog.get_logger()
 TICK_SECONDS = 1.0
+MAX_LAUNCHES = 32  # in a record; enough that a few poison requests do not explain them all
 SUSTAINED_TICKS = 5  # longer than a peer's report may be old, and than a crash takes to be noticed
 
 
@@ -77,25 +79,27 @@ class LoadLimits:
         poisoned = self.history.list_poisoned_launches()
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
         evidence.crashes = [crash for crash in evidence.crashes if crash.launch not in poisoned]
-        evidence.crashes.append(
-            Crash(notice.launch, self.context.now(), min(load, group.max_running), is_out_of_memory)
-        )
+        running = min(load, group.max_running)
+        is_kill = was_killed(notice.reason, notice.precedence)
+        evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory, is_kill))
         sustained = max(evidence.sustained_at, default=0)
         groups = len(self._list_groups()[name])
-        crashes = find_evidence(evidence.crashes, sustained, groups, is_limited=current is not None)
+        crashes = find_evidence(evidence.crashes, sustained, groups, current.limit if current else 0)
         if not crashes:
             return
         crash_load = min(crash.load for crash in crashes)
         limit = lower_limit(crash_load, sustained)
+        launches = tuple(crash.launch for crash in crashes)
         setbacks = 0
         if current is not None:
             if notice.launch in current.launches or crash_load > raise_limit(current.limit):
                 return  # a peer was quicker, or these requests had started before the limit
             limit = min(limit, current.limit)
             setbacks = current.setbacks + current.is_probing
+            launches = tuple(dict.fromkeys(current.launches + launches))[-MAX_LAUNCHES:]
         record = LoadLimitRecord(
             pool=group.pool, role=group.role, template_hash=group.template_hash, group=group.name, limit=limit,
-            crash_load=crash_load, setbacks=setbacks, launches=tuple(crash.launch for crash in crashes),
+            crash_load=crash_load, setbacks=setbacks, launches=launches,
         )  # fmt: skip
         self.verdicts.put(name, record)
         why = f"engines crash with {crash_load} requests, so each group gets at most {limit}"
@@ -136,7 +140,8 @@ class LoadLimits:
         """End the limit or raise it, if it is time. One group goes first, so that a step too far crashes only that."""
         groups = self._list_groups()[name]
         highest = min(END_FACTOR * record.crash_load, max((group.max_running for group in groups), default=0))
-        was_poison = not self.history.list_poisoned_launches().isdisjoint(record.launches)
+        unexplained = set(record.launches) - self.history.list_poisoned_launches()
+        was_poison = len(unexplained) < min(MIN_CRASHES, len(record.launches))
         if record.limit >= highest or was_poison or record.has_expired(now_ms()):
             self.verdicts.delete(name)
             log.info("pool.load_limit_ended", pool=record.pool)

@@ -125,7 +125,7 @@ class ReplayQueue:
         for stream_id, broken in self._breaks.pop(launch, {}).items():
             if stream_id in streams and now - broken.at < NOTICE_WINDOW:
                 generated[streams[stream_id]] = broken.generated
-        runs = self.trials.on_launch_ended(launch, generated)
+        runs = self.trials.on_launch_ended(notice, generated)
         if not traits(notice.reason).unexplained:
             for stream in self.in_order(on_launch):
                 stream.feed(_describe_loss(notice, spends=True))
@@ -159,8 +159,10 @@ class ReplayQueue:
             if is_poison:
                 self._condemn(stream, notice)
             elif launch in (stream.state.launch, stream.state.prefill):
-                # marks bound the crashes of trials, until a suspect has had an engine to itself
-                spends = not on_trial or runs[stream].suspect.marks >= MARKS_FOR_ISOLATION
+                run = runs[stream]
+                # marks bound the crashes of trials, unless they stop growing or lead to no stricter trial
+                is_unbounded = run.is_on_trial and (run.is_likely_victim or run.suspect.marks >= MARKS_FOR_ISOLATION)
+                spends = not on_trial or is_unbounded
                 stream.feed(_describe_loss(notice, spends=spends))
             elif stream.id in self._registry.streams:
                 self._records.state_changed(stream)  # its next gateway must know its marks

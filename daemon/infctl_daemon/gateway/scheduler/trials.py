@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from infctl.domain.causes import was_killed
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
@@ -25,6 +26,7 @@ from infctl.domain.request.poison import (
     trial_delay,
 )
 from infctl.domain.routing.peer_load import PeerLoad
+from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
@@ -89,14 +91,16 @@ class Trials(StreamObserver):
         return None
 
     # crashes
-    def on_launch_ended(self, launch: str, generated: Mapping[Stream, int]) -> dict[Stream, Run]:
+    def on_launch_ended(self, notice: FaultNotice, generated: Mapping[Stream, int]) -> dict[Stream, Run]:
         """Report the streams of an ended launch to our peers, and return their runs."""
+        launch = notice.launch
+        is_kill = was_killed(notice.reason, notice.precedence)
         if generated:
             self._crashes[launch] = _Crash(self.context.now(), len(generated), self._list_marks(launch))
         self._publish()
         on_trial = self.running.pop(launch, ())
         return {
-            stream: Run(self.suspects.get(stream, UNMARKED), tokens, len(stream.tokens), stream in on_trial)
+            stream: Run(self.suspects.get(stream, UNMARKED), tokens, len(stream.tokens), stream in on_trial, is_kill)
             for stream, tokens in generated.items()
         }
 

@@ -12,6 +12,7 @@ from infctl.domain.routing.load_limit import Crash, find_evidence
         pytest.param([16, 32], False, 0, 2, False, id="two by chance"),
         pytest.param([700, 700, 700], False, 700, 2, False, id="at a load that engines bear"),
         pytest.param([3, 4, 3], False, 0, 2, False, id="nearly idle"),
+        pytest.param([6, 5, 6, 5, 5], False, 0, 1, True, id="often at a light load"),
         pytest.param([40, 40, 40], False, 30, 100, False, id="a few in a large pool"),
         pytest.param([64, 64], True, 64, 2, True, id="out of memory when full"),
         pytest.param([9, 9], True, 64, 2, False, id="out of memory when nearly empty"),
@@ -19,4 +20,10 @@ from infctl.domain.routing.load_limit import Crash, find_evidence
 )
 def test_evidence(loads, is_out_of_memory, sustained, groups, follows_load):
     crashes = [Crash(str(number), 0.0, load, is_out_of_memory) for number, load in enumerate(loads)]
-    assert bool(find_evidence(crashes, sustained, groups, is_limited=False)) is follows_load
+    assert bool(find_evidence(crashes, sustained, groups)) is follows_load
+
+
+@pytest.mark.parametrize(("load", "lowers_limit"), [(2, False), (8, True)])
+def test_one_crash_lowers_a_limit_only_when_near_it(load, lowers_limit):
+    crashes = [Crash(str(number), 0.0, 16) for number in range(3)] + [Crash("last", 1.0, load)]
+    assert bool(find_evidence(crashes, 0, 2, limit=8)) is lowers_limit
