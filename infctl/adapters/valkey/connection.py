@@ -165,8 +165,8 @@ class Connection:
         return infos
 
     async def close(self) -> None:
-        for client in (self.client, *self._sentinels):
-            await client.aclose()
+        # closing a connection to a server that has gone can time out
+        await asyncio.gather(*(client.aclose() for client in (self.client, *self._sentinels)), return_exceptions=True)
 
 
 def _build_options(address: RequestStoreAddress, credentials: RequestStoreCredentials) -> dict[str, Any]:
