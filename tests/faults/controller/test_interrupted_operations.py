@@ -188,6 +188,7 @@ async def test_engine_ends_while_its_drain_has_no_daemon(cluster: TemplatedClust
     await assert_recovered(cluster)
 
 
+@pytest.mark.long
 async def test_resumed_drain_still_waits_for_min_ready(cluster: TemplatedCluster) -> None:
     await operate(cluster, "drain", "group/tiny-1")
     before = await cluster.endpoint(GROUP)

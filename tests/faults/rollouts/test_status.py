@@ -64,7 +64,8 @@ async def test_gated_model_after_the_token_is_added(
             assert "no token" not in await wait_for_status(cluster, r"of \d+ MB", 60 if is_restarted else 400)
             hub.flowing.set()
             await cluster.settled()
-            await wait_until_clean(cluster)
+            # a restart on one host says nothing about the other's token, so that host's back-off runs its five minutes
+            await wait_until_clean(cluster, allow=["avoids node/n1"] if is_restarted and nodes > 1 else [])
 
 
 async def test_status_names_the_drain_that_uses_the_budget(tmp_path: Path) -> None:
