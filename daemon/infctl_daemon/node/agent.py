@@ -230,7 +230,8 @@ class Agent:
         context.cluster.watched = watcher.groups
         self._start_tasks(spare_lease.maintain(), context.events.run(), context.status.run(), self._membership.run())
         self._start_tasks(
-            context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys)
+            context.rank_keys.run(),
+            self._settings.cleanup.run(context.state_dir, self.synced, store, keys, context.launch_lock),
         )
         if context.engine_tls is not None:
             self._start_tasks(context.engine_tls.run())

@@ -17,6 +17,9 @@ class LaunchLock:
         self._holders: dict[str, set[str]] = {}
         self._changed: dict[str, asyncio.Event] = {}
 
+    def __contains__(self, group: object) -> bool:
+        return group in self._holders
+
     def describe_blockers(self, group: str, launch: str) -> str:
         """Name the launches that must exit first, or return ""."""
         return ", ".join(sorted(self._holders.get(group, set()) - {launch}))

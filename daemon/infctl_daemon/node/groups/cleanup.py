@@ -30,17 +30,21 @@ class Cleanup:
     after: float = CLEANUP_AFTER_SECONDS
     logs: bool = CLEANUP_LOGS
 
-    async def run(self, folder: Path, listed: asyncio.Event, store: Store, keys: Keys) -> None:
+    async def run(
+        self, folder: Path, listed: asyncio.Event, store: Store, keys: Keys, launching: Container[str]
+    ) -> None:
         await listed.wait()
         while True:
             with contextlib.suppress(StoreError):
                 groups = _list_groups(folder, with_logs=self.logs)
                 deleted = {group for group in groups if await store.get(keys.group_spec(group)) is None}
-                self.sweep(folder, deleted, time.time())  # in the event loop, so that no launch starts meanwhile
+                self.sweep(
+                    folder, deleted, time.time(), launching
+                )  # in the event loop, so that nothing starts meanwhile
             await asyncio.sleep(min(SWEEP_INTERVAL, self.after))
 
-    def sweep(self, folder: Path, deleted: Container[str], now: float) -> None:
-        states = _state_files(folder)
+    def sweep(self, folder: Path, deleted: Container[str], now: float, launching: Container[str] = ()) -> None:
+        """`launching` has the groups whose launch may have processes that are not on record."""
         marks = folder / "deleted"
         for group in _list_groups(folder, with_logs=self.logs):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
@@ -50,17 +54,22 @@ class Cleanup:
                 elif not mark.exists():
                     marks.mkdir(mode=0o700, exist_ok=True)
                     mark.touch()
-                elif now >= mark.stat().st_mtime + self.after and not any(
-                    file.read(group).unfinished for file in states
-                ):
+                elif now >= mark.stat().st_mtime + self.after and not _may_run(folder, group, launching):
                     exit_records.remove(folder, group, logs=self.logs)
-                    for state in states:
+                    for state in _state_files(folder):
                         state.remove(group)
                     mark.unlink()
 
 
 def _state_files(folder: Path) -> tuple[StateFile, ...]:
     return StateFile(folder), StateFile(folder / "parts"), StateFile(folder / "standby")
+
+
+def _may_run(folder: Path, group: str, launching: Container[str]) -> bool:
+    """A launch that failed or was called off before its spawn stays "claimed", and must not keep its files for good."""
+    *launches, standby = (file.read(group) for file in _state_files(folder))
+    has_started = any(launch.unfinished and launch.stage != "claimed" for launch in launches)
+    return has_started or standby.unfinished or group in launching
 
 
 def _list_groups(folder: Path, *, with_logs: bool) -> set[str]:

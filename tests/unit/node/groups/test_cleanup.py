@@ -5,6 +5,7 @@ import time
 import pytest
 
 from infctl_daemon.node.groups.cleanup import Cleanup
+from infctl_daemon.node.launch_lock import LaunchLock
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import GroupState, StateFile
 
@@ -34,6 +35,18 @@ def test_only_the_files_of_a_long_deleted_group_are_removed(tmp_path, logs):
         assert "groups/a.json" in files(tmp_path)
     cleanup.sweep(tmp_path, deleted, time.time() + 3601)
     assert files(tmp_path) == others | (set() if logs else {"logs/a-aaaaaaaa.log"})
+
+
+def test_a_launch_that_never_spawned_keeps_no_files(tmp_path):
+    write_leftovers(tmp_path, "a", stage="claimed")
+    lock = LaunchLock()
+    lock.register("a", "a-aaaaaaaa")
+    for later in (0, 61):
+        Cleanup(60).sweep(tmp_path, {"a"}, time.time() + later, lock)
+    assert "groups/a.json" in files(tmp_path)
+    lock.leave("a", "a-aaaaaaaa")
+    Cleanup(60).sweep(tmp_path, {"a"}, time.time() + 61, lock)
+    assert not files(tmp_path)
 
 
 def test_a_kept_log_does_not_restart_the_cleanup(tmp_path):
