@@ -101,6 +101,13 @@ def _cancel_missed_owner(exchange: Exchange, timeline: Timeline) -> object:
     return _find_owner_faults(exchange, timeline) or timeline.find(ETCD_OUTAGES, exchange)
 
 
+def _cancel_came_after_end(exchange: Exchange, timeline: Timeline) -> object:
+    """A gateway forgets a stream that has ended and cannot be resumed, so only the store knows it."""
+    if exchange.action is not Action.CANCEL or exchange.earlier.end > exchange.end + WRITE_SECONDS:
+        return False
+    return timeline.find(timeline.store_outages, exchange, aftermath=AFTERMATH_SECONDS + CATCH_UP_SECONDS)
+
+
 def _lookup_missed_store_and_owner(exchange: Exchange, timeline: Timeline) -> object:
     outages = timeline.find(timeline.store_outages, exchange, aftermath=AFTERMATH_SECONDS + CATCH_UP_SECONDS)
     return exchange.action is Action.READ_RESPONSE and outages and _find_owner_faults(exchange, timeline)
@@ -222,6 +229,13 @@ ALLOWANCES = (
         "clients/cancel.md",
         "The owner did not confirm. It is safe to retry.",
         _cancel_missed_owner,
+    ),
+    Allowance(
+        "cancel of an ended stream without the store",
+        ("unavailable",),
+        "clients/resume.md",
+        "For ten seconds after a store outage a resume or cancel gets 503 instead",
+        _cancel_came_after_end,
     ),
     Allowance(
         "response without the store and the owner",

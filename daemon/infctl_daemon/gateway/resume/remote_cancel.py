@@ -78,7 +78,10 @@ class RemoteCanceller:
         intent = build_stream_intent(IntentKind.CANCEL, request_id, running, by="client")
         revision = await write(self._store, self._keys, intent)
         await self._wait_for_executors(intent, revision)
-        latest = await read_streams(self._request_store, self._keys, request_id)
+        try:
+            latest = await read_streams(self._request_store, self._keys, request_id)
+        except StoreError:
+            latest = []  # the owner has confirmed, so the cancel has not failed
         # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
         return {"id": request_id, "state": latest[0].state if latest and latest[0].state in TERMINAL else "CANCELLED"}
 

@@ -1,11 +1,15 @@
 """A cancel races with the writes of an owner that has lost its registration."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
+from infctl.domain.errors import StoreUnavailable
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
+from infctl_daemon.gateway.resume import remote_cancel
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from tests.support.clusters.in_process import in_process
 
@@ -35,3 +39,13 @@ async def test_a_late_write_of_the_owner_is_no_conflict(monkeypatch, written, ex
         canceller = RemoteCanceller(gateway.context, gateway.engines, gateway.store, store)
         assert (await canceller.cancel(ID, ANYONE))["state"] == expected
         assert decode(StreamRecord, (await store.get(KEY)).value).state == expected
+
+
+async def test_a_confirmed_cancel_succeeds_although_the_store_then_fails(monkeypatch):
+    reads = [[decode(StreamRecord, make_record("DECODING"))], StoreUnavailable("it is down")]
+    monkeypatch.setattr(remote_cancel, "read_streams", AsyncMock(side_effect=reads))
+    monkeypatch.setattr(RemoteCanceller, "_wait_for_executors", AsyncMock())
+    async with in_process() as gateway:
+        await gateway.store.put(Keys().gateway("unregistered"), b"{}")
+        canceller = RemoteCanceller(gateway.context, gateway.engines, gateway.store, gateway.request_store)
+        assert (await canceller.cancel(ID, ANYONE))["state"] == "CANCELLED"
