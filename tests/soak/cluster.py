@@ -8,7 +8,7 @@ import hashlib
 import json
 import os
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -116,9 +116,9 @@ class SoakCluster:
                         workers.append(ProcessRecord(service, child.pid, start_ticks(child.pid) or 0, boot_id()))
         return workers
 
-    def search_engine_logs(self, pool: str, message: str) -> set[str]:
+    def search_engine_logs(self, pool: str, message: str, nodes: Sequence[str] = NODES) -> set[str]:
         """Return the pool's launches whose engine has logged this."""
-        logs = [path for node in NODES for path in self.state_dir(node).rglob(f"{pool}-*.log")]
+        logs = [path for node in nodes for path in self.state_dir(node).rglob(f"{pool}-*.log")]
         launches = set()
         for path in logs:
             with contextlib.suppress(FileNotFoundError):  # a daemon keeps only the latest logs

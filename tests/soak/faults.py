@@ -54,15 +54,26 @@ class Injector:
         self._cluster = clients.cluster
         self._report = clients.report
         self._operator = Operator(clients.cluster, clients.report, drain_seconds)
+        self._running: list[Kind] = []
         self._restart_lock = asyncio.Lock()
 
     async def inject(self, fault: Fault) -> None:
         """Return when the fault has been reverted."""
+        if self._would_pile_up(fault):
+            self._report.log(f"skipped {fault.kind}, because that of the last round has not ended")
+            return
+        self._running.append(fault.kind)
         try:
             if await self._dispatch(fault):
                 self._report.faults[fault.kind] += 1
         except TimeoutError as error:
             self._report.add_problem(f"{fault.kind} did not end: {error}")
+        finally:
+            self._running.remove(fault.kind)
+
+    def _would_pile_up(self, fault: Fault) -> bool:
+        """These can wait for longer than a round: for a rollout's evidence, or for the retry of a failed group."""
+        return fault.kind in self._running and fault.kind in (Kind.ROLLOUT, Kind.POISON, Kind.OVERLOAD, Kind.LATE_MODEL)
 
     async def _dispatch(self, fault: Fault) -> bool:
         match fault.kind:

@@ -73,8 +73,6 @@ class Operator:
             progress = rollout_progress(await self._cluster.read_state(), POOL)
             return progress if progress.over else None
 
-        if self._report.locks[f"pool/{POOL}"].locked():  # the last round's rollout is still running
-            return False
         async with self._report.record(fault.kind, f"pool/{POOL}"):
             await self._run_command("rollout", "restart", f"pool/{POOL}", "--yes", "--detach")
             progress = await wait_for(read_result, "the rollout is over", ROLLOUT_SECONDS)

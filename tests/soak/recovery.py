@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from infctl.domain.errors import StoreError
 from infctl.view.state.rollout import rollout_progress
 from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report
@@ -46,7 +47,14 @@ async def _run_doctor(cluster: SoakCluster) -> list[str]:
 async def check_recovery(cluster: SoakCluster, report: Report, expected: Capacity) -> None:
     start = report.now()
     logged: list[str] = []
-    while damage := await _find_damage(cluster, expected) or await _run_doctor(cluster):
+
+    async def find_damage() -> list[str]:
+        try:
+            return await _find_damage(cluster, expected) or await _run_doctor(cluster)
+        except StoreError as error:  # etcd may have only just returned
+            return [error.message]
+
+    while damage := await find_damage():
         if report.now() > start + WAIT_SECONDS:
             findings = dict.fromkeys(damage + await _run_doctor(cluster))
             report.add_problem(f"{WAIT_SECONDS:g} s after the last fault: {'; '.join(findings)}")

@@ -35,7 +35,7 @@ from tests.support.processes import preload
 
 FULL_SIZE_PAUSE_SECONDS = 8.0  # each of these prompts costs as much CPU as dozens of the others
 PLAIN_REFERENCE_CLIENTS = 8  # too few to crash an engine
-BACKOFF_SECONDS = 66.0  # the longest default restart delay, with its jitter
+BACKOFF_SECONDS = 330.0  # the longest wait of a failed group, with its jitter
 SAMPLES_PER_LINE = 15
 
 
