@@ -66,6 +66,10 @@ async def test_pool_settles_below_the_load_that_crashes_it(tmp_path, gateways):
         assert outcomes["completed"] >= 0.95 * outcomes.total() and "poison" not in outcomes, outcomes
         assert len(await cluster.faults()) <= 6
         await cluster.apply_groups(("a", "b"), tp=1, sim=SIM, maxRunning=(await read_limit(cluster)).limit)
+        for group in ("a", "b"):
+            assert await read_limit(cluster), "a launch still runs with the old maxRunning"
+            code, _, errors = await cluster.cli("restart", f"group/{group}", "--yes", timeout=120)
+            assert code == 0, errors
         await wait_until_clean(cluster)
 
 

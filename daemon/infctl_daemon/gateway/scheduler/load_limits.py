@@ -139,7 +139,10 @@ class LoadLimits:
     def _review(self, name: str, record: LoadLimitRecord) -> None:
         """End the limit or raise it, if it is time. One group goes first, so that a step too far crashes only that."""
         groups = self._list_groups()[name]
-        highest = min(END_FACTOR * record.crash_load, max((group.max_running for group in groups), default=0))
+        caps = [group.max_running for group in groups]
+        # a launch keeps its own cap until it is restarted
+        caps += [endpoint.max_running for group in groups if (endpoint := self.table.of_group(group.name))]
+        highest = min(END_FACTOR * record.crash_load, max(caps, default=0))
         unexplained = set(record.launches) - self.history.list_poisoned_launches()
         was_poison = len(unexplained) < min(MIN_CRASHES, len(record.launches))
         if record.limit >= highest or was_poison or record.has_expired(now_ms()):
