@@ -33,8 +33,17 @@ from pathlib import Path
 from tests.support.engines.engine_env import ENGINE_ENV
 
 _SCRIPTS = {str(Path(sys.executable).with_name(name)) for name in ("infctl", "infctl-noded", "infctl-gateway")}
-_SABOTAGE = str(Path(__file__).parents[1] / "fakes" / "sabotage")
-_STARTS_OTHERS = ("infctl-noded", "infctl_daemon.node.main", "sabotage_noded.py", "dev", "demo", "drill", "serve")
+_WRAPPERS = tuple(str(Path(__file__).parents[1] / "fakes" / name) for name in ("sabotage", "dying_noded"))
+_STARTS_OTHERS = (
+    "infctl-noded",
+    "infctl_daemon.node.main",
+    "sabotage_noded.py",
+    "dying_noded.py",
+    "dev",
+    "demo",
+    "drill",
+    "serve",
+)
 _NOT_PRELOADED = ("infctl.tui", "infctl_daemon.gpu.checks", "_child", "__main__")
 # read by the loader, by the interpreter, or by a module while it is imported
 _READ_AT_START = ("LD_", "PYTHON", "SSL_", "INFCTL_CRASH_AT")
@@ -87,7 +96,7 @@ def _program(argv: list[str]) -> list[str] | None:
             return words
         case ["-I", "-S", script, order] if script.endswith("/proc/enter.py"):
             return [script, order]
-        case [script, *_] as words if script.startswith(_SABOTAGE):
+        case [script, *_] as words if script.startswith(_WRAPPERS):
             return words
     return None
 

@@ -38,9 +38,8 @@ class Cleanup:
             with contextlib.suppress(StoreError):
                 groups = _list_groups(folder, with_logs=self.logs)
                 deleted = {group for group in groups if await store.get(keys.group_spec(group)) is None}
-                self.sweep(
-                    folder, deleted, time.time(), launching
-                )  # in the event loop, so that nothing starts meanwhile
+                # in the event loop, so that no launch starts meanwhile
+                self.sweep(folder, deleted, time.time(), launching)
             await asyncio.sleep(min(SWEEP_INTERVAL, self.after))
 
     def sweep(self, folder: Path, deleted: Container[str], now: float, launching: Container[str] = ()) -> None:
