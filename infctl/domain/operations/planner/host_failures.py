@@ -26,6 +26,7 @@ FIRST_BACKOFF = 300.0
 MAX_BACKOFF = 3600.0
 FORGET_AFTER = 4 * 3600.0
 SHARED_OUTAGE_WAIT = 2 * MAX_RETRY  # by then the daemons have tried five times where the groups are
+SUSPECT_WAIT = 90.0  # for the verdict on a request, or else another try where the group is
 MAX_REMEMBERED = 100
 MAX_REASON_LENGTH = 500
 
@@ -90,6 +91,19 @@ def find_shared_outage(status: PoolStatus, groups: Sequence[Group], timers: Time
             has_failed_alone = group.restarts > restarts and group.phase in (Phase.BACKOFF, Phase.FAILED)
             if not has_failed_alone and timers.age("shared outage", group.name) < SHARED_OUTAGE_WAIT:
                 timers.remember(key, restarts)
+                excused.add(group.name)
+    return excused
+
+
+def find_crashed_by_requests(status: PoolStatus, groups: Sequence[Group], suspects: int, timers: Timers) -> set[str]:
+    """Return the groups that have just failed while requests are suspected of crashing the pool's engines."""
+    excused = set()
+    for group in groups:
+        key = ("failed among suspects", group.name)
+        is_suspected = suspects > 0 or timers.recall(key, False)
+        if is_suspected and group.phase == Phase.FAILED and group.template_hash == status.stable:
+            timers.remember(key, True)
+            if timers.age("waits for a verdict", group.name) < SUSPECT_WAIT:
                 excused.add(group.name)
     return excused
 

@@ -11,6 +11,7 @@ from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Group, 
 from infctl.domain.operations.planner.plan import plan
 from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
 from infctl.domain.operations.planner.timers import Memory
+from infctl.domain.request.poison import PoisonCounts
 from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 
@@ -265,6 +266,15 @@ def test_groups_that_fail_together_stay_for_a_while(peer_recovers):
         assert not cluster.run(60).status.host_failures
         cluster.set_group(second, restarts=1)
     assert len(cluster.run(60 if peer_recovers else 600).ready()) == 2
+
+
+@pytest.mark.parametrize("suspects", [0, 1])
+def test_a_host_is_not_blamed_at_once_while_requests_are_suspected(suspects):
+    cluster = running(role(2), "abc")
+    cluster.pools["chat"] = replace(cluster.pools["chat"], poison=PoisonCounts(suspects))
+    cluster.set_group(cluster.ready()[0].name, ready=False, phase="failed")
+    assert bool(cluster.run(60).status.host_failures) == (not suspects)
+    assert len(cluster.run(90).ready()) == 2
 
 
 def test_a_new_leader_still_avoids_a_bad_host():
