@@ -114,6 +114,7 @@ class Agent:
         self._loops: dict[str, GroupLoop] = {}
         self._tasks: list[asyncio.Task[Any]] = []
         self._limits = settings.limits
+        self._memory_bytes = psutil.virtual_memory().total  # the status must also go out when no file can be opened
         self._controller = Controller(
             self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._run_leader_tasks
         )
@@ -388,7 +389,7 @@ class Agent:
             node=self._settings.node,
             labels=self._settings.labels,
             cpus=os.cpu_count() or 0,
-            memory_bytes=psutil.virtual_memory().total,
+            memory_bytes=self._memory_bytes,
             groups=sorted(self._context.cluster.specs),
             pulls=self._pulls.statuses,
             conditions=[*setup.conditions(self._settings.gpu, self._gpus), *self._host.conditions],
