@@ -99,6 +99,10 @@ def find_barred(suspect: Suspect, engines: Sequence[Engine], suspects: int, role
     # after a long run between two crashes, only the second speaks against it
     has_run_long = suspect.marks == MARKS_FOR_TRIAL and is_cleared(suspect.tokens, MAX_RUN_TOKENS)
     is_risky = suspect.marks >= MARKS_FOR_TRIAL and not has_run_long
+    # Any new launch is idle at first, but other gateways keep away only from a reserved one. If one of their requests
+    # arrives with the suspect, the crash proves nothing.
+    reserved = [engine for engine in engines if engine.is_reserved and engine.is_ready and engine.role == role]
+    needs_reserved = any(engine.is_idle for engine in reserved) if reserved else is_coming and bool(role)
 
     def is_barred(engine: Engine) -> bool:
         if not may_join(suspect.marks, engine.trials, suspects):
@@ -106,7 +110,8 @@ def find_barred(suspect: Suspect, engines: Sequence[Engine], suspects: int, role
         if engine.launch in protected:
             return is_risky
         if suspect.marks >= MARKS_FOR_ISOLATION:
-            return not engine.is_idle and role in ("", engine.role)
+            is_alone = engine.is_idle and (engine.is_reserved or not needs_reserved)
+            return not is_alone and role in ("", engine.role)
         return engine.is_reserved and engine.is_idle
 
     return [engine.launch for engine in engines if is_barred(engine)]

@@ -14,7 +14,7 @@ from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl.domain.request.phases import Phase
-from infctl.domain.request.poison import Suspect
+from infctl.domain.request.poison import Engine, Suspect, find_barred
 from infctl.domain.routing.admission import Priority
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.store.records import FaultNotice
@@ -266,3 +266,15 @@ async def test_marks_survive_a_takeover() -> None:
     old.end_launch("a-1", stream)
     new.replays.take_over(new.stream("s"), *old.replays.get_crash_marks(stream))
     assert new.marks == {"s": 1} and new.replays.get_crash_marks(new.streams["s"]) == (1, 40)
+
+
+def test_the_last_trial_waits_for_the_launch_that_other_gateways_leave_alone():
+    def make_engine(launch, *, is_idle=True, is_reserved=False):
+        return Engine(launch=launch, role="unified", is_ready=True, is_idle=is_idle, is_reserved=is_reserved, trials=[])
+
+    suspect = Suspect(4)
+    engines = [make_engine("busy", is_idle=False), make_engine("new")]
+    assert find_barred(suspect, engines, 1, "unified", is_coming=True) == ["busy", "new"]
+    assert find_barred(suspect, engines, 1, "unified", is_coming=False) == ["busy"]
+    engines.append(make_engine("kept", is_reserved=True))
+    assert find_barred(suspect, engines, 1, "unified", is_coming=False) == ["busy", "new"]
