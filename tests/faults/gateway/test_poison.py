@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import itertools
 from pathlib import Path
 
 import pytest
@@ -73,11 +71,13 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
         other, _ = await cluster.spawn_gateway("gw2", "gw2")
 
         async def resend():
-            for url in itertools.cycle((cluster.url, other)):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(3):
-                        if (await watch(url, BAD_REQUEST)).error["type"] == "poison":
-                            return
+            for crashes, url in ((2, cluster.url), (3, other)):
+                await cluster.healthy("a", "b")
+                attempt = asyncio.create_task(watch(url, BAD_REQUEST, timeout=200))
+                await wait_for_crashes(cluster, crashes)
+                await asyncio.sleep(1)  # half of the shortest restart delay
+                attempt.cancel()
+            while (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] != "poison":  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
         client = asyncio.create_task(resend())

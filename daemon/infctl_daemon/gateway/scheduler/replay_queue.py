@@ -153,10 +153,11 @@ class ReplayQueue:
         verdicts = {
             stream: self.trials.judge(stream, runs[stream], notice.group, launch, load=load, on_trial=on_trial)
             for stream in self.in_order(streams)
-            if stream.id in self._registry.streams
         }
         for stream, is_poison in verdicts.items():
-            if is_poison:
+            if stream.id not in self._registry.streams:  # its client gave up meanwhile, and may send it again
+                self.trials.closed(stream)
+            elif is_poison:
                 self._condemn(stream, notice)
             elif launch in (stream.state.launch, stream.state.prefill):
                 run = runs[stream]
@@ -164,7 +165,7 @@ class ReplayQueue:
                 is_unbounded = run.is_on_trial and (run.is_likely_victim or run.suspect.marks >= MARKS_FOR_ISOLATION)
                 spends = not on_trial or is_unbounded
                 stream.feed(_describe_loss(notice, spends=spends))
-            elif stream.id in self._registry.streams:
+            else:
                 self._records.state_changed(stream)  # its next gateway must know its marks
 
     def _condemn(self, stream: Stream, notice: FaultNotice) -> None:

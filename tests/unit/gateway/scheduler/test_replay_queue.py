@@ -228,6 +228,21 @@ async def test_engine_shared_with_a_peer_condemns_nobody(
         assert isinstance(dict(gateway.events)["suspect"], ev.Condemned) is guilty
 
 
+async def test_mark_is_remembered_if_the_client_leaves_before_the_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
+    gateway = Gateway()
+    stream = gateway.stream("s")
+    stream.finish_reason = ""
+    stream.state.owned = True
+    gateway.mark(s=1)
+    gateway.update_peers(PeerLoad(2))
+    gateway.end_launch("a-1", stream)
+    gateway.trials.closed(gateway.streams.pop("s"))
+    await asyncio.sleep(0.05)
+    _, remembered = gateway.trials.history.remember.call_args.args
+    assert (remembered.marks, gateway.marks) == (2, {})
+
+
 async def test_refused_connection_is_no_evidence() -> None:
     gateway = Gateway()
     gateway.replays.on_failure(gateway.stream("s"), ev.AttemptBroken(E2, "a-1", Break.REFUSED, "", spends=False))
