@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts.
 
-Verdicts are the requests that gateways refuse because they crash engines, and the load limits of pools.
+Verdicts are refused requests and the load limits of pools.
 
 With -w, print the current objects and then one line per change. With -w -o json, each line is a JSON object whose type
 is ADDED, MODIFIED, DELETED, BOOKMARK (caught up with etcd) or DISCONNECTED (etcd is unreachable).

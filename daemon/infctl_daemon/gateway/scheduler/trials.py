@@ -116,7 +116,9 @@ class Trials(StreamObserver):
         marks, is_guilty = blame(run, load=load, on_trial=on_trial)
         if marks == run.suspect.marks:
             return False
-        launches = (*run.suspect.launches, launch)[-MAX_REMEMBERED_LAUNCHES:]
+        launches = run.suspect.launches
+        if not run.is_likely_victim:  # or a kill would be held against the request when it is sent again
+            launches = (*launches, launch)[-MAX_REMEMBERED_LAUNCHES:]
         suspect = Suspect(marks, run.generated, group, launches)
         self.mark(stream, suspect)
         if marks >= MARKS_FOR_SOLO_TRIAL:  # its client may be sending copies meanwhile
