@@ -95,6 +95,11 @@ def _claim_met_outage(exchange: Exchange, timeline: Timeline) -> object:
     return exchange.action is Action.TOOL_LEDGER and is_away
 
 
+def _replay_needed_ledger(exchange: Exchange, timeline: Timeline) -> object:
+    needs_ledger = "the tool ledger needs etcd" in exchange.message and timeline.find(ETCD_OUTAGES, exchange)
+    return needs_ledger and _find_owner_faults(exchange, timeline)
+
+
 def _cancel_missed_owner(exchange: Exchange, timeline: Timeline) -> object:
     if exchange.action is not Action.CANCEL or not _needs_other_gateway(exchange, timeline):
         return False
@@ -222,6 +227,13 @@ ALLOWANCES = (
         "The claim failed because etcd or the gateways are away.",
         _claim_met_outage,
         share=0.02,
+    ),
+    Allowance(
+        "request with tools lost its gateway and etcd",
+        ("unavailable",),
+        "clients/tools.md",
+        "Without etcd the claims are unknown, so for a request with tools they get a retryable 503.",
+        _replay_needed_ledger,
     ),
     Allowance(
         "cancel without the owner",
