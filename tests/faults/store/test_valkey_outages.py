@@ -51,8 +51,10 @@ async def run_cluster(folder, mode, workers):
             cluster.valkey = valkey.connect()
             cluster.valkey_env = valkey.env
             await until(lambda: can_journal(cluster.url), 60, "the gateway writes to Valkey", every=0.2)
-            yield cluster
-            await cluster.valkey.close()
+            try:
+                yield cluster
+            finally:
+                await cluster.valkey.close()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -80,7 +82,8 @@ def make_prompt(length):
 
 
 async def call(method, url):
-    async with httpx.AsyncClient(timeout=60, trust_env=False) as http:
+    # loading CAs for a dozen clients would block the loop past the gateway's timeout for headers
+    async with httpx.AsyncClient(timeout=60, trust_env=False, verify=False) as http:
         return await http.request(method, url)
 
 
