@@ -11,9 +11,11 @@ from tests.soak.cluster import CRASH_ABOVE_RUNNING, wait_for
 from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, Kind
 from tests.soak.settings import NODES, PLAIN_POOL, WAIT_SECONDS
 from tests.soak.timeline import Span
+from tests.soak.verdict import DISCONNECTED
 from tests.soak.workload import Mode, make_plain_cases, make_poison
 
 MAX_POISON_CRASHES = 4  # by docs/concepts/crashes.md, for one that gets no token
+UNSTORED_CRASHES = 2  # by the same page, for each gateway that is killed with the request
 POISON_REFUSALS = 5  # enough to reach most gateway processes
 OVERLOAD_CLIENTS = 2 * CRASH_ABOVE_RUNNING + 8  # too many for both replicas
 OVERLOAD_SECONDS = 20.0  # for several restarts
@@ -63,14 +65,17 @@ async def send_poison(context: ClientContext, pool: str) -> bool:
     number = len(report.timeline.injections)
     client = Client(context, number, retries=True)
     refusals = 0
+    max_crashes = MAX_POISON_CRASHES
     start = report.now()
     async with _record_crashes(context, Kind.POISON, pool, "a poisonous prompt") as crashes:
         async with asyncio.timeout(WAIT_SECONDS):
             while refusals < POISON_REFUSALS:
                 exchange = await client.run_case(make_poison(pool, number), Mode.STREAM)
                 refusals += exchange.error == "poison"
+                if exchange.error == DISCONNECTED:
+                    max_crashes += UNSTORED_CRASHES
                 await asyncio.sleep(1)
-    if sum(crashes.values()) > MAX_POISON_CRASHES:
+    if sum(crashes.values()) > max_crashes:
         faults = ", ".join(map(str, report.timeline.find(tuple(Kind), Span(start))))
         report.add_problem(f"one poison prompt crashed {list(crashes)} (during {faults})")
     return bool(crashes)
