@@ -57,7 +57,7 @@ def test_the_operators_list_of_plugins_holds(allowed, off):
 async def test_a_slow_check_is_given_up_and_aborted(monkeypatch):
     monkeypatch.setattr(capabilities, "DEADLINE", 0.01)
     engine = Mock(generate=lambda *args, **kwargs: asyncio.Future(), abort=AsyncMock())
-    outcome = await capabilities.CapabilityCheck().run(engine, spec(), 900)
+    outcome = await capabilities.prove(engine, spec(), 900)
     assert outcome == ([], "the engine did not finish the check in time")
     engine.abort.assert_awaited_once()
 
