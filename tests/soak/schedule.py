@@ -93,11 +93,14 @@ def make_schedule(settings: Settings, round_seconds: float = ROUND_SECONDS) -> l
     """Each round has every kind once, at independent times. A run that is shorter than a round compresses one."""
     rng = random.Random(settings.seed)
     duration = settings.duration
+    is_compressed = duration < round_seconds
     round_seconds = min(round_seconds, duration)
     faults = []
     for number in range(round(duration / round_seconds) + 1):
         for kind in list_kinds(settings):
             offset = rng.uniform(0, _LATEST_START.get(kind, 0.9))
+            if kind is Kind.ROLLOUT and is_compressed:
+                offset += 0.9  # last, because new groups that are killed every few seconds rightly fail a rollout
             seconds = rng.uniform(SHORTEST_SECONDS, LONGEST_SECONDS)
             if kind is Kind.KILL_NODES and number % 2:
                 seconds = LONG_LOSS_SECONDS
