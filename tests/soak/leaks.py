@@ -13,6 +13,7 @@ from datetime import datetime
 
 import psutil
 
+from infctl.adapters.valkey.connection import MAX_CALLS
 from infctl.client.drill.leftovers import KV_TOKENS, REQUESTS, wait_until_idle
 from infctl.ports.store import KeyValue
 from infctl.store.codec import decode
@@ -180,7 +181,13 @@ class LeakCheck:
         return [f"file {path}" for path in paths if path.name.lstrip(".").startswith(POOLS) and path.suffix != ".log"]
 
     def _count_open_files(self, name: str) -> int:
-        return psutil.Process(self._survivors[name].pid).num_fds()
+        """Leave out the connection pools for Valkey, which keep their peak size, as far as they are within bounds."""
+        process = psutil.Process(self._survivors[name].pid)
+        ports = Counter(connection.raddr.port for connection in process.net_connections("tcp") if connection.raddr)
+        servers = self._cluster.valkey.servers if self._cluster.valkey else ()
+        pooled = sum(min(ports[server.port], MAX_CALLS) for server in servers)
+        self._report.log(f"{name} has {process.num_fds()} open files, {pooled} of them to Valkey", is_printed=False)
+        return process.num_fds() - pooled
 
     async def _find_open_files(self) -> list[str]:
         growth = {name: self._count_open_files(name) - before for name, before in self._open_files.items()}
