@@ -34,6 +34,7 @@ from infctl_daemon.gateway.streams.request_registry import IdempotencyBinding
 from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 START_TIMEOUT = 3.0
+LEASE_POLL_SECONDS = 0.05  # about as long as a grant takes
 log = structlog.get_logger()
 
 
@@ -139,12 +140,20 @@ class IdempotencyKeys:
             request[IS_REPEAT] = False
             raise
 
+    async def _wait_for_lease(self) -> int:
+        """A gateway that has just started may serve before it has its first lease. Raises StoreError."""
+        deadline = self._context.now() + START_TIMEOUT
+        while not (lease := self._lease()):
+            if self._context.now() >= deadline:
+                raise StoreError("no lease yet")
+            await asyncio.sleep(LEASE_POLL_SECONDS)
+        return lease
+
     async def _bind(self, key: str, record: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
         """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""
         is_free = Compare.unchanged(key, failed.mod_revision) if failed is not None else Compare.absent(key)
         try:
-            if not (lease := self._lease()):
-                raise StoreError("no lease yet")
+            lease = await self._wait_for_lease()
             if self._context.valkey_url and failed is None:
                 if holder := await self._store.get(key):  # a comparison would miss a binding that is still in etcd
                     return holder

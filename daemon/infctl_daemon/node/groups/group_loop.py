@@ -81,7 +81,9 @@ class GroupLoop:
     def __init__(self, context: NodeContext, name: str, restart: RestartPolicy) -> None:
         self._context = context
         self.name = name
-        self.state = Group(name, restart, generation=context.state.read(name).generation)
+        stored = context.state.read(name)
+        self.state = Group(name, restart, generation=stored.generation)
+        self._has_only_claim = stored.stage == "claimed"  # from the previous run; we have seen no spec either
         self.executor = GroupExecutor(context, name, self.post)
         self.executor.on_status_change = self.publish_status
         self._conditions = ConditionTracker()
@@ -268,6 +270,11 @@ class GroupLoop:
         if stuck := self.executor.stuck:
             reason = STUCK
         spec_entry = cluster.specs.get(self.name)
+        self._has_only_claim &= spec_entry is None
+        if self._has_only_claim and not stuck:  # nobody would delete the status of a group that is gone
+            keys = self._context.keys
+            self._context.status.delete(keys.group_status(self.name), unless=keys.group_spec(self.name))
+            return
         if spec_entry is None and self._is_stopped_replica:
             return  # the status was deleted with the group
         is_replica = bool(spec_entry and spec_entry[0].template_hash)
