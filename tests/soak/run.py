@@ -208,6 +208,7 @@ def main() -> int:
     parser.add_argument("--store", type=RequestStore, choices=list(RequestStore), default=Settings.store)
     parser.add_argument("--workers", type=int, default=Settings.workers, help="of each gateway (default: 2)")
     parser.add_argument("--timers", type=Timers, choices=list(Timers), default=Settings.timers)
+    parser.add_argument("--without", type=Kind, nargs="+", default=(), help="kinds of fault to leave out")
     parser.add_argument("--folder", type=Path, help="an empty folder for the logs (default: a temporary one)")
     args = parser.parse_args()
     if args.duration <= 0:
@@ -221,7 +222,8 @@ def main() -> int:
     async def run_until_terminated() -> list[str]:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
         return await run_soak(
-            folder, Settings(args.seed, args.duration, args.engine, args.store, args.workers, args.timers)
+            folder,
+            Settings(args.seed, args.duration, args.engine, args.store, args.workers, args.timers, tuple(args.without)),
         )
 
     try:

@@ -77,7 +77,7 @@ class Fault:
 
 def list_kinds(settings: Settings) -> list[Kind]:
     """Return the faults that have a target in such a cluster."""
-    missing: set[Kind] = set()
+    missing = set(settings.without)
     if settings.store is RequestStore.ETCD:
         missing.update(VALKEY_OUTAGES)
     if settings.store is RequestStore.VALKEY:

@@ -35,6 +35,7 @@ class Settings:
     store: RequestStore = RequestStore.VALKEY_CLUSTER
     workers: int = 2
     timers: Timers = Timers.DEFAULT
+    without: tuple[str, ...] = ()  # kinds of fault
 
     @property
     def resume_seconds(self) -> float:
@@ -42,5 +43,6 @@ class Settings:
 
     @property
     def command(self) -> str:
-        flags = " ".join(f"--{name} {value}" for name, value in asdict(self).items())
+        values = asdict(self) | {"without": " ".join(self.without)}
+        flags = " ".join(f"--{name} {value}" for name, value in values.items() if value != "")
         return f"make soak ARGS='{flags}'"

@@ -12,6 +12,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
 SABOTAGE = ROOT / "tests" / "support" / "fakes" / "sabotage.py"
+# Their back-offs can outlast a short soak by minutes. Each has a test of its own in tests/faults.
+REPEATED_CRASHES = ("poison", "overload", "late-model", "kill-pool", "kill-nodes", "kill-in-warmup")
 
 
 def run_soak(folder, *arguments, **env):
@@ -24,8 +26,9 @@ def run_soak(folder, *arguments, **env):
             process.terminate()  # after a timeout, so that it stops its cluster
 
 
-def test_soak_passes(tmp_path):
-    code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short")
+@pytest.mark.parametrize("arguments", [("--without", *REPEATED_CRASHES), pytest.param((), marks=pytest.mark.long)])
+def test_soak_passes(tmp_path, arguments):
+    code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short", *arguments)
     assert code == 0, log.partition("first problems:")[2]
 
 
