@@ -449,8 +449,8 @@ def _fail(group: Group, why: str) -> Step:
 
 def _retry(group: Group) -> Step:
     """Try a failed group once. Its budget stays used up until it serves; only failures beyond that are dropped."""
-    kept = max(group.policy.attempts, group.policy.own_attempts) + 1
-    failures = Failures(group.failures[-kept:], group.vain[-kept:], group.own[-kept:])
+    max_failures = max(group.policy.attempts, group.policy.own_attempts) + 1
+    failures = Failures(group.failures[-max_failures:], group.vain[-max_failures:], group.own[-max_failures:])
     return _claim(replace(_with_failures(group, failures), retries=group.retries + 1))
 
 

@@ -156,7 +156,7 @@ async def test_an_empty_store_is_filled_again(cluster):
     url = await start_gateway(cluster, "leaving")
     started = await start_streams(url, 2, SYNC, length=120_000) + await start_streams(url, 2, RESUME)
     keyed = {key: await watch(url, body(tokens=5), headers={"idempotency-key": key}) for key in ("early", "late")}
-    kept = (await post(f"{url}/v1/responses", TURN)).json()["id"]
+    stored_response_id = (await post(f"{url}/v1/responses", TURN)).json()["id"]
     deleted = (await post(f"{url}/v1/responses", TURN | {"input": "my secret"}, RESUME)).json()["id"]
     assert (await call("DELETE", f"{cluster.url}/v1/responses/{deleted}")).status_code == 200
     await until(lambda: all(len(seen.ids) > 150 for seen, _ in started), 60, "each has a full segment")
@@ -172,14 +172,18 @@ async def test_an_empty_store_is_filled_again(cluster):
     assert await retrying == keyed["early"].stream
     for seen in (*(seen for seen, _ in started), keyed["late"]):
         await wait_until_journalled(cluster, seen)
-    await until(lambda: cluster.valkey.get(cluster.keys.response(request_of_response(kept))), 60, "it is stored")
+    await until(
+        lambda: cluster.valkey.get(cluster.keys.response(request_of_response(stored_response_id))), 60, "it is stored"
+    )
     await stop_gateway(cluster, "leaving")
 
     await asyncio.gather(*(task for _, task in started))
     assert [seen.error["code"] for seen, _ in started] == ["moved"] * 4
     await asyncio.gather(*(resume_and_cancel(cluster.url, seen) for seen, _ in started))
     assert await repeat("late") == keyed["late"].stream
-    assert (await post(f"{cluster.url}/v1/responses", TURN | {"previous_response_id": kept})).status_code == 200
+    assert (
+        await post(f"{cluster.url}/v1/responses", TURN | {"previous_response_id": stored_response_id})
+    ).status_code == 200
     server = cluster.servers[0].client
     assert not any(b"my secret" in (server.hget(name, "value") or b"") for name in server.scan_iter(_type="hash"))
 

@@ -23,7 +23,7 @@ from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
 
 log = structlog.get_logger()
 FIRST_POLL_SECONDS = 0.05  # after a mere reset of all connections, every stream waits for this poll
-MAX_POLL_SECONDS = 2.0
+MAX_POLL_SECONDS = 2.0  # bounds how long a worker that has recovered stays unused
 
 
 class Quarantine:

@@ -180,9 +180,9 @@ class Router:
         return route
 
     def _route(self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy) -> Route | NoRoute:
-        """Try the wishes first, and then only what the stream requires.
+        """Try the preferences first, and then only what the stream requires.
 
-        Each wish prevents an accident. After a failed KV transfer, the same half would fail the stream again and use up
+        Each one prevents an accident. After a failed KV transfer, the same half would fail the stream again and use up
         its migrations. A worker without a helpful capability would continue it with other sampling. One with a short
         context would cut its answer off.
         """
