@@ -433,10 +433,11 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
 
 
 class Secret(Record, frozen=True, kw_only=True):
-    """`secrets/<g>`: the key of one launch's engine."""
+    """`secrets/<g>`: the keys of one launch's engine."""
 
     launch: str
     api_key: str
+    admin_key: str = ""  # for its admin routes; "": `api_key` opens those too, as up to 0.3.0
 
 
 class FaultNotice(Record, frozen=True, kw_only=True):

@@ -243,9 +243,9 @@ def build(
     return EngineCommand(tuple(argv), env)
 
 
-def key_file(api_key: str) -> bytes:
+def key_file(api_key: str, admin_key: str) -> bytes:
     """Return the content of the `--config` file. The admin key is the same key, so that gateways can abort."""
-    return yaml.safe_dump({"api-key": api_key, "admin-api-key": api_key}).encode()
+    return yaml.safe_dump({"api-key": api_key, "admin-api-key": admin_key}).encode()
 
 
 def bootstrap_port(rendezvous: int) -> int:

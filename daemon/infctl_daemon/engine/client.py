@@ -81,6 +81,7 @@ class EngineClient:
         tls: ssl.SSLContext | None = None,
         *,
         half: bool = False,
+        admin_key: str = "",
     ) -> None:
         """`tls` verifies an https `url`; without it, any certificate is accepted."""
         self._no_peer_fields = ALONE if half else {}
@@ -90,6 +91,7 @@ class EngineClient:
         self.cache_salt = ""  # sent with every generation
         self.task = ""  # of an embedding or rerank engine, which must get no generation
         self._headers = {"authorization": f"Bearer {api_key}"}
+        self._admin_headers = {"authorization": f"Bearer {admin_key or api_key}"}
         url_parts = urlsplit(url)
         self._tls = (tls or unverified_context()) if url_parts.scheme == "https" else None
         self._address = url_parts.hostname or "", url_parts.port or (443 if self._tls else 80), self._tls
@@ -106,7 +108,7 @@ class EngineClient:
             return status, None
 
     async def _exchange(
-        self, method: str, path: str, timeout: float, body: Any, *, fresh: bool = False
+        self, method: str, path: str, timeout: float, body: Any, *, fresh: bool = False, admin: bool = False
     ) -> tuple[int, bytes]:
         try:
             if method == "GET" and self._http_pool is not None and not fresh:
@@ -114,8 +116,9 @@ class EngineClient:
                 status, raw = await self._http_pool.get(self._address, head, timeout)
             else:
                 limit = aiohttp.ClientTimeout(total=timeout)
+                headers = self._admin_headers if admin else self._headers
                 async with self._session.request(
-                    method, self.url + path, json=body, headers=self._headers, timeout=limit, ssl=self._tls or True
+                    method, self.url + path, json=body, headers=headers, timeout=limit, ssl=self._tls or True
                 ) as response:
                     status = response.status
                     raw = await response.read()
@@ -208,7 +211,7 @@ class EngineClient:
 
     async def abort(self, rid: str, timeout: float = 1.5) -> None:
         """Abort every request whose id starts with `rid`. Raises NotReady."""
-        await self._request("POST", "/abort_request", timeout, {"rid": rid})
+        await self._exchange("POST", "/abort_request", timeout, {"rid": rid}, admin=True)
 
     async def render(self, chat: dict[str, Any], timeout: float) -> Rendered:
         """Have the plugin render a chat. Raises NotReady or Rejected."""

@@ -17,7 +17,7 @@ from infctl_daemon.runtime.memory import hide_module
 with hide_module("rich"):  # only used for tracebacks on a terminal
     import structlog
 
-_SECRET_FIELDS = ("api_key", "admin_api_key", "secret", "password", "token_value", "authorization")
+_SECRET_FIELDS = ("api_key", "admin_key", "admin_api_key", "secret", "password", "token_value", "authorization")
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 
 Logger = structlog.typing.FilteringBoundLogger

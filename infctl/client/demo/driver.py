@@ -186,7 +186,7 @@ class Demo:
         secret = await store.get(cluster.keys.secret(group))
         if endpoint is not None and secret is not None:
             url = decode(EndpointRecord, endpoint.value).url
-            key = decode(Secret, secret.value).api_key
+            key = decode(Secret, secret.value).admin_key
             if await flush_cache(url, key):
                 return
         self._on_progress(f"could not flush the cache of group/{group}: prefill_ms will be too low")

@@ -136,7 +136,7 @@ def test_role_sets_disaggregation_mode() -> None:
 
 def test_keys_are_in_the_file_and_never_in_arguments_or_environment() -> None:
     command = build(spec())
-    assert yaml.safe_load(argv.key_file(KEY)) == {"api-key": KEY, "admin-api-key": KEY}
+    assert yaml.safe_load(argv.key_file(KEY, "other")) == {"api-key": KEY, "admin-api-key": "other"}
     assert value(command, "--config") == "/run/infctl/keys/a.yaml"
     assert not any("api-key" in a for a in command.argv)
     assert not any("key" in name.lower() for name in command.env)

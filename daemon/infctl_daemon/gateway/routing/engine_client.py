@@ -62,7 +62,7 @@ class EngineClient:
             asyncio.get_running_loop().call_soon(settled)
             return
         self.on_abort(launch)
-        self._tasks.start(self._abort(record.url, self._table.api_key(launch), rid, settled))
+        self._tasks.start(self._abort(record.url, self._table.admin_key(launch), rid, settled))
 
     async def _abort(self, url: str, key: str, rid: str, settled: Callable[[], None]) -> None:
         limit = aiohttp.ClientTimeout(total=ABORT_TIMEOUT)

@@ -201,9 +201,18 @@ class RoutingTable:
         return {record.group: record.node for record in self._records.values()}
 
     def api_key(self, launch: str) -> str:
+        secret = self._secret_of(launch)
+        return secret.api_key if secret else ""
+
+    def admin_key(self, launch: str) -> str:
+        """Return the key for the engine's admin routes. Never send it with a client's path."""
+        secret = self._secret_of(launch)
+        return (secret.admin_key or secret.api_key) if secret else ""
+
+    def _secret_of(self, launch: str) -> Secret | None:
         record = self._launches.get(launch)
         secret = self._secrets.get(record.group) if record else None
-        return secret.api_key if secret is not None and secret.launch == launch else ""
+        return secret if secret is not None and secret.launch == launch else None
 
     def address(self, launch: str) -> tuple[str, str] | None:
         """Return the URL and API key."""

@@ -70,7 +70,7 @@ class IncidentRecorder:
             launch = (loop.executor.launch if loop else None) or (member.executor.launch if member else None)
             if launch is None:
                 continue
-            secrets.append(launch.api_key)
+            secrets.extend((launch.api_key, launch.admin_key))
             for process in launch.tree.living if launch.tree else []:
                 stat = procfs.stat(process.ident.pid)
                 processes.append(ProcessSnapshot(process.ident.pid, stat.state if stat else "?", process.title))

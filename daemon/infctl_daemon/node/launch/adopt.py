@@ -121,12 +121,14 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     model = _try_convert(state.model or state.embedding_model, ModelIdentity)
     path = key_path(context, state.launch)
     try:
-        key = yaml.safe_load(path.read_text(encoding="utf-8"))["api-key"]
+        keys = yaml.safe_load(path.read_text(encoding="utf-8"))
+        key = keys["api-key"]
     except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
         key = None
     if spec is None or pool is None or model is None or not isinstance(key, str):
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
     launch = Launch(state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model)
+    launch.admin_key = str(keys.get("admin-api-key", key))
     launch.node_rank = state.node_rank
     launch.plan = _try_convert(state.plan, LaunchPlan)
     launch.address = state.address

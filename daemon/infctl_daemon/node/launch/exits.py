@@ -47,7 +47,7 @@ def exit_of(context: NodeContext, launch: Launch, process: WatchedProcess) -> Pr
     if xid is not None:
         status += f" after Xid {xid}"
     elif cause is Cause.ARGUMENTS_REFUSED:
-        status += f": {redact(argument_error(evidence), [launch.api_key])}"
+        status += f": {redact(argument_error(evidence), [launch.api_key, launch.admin_key])}"
     return ProcessExit(process.ident.pid, title, status, cause)
 
 

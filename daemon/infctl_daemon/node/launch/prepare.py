@@ -117,7 +117,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         is_embedding=launch.model.is_embedding,
         warn=warn,
     )
-    await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
+    await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key, launch.admin_key))
     attach_engine(context, launch, launch.model)
     env = {**command.env, **core_binding(context, spec, launch.pool)}
     return replace(command, argv=(*command.argv, *kv_event_args, *kv_store_args, *gate_args), env=env)
@@ -225,7 +225,9 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     role = Role(launch.spec.role)
     tls = context.engine_tls.context if context.engine_tls else None
     half = role is not Role.UNIFIED
-    launch.engine = EngineClient(context.http, context.http_pool, launch.url, launch.api_key, tls, half=half)
+    launch.engine = EngineClient(
+        context.http, context.http_pool, launch.url, launch.api_key, tls, half=half, admin_key=launch.admin_key
+    )
     launch.canary = Canary(
         launch.engine, model, launch.pool, context.node, group=launch.spec.name, emit=context.events.emit, role=role,
         arithmetic=arithmetic(launch.spec), dp=launch.spec.dp,

@@ -155,7 +155,7 @@ class Registrar:
         if not launch.version:
             await engine_info.learn_version(launch)
         record = endpoint.build_record(self._context, launch, generation, state)
-        secret = Secret(launch=name, api_key=launch.api_key)
+        secret = Secret(launch=name, api_key=launch.api_key, admin_key=launch.admin_key)
         lease = self._context.lease()
         transactions = self._context.transactions
         async with asyncio.timeout(STORE_DEADLINE):

@@ -51,6 +51,7 @@ class Launch:
     plan: LaunchPlan | None = None  # for a multi-host launch; written by the owner
     lease: int = 0  # the node's lease when the generation was claimed
     api_key: str = field(default_factory=_new_key)
+    admin_key: str = field(default_factory=_new_key)
     commit: str = ""  # where modelPath is a Hugging Face id: the pool's commit,
     snapshot: str = ""  # and the local folder that holds it
     model: ModelIdentity | None = None
