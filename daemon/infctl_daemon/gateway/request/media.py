@@ -1,4 +1,4 @@
-"""Media in `/generate`: only inline data and URLs of allowed hosts reach a worker.
+"""Media in forwarded bodies: only inline data and URLs of allowed hosts reach a worker.
 
 SGLang opens a string that is neither as a local file: by `file://`, by an absolute or a relative path, and under
 several keys of an object (`url`, `image`, `video`, `video_path`). So every string in a media field is checked.
@@ -18,11 +18,30 @@ MAX_URL = 8192
 
 AllowedHosts = Sequence[str] | None  # None: every host
 
+_MEDIA_KEY = re.compile(r"(?:input_)?(image|video|audio)(?:s|_data|_url|_path)?")
+# The client chooses the keys inside these, so `image` may be the name of a tool's parameter.
+_FREE_FORM = frozenset({"tools", "tool_calls", "functions", "response_format", "format", "metadata", "custom_labels"})
 _OPTIONS = frozenset({"detail", "content_hash", "format", "modality"})  # keys whose strings name no source
 _DATA = re.compile(r"data:(?:[\w.+-]+/[\w.+-]+)?(?:;[\w.+=-]+)*,", re.ASCII)
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 # No user info, backslash or escape before the path: URL parsers disagree about the host of such a URL.
 _URL = re.compile(r"(https?)://([\w.-]+|\[[0-9a-fA-F:.]+\])(?::(\d{1,5}))?(?:[/?#]|\Z)", re.ASCII)
+
+
+def check_body_media(body: Any, hosts: AllowedHosts) -> None:
+    """Apply `checked_media` in place to the media at any depth of a decoded body. Raises ClientError."""
+    if isinstance(body, list):
+        for item in body:
+            if type(item) in (list, dict):
+                check_body_media(item, hosts)
+    elif isinstance(body, dict):
+        for key, value in body.items():
+            if key == "input_audio" and isinstance(value, dict) and value.keys() <= {"data", "format"}:
+                continue  # the engine itself makes a data URL of it
+            if match := _MEDIA_KEY.fullmatch(key):
+                body[key] = checked_media(f"{match[1]}_data", value, hosts)
+            elif key not in _FREE_FORM:
+                check_body_media(value, hosts)
 
 
 def checked_media(field: str, value: Any, hosts: AllowedHosts) -> Any:
