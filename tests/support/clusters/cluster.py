@@ -203,8 +203,13 @@ class Cluster:
             status = await self.get(self.admin + "/v1/status") if self.admin else {"routable": [e.launch for e in good]}
             return good if {e.launch for e in good} <= set(status["routable"]) else None
 
-        result: list[EndpointRecord] = await until(routed, timeout, f"{', '.join(groups)} ready", every=0.05)
-        return result
+        try:
+            return await until(routed, timeout, f"{', '.join(groups)} ready", every=0.05)
+        except AssertionError as error:
+            for group in groups:
+                status = await self.read_record(self.keys.group_status(group), GroupStatus)
+                error.add_note(f"{group} is {status.phase}: {status.message}" if status else f"{group} has no status")
+            raise
 
     async def healthy(self, *groups: str, timeout: float = 60.0) -> list[str]:
         """Wait until nothing that an earlier test did can keep a request from these groups; return their launches.

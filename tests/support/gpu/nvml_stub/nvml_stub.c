@@ -34,6 +34,8 @@ typedef struct { char function[64]; int ret, sleep_ms; } Rule;
 typedef struct { int gpu; u64 type, data, count; } Event;
 typedef struct { char fill[16]; } Slot;
 
+/* A lower `count` takes effect when it is next asked for. Otherwise the rest of a sample would find its GPUs lost. */
+static int reported_count;
 static struct {
     char driver[80], library[80];
     int count, init, unsupported, wait, early, poll, rules, events;
@@ -140,7 +142,7 @@ static int enter(const char *function, void *device, Gpu *copy, int identity) {
     read_scenario();
     if (at >= 0) {
         *copy = now.gpu[i];
-        int gone = (i >= now.count && i < MOST / 2) || at / MOST != copy->epoch % 8;
+        int gone = (i >= now.count && i >= reported_count && i < MOST / 2) || at / MOST != copy->epoch % 8;
         ret = copy->ret ? copy->ret : now.unsupported && !identity ? 3 : gone ? 15 : 0;
         for (uint f = 0; f < copy->fails; f++)
             if (!strcmp(copy->fail[f].function, function)) ret = copy->fail[f].ret;
@@ -173,7 +175,7 @@ int nvmlSystemGetDriverVersion(char *out, uint size) { snprintf(out, size, "%s",
 int nvmlSystemGetNVMLVersion(char *out, uint size) { snprintf(out, size, "%s", now.library); return 0; }
 int nvmlDeviceGetCount_v2(uint *out) {
     int ret = enter("nvmlDeviceGetCount_v2", 0, 0, 1);
-    *out = now.count;
+    *out = reported_count = now.count;
     return ret;
 }
 int nvmlDeviceGetHandleByIndex_v2(uint index, void **out) {
