@@ -181,9 +181,13 @@ class LaunchLost:
 
 @value
 class Condemned:
-    """The request crashes engines and was alone on the last one (R8), or it outlasted the hang deadline (R6)."""
+    """The request crashes engines and was alone on the last one (R8), or it outlasted the hang deadline (R6).
+
+    Unless that `is_proven`, its client may send it again.
+    """
 
     why: str
+    is_proven: bool = True
 
 
 @value

@@ -53,6 +53,10 @@ class Run(NamedTuple):
         """Whether it was making progress until somebody ended its engine."""
         return self.was_killed and self.generated > 1
 
+    def is_likely_cause(self, on_trial: int) -> bool:
+        """Check that it has never got past its prefill, and that no other suspect or kill explains the crash."""
+        return self.committed <= 1 and not self.was_killed and (self.is_on_trial or not on_trial)
+
 
 class Engine(NamedTuple):
     """`trials` has the marks of the streams on trial there. `is_reserved`: a suspect waits to run there alone."""

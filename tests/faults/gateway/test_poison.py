@@ -106,12 +106,15 @@ async def test_impatient_client_cannot_keep_a_default_pool_down(tmp_path):
 
 
 async def test_only_replica_outlasts_two_poison_requests(tmp_path):
-    """Their eight crashes are more than the restart budget allows."""
+    """Their eight crashes are more than the restart budget allows. The second crashes it only once per try."""
     restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "retryFailed": False}
     async with running(tmp_path, ("a",), tp=1, sim=SIM, restart=restart) as cluster:
-        for token in (6, 7):
-            assert (await watch(cluster.url, body(prompt=[5, POISON, token]), timeout=200)).error["type"] == "poison"
+        assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "poison"
+        await cluster.healthy("a")
+        for crashes, expected in enumerate(("unavailable", "unavailable", "unavailable", "poison"), start=5):
+            assert (await watch(cluster.url, body(prompt=[5, POISON, 7]), timeout=200)).error["type"] == expected
             await cluster.healthy("a")
+            assert len(await cluster.faults()) == crashes
         assert (await watch(cluster.url, body(tokens=4))).error is None
         await wait_for_finding(cluster, "poison", may_be_over=True)
         await wait_until_clean(cluster)

@@ -37,10 +37,17 @@ class CrashHistory:
         if stream.job.prompt_tokens not in self._prompt_lengths:
             return None
         record = records.get(self._digest(stream))
-        if record is None or record.has_expired(now_ms()):
-            return None
+        return record if record is not None and self._is_in_force(record) else None
+
+    def has_sent_poison(self, stream: Stream) -> bool:
+        """Check whether a request of the same caller to the same model is being refused."""
+        sender = stream.caller.principal.name, stream.job.request.model
+        refused = (record for record in self.verdicts.records.values() if record.is_refused)
+        return any((record.principal, record.model) == sender and self._is_in_force(record) for record in refused)
+
+    def _is_in_force(self, record: PoisonRecord) -> bool:
         templates = {group.template_hash for group in self._launches.groups.values()}
-        return record if record.template_hash in {"", *templates} else None
+        return not record.has_expired(now_ms()) and record.template_hash in {"", *templates}
 
     def remember(self, stream: Stream, suspect: Suspect, *, is_refused: bool = False) -> None:
         """Store the suspect, unless that adds no evidence: a client's retries alone must not prolong a verdict."""

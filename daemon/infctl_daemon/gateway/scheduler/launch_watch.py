@@ -70,6 +70,11 @@ class LaunchWatch:
     def has_group(self, model: str, name: str) -> bool:
         return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
 
+    def has_single_replica(self, model: str) -> bool:
+        pools = {pool.name for pool in self._table.pools_of(model)}
+        roles = [group.role for group in self.groups.values() if group.pool in pools]
+        return bool(roles) and len(roles) == len(set(roles))
+
     def is_coming(self, model: str) -> bool:
         """Check whether a group of the model is on its way, whatever its pool's `launchWaitSeconds`."""
         pools = self._table.pools_of(model)

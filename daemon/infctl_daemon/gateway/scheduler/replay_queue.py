@@ -35,6 +35,7 @@ PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of t
 TRIAL_CHECK_INTERVAL = 0.05
 NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
 MAX_LAUNCHES = 256  # launches whose broken connections are tracked
+NOT_REPLAYED = "the only replica crashed as this request began, and this caller has recently sent one that crashes it"
 
 
 def _urgency_of(stream: Stream) -> tuple[int, int]:
@@ -159,6 +160,8 @@ class ReplayQueue:
                 self.trials.closed(stream)
             elif is_poison:
                 self._condemn(stream, notice)
+            elif runs[stream].is_likely_cause(on_trial) and self.trials.is_over_budget(stream):
+                stream.feed(ev.Condemned(f"{NOT_REPLAYED}: {notice.reason} ({notice.fault_id})", is_proven=False))
             elif launch in (stream.state.launch, stream.state.prefill):
                 run = runs[stream]
                 # marks bound the crashes of trials, unless they stop growing or lead to no stricter trial

@@ -125,6 +125,10 @@ class Trials(StreamObserver):
             self.history.remember(stream, suspect, is_refused=is_guilty)
         return is_guilty
 
+    def is_over_budget(self, stream: Stream) -> bool:
+        """A search keeps the only replica down for three more starts, so a caller gets one while its verdict lasts."""
+        return self.history.has_sent_poison(stream) and self.launches.has_single_replica(stream.job.request.model)
+
     # routing
     def find_barred_launches(self, stream: Stream) -> Sequence[str]:
         """Return the launches where it would spoil a trial, or put too much at risk."""
