@@ -78,9 +78,7 @@ class Redactor:
         line = line if len(line) <= MAX_LINE_LENGTH else f"{line[:MAX_LINE_LENGTH]}…"
         for secret in self._secrets:
             line = line.replace(secret, REDACTED)
-        if _MAY_HOLD_SECRET.search(line):
-            for pattern, replacement in _PATTERNS:
-                line = pattern.sub(replacement, line)
+        line = remove_secrets(line)
         if "@" in line:
             line = _MAIL.sub(lambda match: self._placeholder_for(match[0].lower(), "mail"), line)
         if "." in line:
@@ -103,6 +101,14 @@ class Redactor:
             number = 1 + sum(name.startswith(f"<{kind}") for name in self._placeholders.values())
             self._placeholders[address] = f"<{kind}-{number}>"
         return self._placeholders[address]
+
+
+def remove_secrets(line: str) -> str:
+    """Redact what looks like a key or a password, but no address."""
+    if _MAY_HOLD_SECRET.search(line):
+        for pattern, replacement in _PATTERNS:
+            line = pattern.sub(replacement, line)
+    return line
 
 
 def _split_lines(text: str) -> list[str]:

@@ -268,8 +268,10 @@ async def test_the_tokenizer_and_info_routes_answer_as_the_engine_does(engine, t
         for name in ("model_info", "server_info"):
             whole = (await direct.get(f"/{name}")).json()
             public = await through.get(f"/get_{name}")
-            assert public.json() == (await through.get(f"/{name}?model={NAME}")).json()
-            assert public.json().items() <= whole.items() and API_KEY not in public.text
-            assert {"model_path", "tokenizer_path", "served_model_name"} <= public.json().keys()
-        assert public.json()["tp_size"] == 1 and not {"host", "port", "internal_states"} & public.json().keys()
+            by_name = await through.get(f"/{name}?model={NAME}")
+            assert public.json().keys() == by_name.json().keys() == whole.keys() and API_KEY not in public.text
+            for field in ("model_path", "tokenizer_path", "served_model_name", "weight_version"):
+                assert public.json()[field] == whole[field]
+        assert [public.json()[field] for field in ("tp_size", "host", "port")] == [1, None, None]
+        assert public.json()["internal_states"][0].keys() == whole["internal_states"][0].keys()
         assert (await through.get("/health_generate")).status_code == 200

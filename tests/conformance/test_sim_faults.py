@@ -228,10 +228,10 @@ async def test_watchdog_ends_an_engine_that_makes_no_progress(start_sim: Start):
 
 def test_flags_of_a_file_and_the_command_line_wins(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     file = tmp_path / "engine.yaml"
-    file.write_text("model-path: m\ntp_size: 2\nport: 1234\nenable-metrics: true\nsleep-on-idle: true\napi-key: null\n")
+    file.write_text("model-path: m\ntp_size: 2\nport: 1234\nlog-requests: true\nsleep-on-idle: true\napi-key: null\n")
     options = argv.parse(["--config", str(file), "--port", "99"])
     assert (options.model_path, options.world_size, options.port, options.api_key) == ("m", 2, 99, None)
-    assert "--enable-metrics" in caplog.text
+    assert "--log-requests" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from infctl.domain.causes import Cause
 from infctl_daemon.controller.metrics import CONTROLLER_METRICS
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
+from infctl_daemon.runtime.engine_metrics import ENGINE_METRICS
 from infctl_daemon.runtime.exposition import EXPOSITION_METRICS
 from infctl_daemon.runtime.metrics import Catalogue
 from infctl_daemon.runtime.process_metrics import PROCESS
@@ -19,6 +20,7 @@ PARTS: dict[str, list[Catalogue]] = {
     "The gateway": [GATEWAY],
     "The node daemon": [NODE],
     "The controller": [CONTROLLER_METRICS],
+    "With the engines' series": [ENGINE_METRICS],
     "Every process": [PROCESS, EXPOSITION_METRICS],
 }
 

@@ -20,6 +20,7 @@ from infctl_daemon.gateway.protocols.generate.request import GenerateBody
 from infctl_daemon.gateway.protocols.messages.request import CountTokensBody, MessagesBody
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from infctl_daemon.gateway.protocols.tokenize import DetokenizeBody, TokenizeBody
+from infctl_daemon.gateway.server.operator_routes import OperatorRoutes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.routes import ClientRoutes
 from infctl_daemon.gateway.tools.routes import ToolClaimBody, ToolRenewBody, ToolResultBody, ToolRoutes
@@ -93,6 +94,7 @@ def test_paths_match_the_routes() -> None:
     routes = ClientRoutes(*(Mock() for _ in dataclass_fields(ClientRoutes)))
     routes.responses = ResponsesRoutes(Mock(), Mock())
     routes.tools = ToolRoutes(Mock())
+    routes.operator = OperatorRoutes(Mock(), Mock(), Mock(), Mock())
     app = routes.app()
     served = {
         (route.resource.canonical, route.method.lower())

@@ -176,6 +176,10 @@ class EngineClient:
         status, data = await self._request("GET", "/server_info", timeout, fresh=True)
         return data if status == 200 and isinstance(data, dict) else {}
 
+    async def metrics(self, timeout: float) -> tuple[int, bytes]:
+        """Return the status and the body of `/metrics`. Raises NotReady."""
+        return await self._exchange("GET", "/metrics", timeout, None, fresh=True)
+
     async def loads(self, timeout: float = 0.5) -> SchedulerLoads:
         """Read `/v1/loads`. Raises NotReady; a timeout means that the engine's HTTP loop is blocked."""
         status, data = await self._request("GET", "/v1/loads?include=core", timeout)

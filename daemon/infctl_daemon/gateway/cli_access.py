@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 FLAGS = {
     "keysFile": "keys_file",
     "anonymous": "anonymous",
+    "publicMetrics": "public_metrics",
+    "openOperatorRoutes": "open_operator_routes",
     "tls.cert": "tls_cert",
     "tls.key": "tls_key",
     "tls.clientCa": "tls_client_ca",
@@ -28,6 +30,12 @@ def add_access_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keys-file", type=Path, metavar="FILE", help="client API keys (see infctl auth key new)")
     parser.add_argument(
         "--anonymous", action="store_true", default=None, help="allow clients without an API key or certificate"
+    )
+    parser.add_argument(
+        "--public-metrics", action="store_true", default=None, help="serve the engines' /metrics without a key"
+    )
+    parser.add_argument(
+        "--open-operator-routes", action="store_true", default=None, help="let every client flush caches and profile"
     )
     parser.add_argument("--tls-cert", metavar="FILE", help="TLS certificate for the client port")
     parser.add_argument("--tls-key", metavar="FILE", help="private key for --tls-cert")
@@ -48,6 +56,8 @@ def find_access(arguments: argparse.Namespace, config: GatewayConfig, listen: st
             access,
             keys_file=_absolute(arguments.keys_file) or access.keys_file,
             anonymous=access.anonymous or bool(arguments.anonymous),
+            public_metrics=access.public_metrics or bool(arguments.public_metrics),
+            open_operator_routes=access.open_operator_routes or bool(arguments.open_operator_routes),
             tls=from_settings(tls_paths) or access.tls,
             admin_token_file=_absolute(arguments.admin_token_file) or access.admin_token_file,
         ),

@@ -45,6 +45,7 @@ from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.valkey import ValkeyBackend
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.request.images import ImageLoader
+from infctl_daemon.gateway.resume.abort import Aborter
 from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
@@ -81,6 +82,7 @@ from infctl_daemon.gateway.scheduler.verdict_store import TTL_SECONDS, VerdictSt
 from infctl_daemon.gateway.server.launch_queue import LaunchQueue
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.server.model_names import ModelNames
+from infctl_daemon.gateway.server.operator_routes import OperatorRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.probes import RolloutProbes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
@@ -419,6 +421,9 @@ class Components:
             names=names,
             responses=ResponsesRoutes(responses, retries),
             tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
+            operator=OperatorRoutes(
+                table, self._make_session(0, 64, self._engine_ssl), access, Aborter(requests, peers, table)
+            ),
             usage=usage,
             shedder=self._shedder,
         )

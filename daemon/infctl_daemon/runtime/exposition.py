@@ -1,8 +1,8 @@
 """Serves `/metrics` in Prometheus text format 0.0.4, or OpenMetrics 1.0 on request.
 
 prometheus-client is not used because its encoder needs ten times the CPU. A response has at most `MAX_SERIES` series
-and reports how many were dropped. Encoding yields to the event loop between slices, so that it delays no token frame by
-more than one slice.
+of our own and reports how many were dropped. Encoding yields to the event loop between slices, so that it delays no
+token frame by more than one slice.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ LEFT_OUT = EXPOSITION_METRICS.gauge(
 )
 
 
-async def metrics_response(request: web.Request, families: Iterable[Family]) -> web.Response:
-    openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
+async def metrics_response(request: web.Request, families: Iterable[Family], engine_text: str = "") -> web.Response:
+    """`engine_text` is appended. It is in the text format, so with it the whole response is."""
+    openmetrics = not engine_text and "application/openmetrics-text" in request.headers.get("accept", "")
     pieces = []
     for piece in encode_metrics(families, openmetrics=openmetrics):
         pieces.append(piece)
         await asyncio.sleep(0)
-    body = "".join(pieces).encode()
+    body = "".join([*pieces, engine_text]).encode()
     return web.Response(
         body=body, headers={"content-type": OPENMETRICS_CONTENT_TYPE if openmetrics else TEXT_CONTENT_TYPE}
     )

@@ -253,6 +253,9 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
     gateway = ["--stream-ids", "on-request", f"--default-model={plan.model}", "--accept-any-model"]
     if cors_origins:
         gateway.append(f"--cors-origins={cors_origins}")
+    gateway.append("--public-metrics")  # who may use which route is as in SGLang, too
+    if "admin" not in plan.keys:
+        gateway.append("--open-operator-routes")
     if "client" not in plan.keys:
         gateway.append("--anonymous")
     if plan.keys:

@@ -117,6 +117,8 @@ class GatewayConfig(Part):
     listen: Listen = "127.0.0.1:8080"
     keys_file: str = ""
     anonymous: bool = False
+    public_metrics: bool = False
+    open_operator_routes: bool = False
     tls: ServerTlsPart = Field(default_factory=ServerTlsPart)
     connections: ConnectionsPart = Field(default_factory=ConnectionsPart)
     admin: Listen = "127.0.0.1:8081"
@@ -158,6 +160,8 @@ class GatewayConfig(Part):
             keys_file=_resolve_path(self.keys_file),
             tls=self.tls.files(),
             anonymous=self.anonymous,
+            public_metrics=self.public_metrics,
+            open_operator_routes=self.open_operator_routes,
             admin_token_file=_resolve_path(self.admin_token_file),
             admin_tls=self.admin_tls.files(),
             peer_tls=self.peer_tls.files(),

@@ -44,6 +44,8 @@ class Access:
     peer_tls: TlsFiles | None = None
     engine_ca: Path | None = None
     bounds: ConnectionLimits = ConnectionLimits()
+    public_metrics: bool = False  # the engines' `/metrics` needs no key
+    open_operator_routes: bool = False  # every client may flush caches and profile
 
     @property
     def closed(self) -> bool:

@@ -35,10 +35,10 @@ class Engines:
 
 
 @contextlib.asynccontextmanager
-async def engines(folder: Path) -> AsyncIterator[Engines]:
+async def engines(folder: Path, *flags: str) -> AsyncIterator[Engines]:
     ports = dict(zip("ab", free_ports(2), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
-    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.005"), own=own) as cluster:
+    async with running(folder, tp=1, sim=("--sim-decode-seconds", "0.005", *flags), own=own) as cluster:
         yield Engines(cluster, ports)
 
 

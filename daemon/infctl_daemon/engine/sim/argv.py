@@ -61,6 +61,7 @@ class Options:
     hicache_storage_backend: str | None = None
     kv_store_config: str | None = None
     kv_events_config: str | None = None
+    metrics: bool = False
     lora: bool = False
     lora_paths: dict[str, str] = field(default_factory=dict)
     max_loaded_loras: int | None = None
@@ -176,6 +177,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--hicache-storage-backend", help="only reported")
     engine.add_argument("--hicache-storage-backend-extra-config", help="JSON; only infctl's own backend is simulated")
     engine.add_argument("--kv-events-config", help="JSON; replay_endpoint is ignored")
+    engine.add_argument("--enable-metrics", action="store_true", help="only a count of requests")
     engine.add_argument("--enable-lora", action="store_true")
     engine.add_argument("--lora-paths", nargs="*", default=[], help="NAME=FOLDER …")
     engine.add_argument("--max-loaded-loras", type=int)
@@ -306,6 +308,7 @@ def parse(argv: Sequence[str]) -> Options:
         hicache_storage_backend=args.hicache_storage_backend,
         kv_store_config=args.hicache_storage_backend_extra_config,
         kv_events_config=args.kv_events_config,
+        metrics=args.enable_metrics,
         lora=args.enable_lora or bool(args.lora_paths),
         lora_paths=parse_paths(args.lora_paths),
         max_loaded_loras=args.max_loaded_loras,

@@ -28,7 +28,7 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 OPEN = frozenset({"/health", "/ready", "/health_generate"})  # load balancers have no key
 # reading or cancelling a response, or running its tool calls, does not count as a new request
-UNCOUNTED_PATHS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/")
+UNCOUNTED_PATHS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/", "/abort_request")
 
 
 class AuthMiddleware:
@@ -49,6 +49,7 @@ class AuthMiddleware:
             slow_client=bounds.slow_client,
             per_address=bounds.most_per_address,
         )
+        self._open_paths = OPEN | {"/metrics"} if access.public_metrics else OPEN
         self._allows_anonymous = access.anonymous or not access.closed
         self._usage: dict[str, PrincipalUsage] = {}
         self._usage_file = None if usage_descriptor is None else UsageFile(usage_descriptor)
@@ -58,7 +59,7 @@ class AuthMiddleware:
     async def check(self, request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
         self.limiter.request_received(request.protocol)
         try:
-            if request.path not in OPEN and not is_preflight(request):
+            if request.path not in self._open_paths and not is_preflight(request):
                 self._authenticate(request)
             response: web.StreamResponse = await handler(request)
             return response

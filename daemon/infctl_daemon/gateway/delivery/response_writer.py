@@ -30,6 +30,7 @@ from infctl_daemon.gateway.protocols.sse import (
 )
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+from infctl_daemon.gateway.streams.abort import ABORTED
 from infctl_daemon.gateway.streams.ports import FastPathStream, Subscriber
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
@@ -87,6 +88,8 @@ class ChoiceWriter(Subscriber):
         self.choice_encoder.tokens(ids, text, b"", "")
 
     def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:
+        if self.finished is not None:
+            return  # it was aborted while these tokens waited for the journal
         self.count = position
         writer = self._writer
         if writer.error is not None:
@@ -142,7 +145,10 @@ class ChoiceWriter(Subscriber):
             self._writer.on_error(error)
 
     def fail(self, error: ErrorType, message: str, code: str | None = None) -> None:
-        self._writer.fail(error, message, code)
+        if (error, message) == ABORTED and self._writer.encoder.shows_abort:
+            self.finish("abort", None, "")  # as in SGLang, the client keeps its output, and other choices go on
+        else:
+            self._writer.fail(error, message, code)
 
     def disconnect(self) -> None:
         """Close the connection without a last frame: another gateway owns the stream."""

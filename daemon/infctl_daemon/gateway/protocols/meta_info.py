@@ -10,6 +10,8 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 
 def finish_reason(job: GenerationJob, ids: Sequence[int], reason: str, matched: str | int | None) -> dict[str, Any]:
     """`ignored_stop` is where the output `ids` would have ended without `ignore_eos`."""
+    if reason == "abort":
+        return {"type": reason, "message": "Aborted", "status_code": None, "err_type": None}
     if reason != "length":
         return {"type": reason, "matched": matched}
     stops = job.sampling.stop_token_ids.union(job.eos_ids) if job.sampling.ignore_eos else ()

@@ -26,6 +26,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
     ID_PREFIX: ClassVar[str]
     OBJECT: ClassVar[str]
     CHUNK_OBJECT: ClassVar[str]
+    shows_abort = True
 
     def __init__(
         self, batch: RequestBatch, created: int, tokenizer: Tokenizer, stream: str, revision: str = ""

@@ -72,6 +72,7 @@ class ResponseEncoder(Protocol):
     """Encodes one response: creates its choice encoders and adds the fields that they share."""
 
     keep_alive: bytes = b""  # an event to send during a silence, if the API has one
+    shows_abort: bool = False  # the API has the finish reason `abort`
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChoiceEncoder: ...
 

@@ -43,6 +43,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.request.options import STREAM_IDS
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
+from infctl_daemon.gateway.streams.abort import Abort
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.tasks import TaskSet
@@ -125,6 +126,7 @@ class Peers:
         app.router.add_get("/v1/has/{id}", self._answer_probe)
         app.router.add_get("/v1/requests/{id}", self._confirm_request)
         app.router.add_delete("/v1/requests/{id}", self._cancel_request)
+        app.router.add_post("/v1/aborts", self._abort_requests)
         app.router.add_get("/v1/idempotency-keys", self._serve_binding)
         app.router.add_get("/v1/streams/{id}", self._serve_stream, allow_head=False)
         app.router.add_get("/v1/responses/{id}", self._serve_cached_response)
@@ -184,6 +186,10 @@ class Peers:
             return web.Response(text=state)
         return web.Response(status=404)
 
+    async def _abort_requests(self, request: web.Request) -> web.Response:
+        abort = msgspec.json.decode(await request.read(), type=Abort)
+        return json_response(self._requests.abort(abort, principal_of(request)))
+
     async def _serve_binding(self, request: web.Request) -> web.Response:
         if binding := self._requests.find_binding(request.query.get("key", "")):
             return web.Response(body=binding.value)
@@ -214,6 +220,13 @@ class Peers:
         _, state = await self._ask(peers, "DELETE", f"/v1/requests/{name}", principal)
         return state.decode()
 
+    async def abort(self, abort: Abort, principal: Principal) -> list[int | None]:
+        """Return how many requests each other process has aborted; None for one that did not say."""
+        peers = [*self.siblings, *self._context.other_peers.values()]
+        body = msgspec.json.encode(abort)
+        answers = await asyncio.gather(*(self._ask([peer], "POST", "/v1/aborts", principal, body) for peer in peers))
+        return [int(count) if count else None for _, count in answers]
+
     async def find_response(self, peers: Sequence[str], request_id: str) -> ResponseRecord | None:
         """Return a finished response of any principal."""
         _, body = await self._ask(peers, "GET", f"/v1/responses/{request_id}", ANYONE)
@@ -227,7 +240,9 @@ class Peers:
         _, value = await self._ask(self.siblings + self.others, "GET", path, ANYONE)
         return value
 
-    async def _ask(self, peers: Sequence[str], method: str, path: str, principal: Principal) -> tuple[str, bytes]:
+    async def _ask(
+        self, peers: Sequence[str], method: str, path: str, principal: Principal, body: bytes | None = None
+    ) -> tuple[str, bytes]:
         """Return the first peer that answers 200, and its body. Both are empty if none does."""
 
         async def ask(peer: str) -> tuple[str, bytes] | None:
@@ -235,6 +250,7 @@ class Peers:
                 async with self._http.request(
                     method,
                     peer + path,
+                    data=body,
                     headers=self._headers_for(principal),
                     timeout=aiohttp.ClientTimeout(total=PROBE_TIMEOUT),
                     **self._tls.make_request_args(peer),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -9,25 +11,25 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from infctl.domain.engine.public_info import make_public
 from infctl.domain.request.events import ErrorType
+from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
 from infctl_daemon.gateway.server.model_names import ModelNames
 
-# Only these fields leave the gateway. An engine also reports its API key, its command line and its peers' addresses.
-PUBLIC = frozenset({
-    "architectures", "attention_backend", "chunked_prefill_size", "context_length", "disable_radix_cache",
-    "disaggregation_mode", "dp_size", "dtype", "enable_deterministic_inference", "enable_lora", "ep_size",
-    "grammar_backend", "has_audio_understanding", "has_image_understanding", "is_generation", "kv_cache_dtype",
-    "load_format", "max_prefill_tokens", "max_queued_requests", "max_req_input_len", "max_running_requests",
-    "max_total_num_tokens", "mem_fraction_static", "model_path", "model_type", "nnodes", "page_size", "pp_size",
-    "preferred_sampling_params", "quantization", "reasoning_parser", "sampling_backend", "sampling_defaults",
-    "schedule_policy", "served_model_name", "speculative_algorithm", "speculative_eagle_topk",
-    "speculative_num_draft_tokens", "speculative_num_steps", "stream_interval", "tokenizer_mode", "tokenizer_path",
-    "tool_call_parser", "tp_size", "version", "weight_version",
-})  # fmt: skip
-_fields_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])  # raw: the rest may hold numbers that do not decode
+FRESH_WAIT = 2.0  # a scheduler answers between two steps, so one that takes longer is in a long prefill or stuck
+
+
+@dataclass(slots=True)
+class _Info:
+    """What one of `launches` last answered, and the latest request for a new answer."""
+
+    launches: set[str]
+    body: bytes = b""
+    problem: str = ""
+    refresh: asyncio.Task[None] | None = None
 
 
 @dataclass(eq=False)
@@ -37,8 +39,7 @@ class ModelRoutes:
     names: ModelNames
     variants: Variants
     rpc: WorkerRpc
-    # by path and model: the launches that served it, and what one of them answered
-    _cache: dict[tuple[str, str], tuple[set[str], dict[str, msgspec.Raw]]] = field(default_factory=dict)
+    _infos: dict[tuple[str, str], _Info] = field(default_factory=dict)  # by path and model
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_get("/v1/models", self.models)
@@ -77,17 +78,26 @@ class ModelRoutes:
         return cards
 
     async def info(self, path: str, request: web.Request) -> web.Response:
-        """Return the public part of one worker's answer. It is cached, because `/server_info` needs the scheduler."""
+        """Return a worker's answer without its secrets, or the previous answer if the worker is slow.
+
+        Concurrent callers share one request, because `/server_info` interrupts the scheduler.
+        """
         model = self.names.resolve(request, request.query.get("model", "")).model
         served = self.variants.best(model)
         launches = {endpoint.launch for endpoint in served.endpoints}
-        if (cached := self._cache.get((path, model))) is None or cached[0] != launches:
-            try:
-                fields = _fields_decoder.decode((await self.rpc.post(served.record, path, None)).body)
-            except (NoWorkerResponse, msgspec.MsgspecError) as error:
-                raise ClientError(ErrorType.UNAVAILABLE, f"no worker of {model} answered {path}: {error}") from None
-            cached = self._cache[path, model] = (
-                launches,
-                {name: raw.copy() for name, raw in fields.items() if name in PUBLIC},
-            )
-        return json_response(cached[1])
+        if (info := self._infos.get((path, model))) is None or info.launches != launches:
+            info = self._infos[path, model] = _Info(launches)
+        if info.refresh is None or info.refresh.done():
+            info.refresh = asyncio.create_task(self._refresh(info, served.record, path))
+        await asyncio.wait([info.refresh], timeout=FRESH_WAIT if info.body else None)
+        if not info.body:
+            raise ClientError(ErrorType.UNAVAILABLE, f"no worker of {model} answered {path}: {info.problem}")
+        return web.Response(body=info.body, content_type="application/json")
+
+    async def _refresh(self, info: _Info, like: EndpointRecord, path: str) -> None:
+        try:
+            response = await self.rpc.post(like, path, None)
+            # msgspec refuses some numbers that SGLang writes
+            info.body = msgspec.json.encode(make_public(json.loads(response.body)))
+        except (NoWorkerResponse, ValueError) as error:
+            info.problem = str(error)

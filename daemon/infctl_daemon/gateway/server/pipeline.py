@@ -39,6 +39,7 @@ from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.prepare import PreparedVariants, pin, prepare, recovery_header
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.model_names import ResolvedModel
+from infctl_daemon.gateway.streams.abort import ARRIVAL, abortable
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, IdempotencyBinding, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.usage import CLIENT_REQUEST
@@ -72,7 +73,8 @@ class Pipeline:
     ) -> web.StreamResponse:
         """Try once to generate every choice of a parsed request. Raises ClientError."""
         variants = request.pop(OTHER_VARIANTS, None) or self._make_variants(request, api, parsed, target)
-        prepared = await variants.best()
+        with abortable(request):
+            prepared = await variants.best()
         prepared.caller.rate_limiter.end_preparing()
         try:
             return await self._run(request, variants, prepared)
@@ -142,7 +144,8 @@ class Pipeline:
             if replaced := request.headers.get(REPLACES):
                 await restart(replaced)
             caller = caller.with_quota(prepared.jobs)
-            prepared = await variants.admit(prepared)
+            with abortable(request):
+                prepared = await variants.admit(prepared)
             mode, blocker = self._check_journal(prepared)
         except BaseException:
             if caller.reservation is not None:
@@ -174,6 +177,7 @@ class Pipeline:
             client_request.switch = partial(self._switch_variant, variants, created)
             self.requests.add(client_request)
             request[CLIENT_REQUEST] = client_request
+            request[ARRIVAL].has_streams = True
             for stream in streams:
                 if stream.attempt is None and stream.error is None:  # otherwise it is recorded, or about to end
                     self.records.state_changed(stream)

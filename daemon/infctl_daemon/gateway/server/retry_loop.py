@@ -24,6 +24,7 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS, LaunchQueue
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.pipeline import OTHER_VARIANTS
+from infctl_daemon.gateway.streams.abort import abortable
 
 MAX_TRIES = 64  # only a backstop: the search for a worker ends after about 35
 MAX_WAITS = 4  # a request may be what crashes the engine that renders it
@@ -82,7 +83,8 @@ class RetryLoop:
                 repeated = await self.idempotency.repeat(request, context_of(request), stream=stream)
                 if repeated is not None:
                     return repeated
-            await self._wait(request, target.model, search)
+            with abortable(request):
+                await self._wait(request, target.model, search)
         return await respond(target)
 
     async def serve_reconnect(

@@ -39,12 +39,14 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.server.launch_queue import errors_as_events
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.model_routes import ModelRoutes
+from infctl_daemon.gateway.server.operator_routes import OperatorRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.retry_loop import RetryLoop
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
+from infctl_daemon.gateway.streams.abort import ARRIVAL, Arrival
 from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
 
@@ -70,6 +72,7 @@ class ClientRoutes:
     names: ModelNames
     responses: ResponsesRoutes
     tools: ToolRoutes
+    operator: OperatorRoutes
     usage: UsageMeter
     shedder: LoadShedder
 
@@ -81,6 +84,7 @@ class ClientRoutes:
             app.router.add_post(api.path, partial(self.generate, name))
         self.responses.add_to(app.router)
         self.tools.add_to(app.router, self._parse)
+        self.operator.add_to(app.router, self._parse)
         app.router.add_post("/v1/messages/count_tokens", self.count_tokens)
         app.router.add_put("/generate", partial(self.generate, "generate"))
         app.router.add_put("/v1/rerank", partial(self.generate, "rerank"))
@@ -121,12 +125,16 @@ class ClientRoutes:
             if response is None:
                 raise
             return response
+        rids = parsed.rids if isinstance(parsed, ChatRequest | RequestBatch) else []
+        arrival = request[ARRIVAL] = Arrival(principal_of(request).name, rids)
+        self.pipeline.requests.arrivals.add(arrival)
         try:
             if isinstance(parsed, ResponsesBody):
                 parsed = await self.responses.translate(parsed, principal_of(request))
             respond = partial(self.pipeline.serve, request, name, self._with_images(parsed))
             return await self.retries.serve(request, target, respond, stream=parsed.stream, choices=size.choices)
         finally:
+            self.pipeline.requests.arrivals.remove(arrival)
             rate_limiter.end_preparing()
 
     async def count_tokens(self, request: web.Request) -> web.StreamResponse:

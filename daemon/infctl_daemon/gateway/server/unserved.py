@@ -18,16 +18,11 @@ _ROUTES = {
         /api/chat /api/generate /invocations /vertex_generate""",
     "the gateway does not translate Ollama's API; use GET /v1/models": "/api/tags /api/show",
     "the gateway has its own checks; use GET /health for liveness and GET /ready for readiness": "/ /ping",
-    "load and metrics are not public; use GET /metrics on the gateway's admin port, or `infctl top`": """
-        /metrics /v1/loads /get_load""",
-    "engine request ids change with every attempt; use DELETE /v1/streams/ID with the x-infctl-request-id": """
-        /abort_request""",
+    "it describes a single engine; use GET /metrics or `infctl top`": "/v1/loads /get_load",
     "a session lives in one worker and would not survive it; send the whole conversation with each request": """
         /open_session /close_session""",
     "the gateway parses chats itself; use POST /v1/chat/completions with the group's parser flags set": """
         /parse_function_call /separate_reasoning""",
-    "caches are shared by all clients; send a new cache_salt to start from an empty one, or use `infctl restart`": """
-        /flush_cache /hicache/storage-backend/clear /clear_hicache_storage_backend""",
     "an adapter must be on every worker that may continue a stream; "
     "add --lora-paths to the group's engineArgs, then use `infctl apply` and `infctl restart`": """
         /load_lora_adapter /load_lora_adapter_from_tensors /unload_lora_adapter""",
@@ -45,9 +40,8 @@ _ROUTES = {
         /set_internal_state /configure_logging /set_trace_level /freeze_gc /pd_role_switch /scale_elastic_ep
         /is_scaling_elastic_ep /hicache/storage-backend /get_hicache_l3_cache_layout /unified-cache/external-linker
         /add_external_corpus /remove_external_corpus /list_external_corpora""",
-    "it inspects a single engine; use a separate SGLang server to profile or debug a model": """
-        /start_profile /stop_profile /start_expert_distribution_record /stop_expert_distribution_record
-        /dump_expert_distribution_record /get_weights_by_name /weights_checker /dumper/{method}""",
+    "it inspects a single engine; use a separate SGLang server to debug a model": """
+        /get_weights_by_name /weights_checker /dumper/{method}""",
 }
 UNSERVED = {path: reason for reason, paths in _ROUTES.items() for path in paths.split()}
 

@@ -14,10 +14,11 @@ from typing import Protocol
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.model import Variant
 from infctl.domain.request.events import CancelRequested
-from infctl.domain.request.machine import Phase
+from infctl.domain.request.machine import RUNNING, Phase
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+from infctl_daemon.gateway.streams.abort import ACTOR, Abort, Arrival
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -71,6 +72,21 @@ class ClientRequest:
     def has_ended(self) -> bool:
         return all(stream.ended.is_set() for stream in self.streams)
 
+    def abort(self, abort: Abort) -> bool:
+        """Cancel the streams whose id in the response matches. Return whether any was running."""
+        rids = self.batch.rids
+        # without an id from the client, the response has ours, perhaps after a prefix such as `chatcmpl-`
+        own_id = (abort.rid or "").rpartition("-")[2]
+        was_running = False
+        for number, stream in enumerate(self.streams):
+            prompt = number // self.batch.per_prompt
+            # the inputs of an embedding request share one stream
+            names = rids if len(self.streams) == 1 else rids[prompt : prompt + 1]
+            if (abort.matches(names) or own_id in (self.id, stream.id)) and stream.state.phase in RUNNING:
+                stream.feed(CancelRequested(ACTOR))
+                was_running = True
+        return was_running
+
     @property
     def size(self) -> int:
         """The approximate size in bytes."""
@@ -94,6 +110,7 @@ class RequestRegistry(StreamObserver):
         self._ended: dict[str, tuple[int, asyncio.TimerHandle]] = {}
         self._by_key: dict[str, ClientRequest] = {}  # the latest request of each idempotency key
         self._size = 0
+        self.arrivals: set[Arrival] = set()
 
     def add(self, client_request: ClientRequest) -> None:
         self._requests[client_request.id] = client_request
@@ -128,6 +145,17 @@ class RequestRegistry(StreamObserver):
         for stream in running:
             stream.feed(CancelRequested("client"))
         return (running or streams)[0].state.phase.value
+
+    def abort(self, abort: Abort, principal: Principal) -> int:
+        """Abort the principal's own requests, and count them."""
+        count = 0
+        for arrival in self.arrivals:
+            if arrival.principal == principal.name and abort.matches(arrival.rids):
+                count += arrival.abort()
+        for client_request in list(self._requests.values()):
+            if client_request.principal.name == principal.name and client_request.id not in self._ended:
+                count += client_request.abort(abort)
+        return count
 
     def list_retained(self) -> list[ClientRequest]:
         """Return the requests that a client may come back to."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -26,6 +27,7 @@ from infctl_daemon.node.launch.kv_store import publish_times
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.exit_records import ExitRecord
+from infctl_daemon.runtime.engine_metrics import TIMEOUT, Source
 from infctl_daemon.runtime.metrics import Family
 
 if TYPE_CHECKING:
@@ -158,6 +160,15 @@ class NodeReporter:
     def current_launches(self) -> list[Launch]:
         """Return the latest launch of each group that this node owns."""
         return [loop.executor.launch for loop in self._loops.values() if loop.executor.launch is not None]
+
+    def list_metrics_sources(self) -> list[Source]:
+        """Return the engines on this host. A member has the series of its own ranks, which its owner lacks."""
+        owned = [of_group(loop) for loop in self._loops.values() if loop.state.phase not in _STARTING]
+        return [
+            Source(local.group, local.launch, partial(local.running.engine.metrics, TIMEOUT))
+            for local in (*owned, *map(of_member, self._members.values()))
+            if local.alive and local.running is not None and local.running.engine is not None
+        ]
 
     async def key_digest(self, group: str, launch: str) -> str:
         """Return the digest of the launch's key, or "" if it is unknown or another node owns the launch."""

@@ -21,7 +21,7 @@ from infctl_daemon.node.api.logs import LogRoutes
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.node.launch.exit_record import digest as digest_of
 from infctl_daemon.runtime.bearer import BearerTokens, bearer, matches_digest
-from infctl_daemon.runtime.exposition import metrics_response
+from infctl_daemon.runtime.engine_metrics import EngineMetrics
 from infctl_daemon.runtime.log import Logger
 
 DEADLINE = 10.0
@@ -40,6 +40,7 @@ class ReadApiRoutes:
         self._log = log
         self._logs = LogRoutes(reporter)
         self._incidents = IncidentRoutes(reporter)
+        self._engine_metrics = EngineMetrics(reporter.list_metrics_sources)
         self._on_request = on_request
         self._kv_polls = 0
 
@@ -126,7 +127,7 @@ class ReadApiRoutes:
         return json_response(self._reporter.status())
 
     async def metrics(self, request: web.Request) -> web.Response:
-        return await metrics_response(request, self._reporter.collect_metrics())
+        return await self._engine_metrics.respond(request, self._reporter.collect_metrics())
 
     async def gpus(self, request: web.Request) -> web.Response:
         """Return the latest sample and the workers on each GPU. `gpus` is empty without a sample."""

@@ -8,6 +8,7 @@ frozen engine. A new weight version aborts every stream by default. Unloading an
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 from aiohttp import web
@@ -20,7 +21,7 @@ from infctl_daemon.engine.sim.lora import Adapters, LoraError
 
 _MODES = ("abort", "retract", "in_place")
 _PAUSE_POLL_SECONDS = 1.0
-_ADAPTER_POLL_SECONDS = 0.05
+_IDLE_POLL_SECONDS = 0.05
 
 
 class Gate:
@@ -93,8 +94,10 @@ class Control:
             self._engine.abort(body["rid"])
         return web.Response()
 
-    async def flush(self, _: web.Request) -> web.Response:
-        idle = await self._engine.query_rank_0("flush")
+    async def flush(self, request: web.Request) -> web.Response:
+        deadline = time.monotonic() + float(request.query.get("timeout", 0))
+        while not (idle := await self._engine.query_rank_0("flush")) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_IDLE_POLL_SECONDS)
         text = "Cache flushed.\n" if idle else "Cache not flushed: there are running or waiting requests.\n"
         return web.Response(text=text, status=200 if idle else 400)
 
@@ -153,7 +156,7 @@ class Control:
         except LoraError as error:
             return _adapters_reply(str(error), error.loaded)
         while self._engine.uses(name):  # noqa: ASYNC110
-            await asyncio.sleep(_ADAPTER_POLL_SECONDS)
+            await asyncio.sleep(_IDLE_POLL_SECONDS)
         return _adapters_reply("", self._adapters.loaded)
 
 

@@ -173,6 +173,8 @@ class HttpApi:
             route.add_get(path, self.server_info)
         if not (self._options.reasoning_parser or self._options.tool_call_parser):
             route.add_post("/v1/chat/completions", partial(answer_chat, self._engine, self._limits))
+        if self._options.metrics:
+            route.add_get("/metrics", self.metrics)
         route.add_get("/v1/loads", self.loads)
         route.add_get("/v1/models", self.models)
         route.add_get("/v1/models/{name:.+}", self.one_model)
@@ -230,6 +232,11 @@ class HttpApi:
         return json_reply(
             frames.encode(info.loads(self._options, self._load_snapshot.read(), self._engine.sent, *queues))
         )
+
+    async def metrics(self, _: web.Request) -> web.Response:
+        name = "sglang:num_requests_total"
+        header = f"# HELP {name} Number of requests processed.\n# TYPE {name} counter\n"
+        return web.Response(text=f'{header}{name}{{model_name="{self._name}"}} {self._engine.sent.total():.1f}\n')
 
     async def model_info(self, _: web.Request) -> web.Response:
         return json_reply(frames.encode(info.model_info(self._options, self._name, self._vocab, self._engine.version)))

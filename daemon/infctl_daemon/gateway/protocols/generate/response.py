@@ -21,6 +21,8 @@ _FRAME: Final = b'data: {"text":"%b","output_ids":[%b],"meta_info":%b%d}}\n%b'
 class GenerateResponseEncoder(ResponseEncoder):
     """Encodes one response: a single output, or a list where the engine would return a list."""
 
+    shows_abort = True
+
     def __init__(self, batch: RequestBatch, revision: str) -> None:
         self._batch = batch
         self._revision = revision

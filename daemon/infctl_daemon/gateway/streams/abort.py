@@ -1,0 +1,72 @@
+"""What `/abort_request` ends in one process: streams, and requests that have none yet.
+
+Clients choose their own ids, so an id means something only together with its principal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.request.size_limits import MAX_NAME
+
+ACTOR = "/abort_request"
+ABORTED = (ErrorType.CANCELLED, f"cancelled by {ACTOR}")  # the error of an aborted stream
+MAX_RID = MAX_NAME + 8  # a batch adds `_<number>` to the client's id
+
+
+class Abort(msgspec.Struct, frozen=True):
+    rid: Annotated[str, msgspec.Meta(max_length=MAX_RID)] | None = None
+    abort_all: bool = False
+
+    def matches(self, rids: Sequence[str]) -> bool:
+        return self.abort_all or (bool(self.rid) and self.rid in rids)
+
+
+@dataclass(eq=False, slots=True)
+class Arrival:
+    """A request from when it is parsed. `waiting` is its handler, while that waits for a prompt, room or a launch."""
+
+    principal: str
+    rids: Sequence[str]
+    has_streams: bool = False
+    is_aborted: bool = False
+    waiting: asyncio.Task[Any] | None = None
+
+    def abort(self) -> bool:
+        """Return False if there is nothing to do."""
+        if self.has_streams or self.is_aborted:
+            return False
+        self.is_aborted = True
+        if self.waiting is not None:
+            self.waiting.cancel()
+        return True
+
+
+ARRIVAL = web.RequestKey("arrival", Arrival)
+
+
+@contextmanager
+def abortable(request: web.Request) -> Iterator[None]:
+    """Let an abort end a wait before admission, as a disconnect would. Raises ClientError."""
+    arrival = request.get(ARRIVAL) or Arrival("", ())  # other routes wait in the same places
+    if arrival.is_aborted:
+        raise ClientError(*ABORTED)
+    task = arrival.waiting = asyncio.current_task()
+    arrival.has_streams = False  # those of an earlier try have ended
+    try:
+        yield
+    except asyncio.CancelledError:
+        if arrival.is_aborted and task is not None and not task.uncancel():
+            raise ClientError(*ABORTED) from None
+        raise
+    finally:
+        arrival.waiting = None
