@@ -18,7 +18,7 @@ import sys
 from importlib.util import find_spec
 from typing import Any
 
-from infctl_engine import kv_running, penalties, prefill_rate, publish_times, replay, seeds, startup
+from infctl_engine import kv_running, media, penalties, prefill_rate, publish_times, replay, seeds, startup
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
@@ -43,7 +43,7 @@ def install() -> None:
         hooks |= penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS | kv_running.HOOKS
     else:
         hooks |= penalties.HOOKS_0_5 | seeds.HOOKS_0_5
-    hooks |= startup.HOOKS
+    hooks |= startup.HOOKS | media.HOOKS
     hooks["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in hooks.items():
         HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)

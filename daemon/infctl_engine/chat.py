@@ -19,6 +19,7 @@ from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from sglang.srt.parser.response_template import tool_close_token_ids
 
+from infctl_engine import media
 from infctl_engine.protocol import Delta, Rendered, RenderRequest, WireDelta
 from infctl_engine.replay import log
 from infctl_engine.token_feed import Finish
@@ -56,6 +57,7 @@ def render(serving: Any, body: RenderRequest) -> Rendered:
         state = _ParserState(*_fields_of(request), model_stops, body.parse_calls, body.whole)
         rendered.parser_state = msgspec.json.encode(state).decode()
         rendered.reasoning_end = getattr(serving._reasoning_detector, "think_end_token", None) or ""
+    media.describe(serving.tokenizer_manager, generation, rendered)
     return rendered
 
 

@@ -5,6 +5,7 @@ A launch keeps its plugin through an upgrade, so fields may be added here but ne
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Sequence
 from itertools import groupby, pairwise
@@ -15,6 +16,7 @@ import msgspec
 
 RENDER_PATH = "/infctl/render"
 GENERATE_PATH = "/infctl/generate"
+COUNT_PATH = "/infctl/count"  # takes a generate request with media, and answers with the length of its prompt
 OPTIONS_FIELD = "infctl"  # of a generate request, which is otherwise SGLang's own
 
 # The types of an error frame, besides a refusal of the request.
@@ -32,6 +34,9 @@ OUTPUT_LISTS = (
 PROMPT_PREFIX = "input_"  # of the fields of `meta_info` that only the first frame has
 MAX_JOINED_STEPS = 128
 
+MEDIA_KINDS = ("image", "video", "audio")
+PROCESSOR_FIELD = re.compile(r"image|video|audio|modalities|_patch|^mm_")  # in the name of an option for media
+
 Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
 """A piece of a chat's answer. `call` has the name of a new tool call, and `arguments` continues the last call."""
 
@@ -40,6 +45,36 @@ WireDelta = tuple[Literal["reasoning", "text", "call", "arguments", "whole"], st
 
 TokenDeltas = tuple[WireDelta, ...] | None
 """What the parser returned after one token; None if it got that token together with the next."""
+
+
+class MediaItem(msgspec.Struct, omit_defaults=True):
+    """The name of SGLang's class for an item and its attributes besides the URL. Without a `type`, it is the URL."""
+
+    type: str = ""
+    options: dict[str, Any] = {}
+
+
+class MediaPrompt(msgspec.Struct, omit_defaults=True):
+    """How the first `length` input ids and the media of a request go to SGLang's processor (ADR 31).
+
+    `is_text`: it gets their text, which is given as `text` if decoding them would yield another. `items` are by media
+    field, and `fields` are the request's options for the processor.
+    """
+
+    length: int
+    is_text: bool
+    text: str = ""
+    items: dict[str, list[MediaItem]] = {}
+    fields: dict[str, Any] = {}
+
+
+class RenderedMedia(msgspec.Struct):
+    """`urls` are those of the prompt's items. The placeholders are what the processor takes for media of any kind."""
+
+    prompt: MediaPrompt
+    urls: list[str] = []
+    placeholders: list[str] = []
+    placeholder_ids: list[int] = []
 
 
 class RenderRequest(msgspec.Struct):
@@ -65,6 +100,7 @@ class Rendered(msgspec.Struct):
     require_reasoning: bool = False
     parser_state: str = ""
     reasoning_end: str = ""
+    media: RenderedMedia | None = None
 
 
 class Options(msgspec.Struct, omit_defaults=True):
@@ -80,6 +116,7 @@ class Options(msgspec.Struct, omit_defaults=True):
     each_token: bool = False
     always_meta: bool = False
     rendered: bool = False
+    media: MediaPrompt | None = None
 
 
 class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):

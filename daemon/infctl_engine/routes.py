@@ -15,7 +15,7 @@ from sglang.srt.entrypoints.api_contract import generate_contract_error
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
 
-from infctl_engine import chat, protocol
+from infctl_engine import chat, media, protocol
 from infctl_engine.features import note_features
 from infctl_engine.frames import ParserFailed, error_event, frames_of
 from infctl_engine.protocol import Options, RenderRequest
@@ -29,6 +29,7 @@ _encode = msgspec.json.Encoder(enc_hook=lambda value: msgspec.Raw(dumps_json(val
 def add_to(app: Any) -> None:
     app.add_api_route(protocol.RENDER_PATH, render, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.GENERATE_PATH, generate, methods=["POST"], include_in_schema=False)
+    app.add_api_route(protocol.COUNT_PATH, count, methods=["POST"], include_in_schema=False)
 
 
 async def render(request: Request) -> Response:
@@ -61,6 +62,18 @@ async def generate(generation: GenerateReqInput, request: Request) -> Response:
     return _EventStream(events, media_type="text/event-stream")
 
 
+async def count(generation: GenerateReqInput, request: Request) -> Response:
+    options = msgspec.convert((await request.json())[protocol.OPTIONS_FIELD], Options)
+    manager = request.app.state.openai_serving_chat.tokenizer_manager
+    try:
+        if options.media:
+            media.restore(manager, generation, options.media)
+        tokens = await media.count_tokens(manager, generation)
+    except Exception as error:  # decoders and processors refuse media with exceptions of their own
+        return _refusal(str(error))
+    return Response(_encode(tokens), media_type="application/json")
+
+
 def _refusal(message: str) -> Response:
     return Response(_encode({"error": {"message": message}}), 400, media_type="application/json")
 
@@ -74,6 +87,8 @@ async def _stream_events(serving: Any, generation: Any, options: Options) -> Asy
                 parser = _make_parser(serving, generation, options)
                 stack.callback(parser.close)
                 feed = TokenFeed(parser, generation.input_ids, options)
+            if options.media:
+                media.restore(serving.tokenizer_manager, generation, options.media)
             outputs = serving.tokenizer_manager.generate_request(generation, None)
             stack.push_async_callback(outputs.aclose)  # aborts a request that still runs
             async for frame in frames_of(outputs, rid, options, feed):

@@ -15,6 +15,7 @@ from infctl.store.codec import Record
 # Appended to `surface` for a request that 0.1.0 would continue wrongly. It takes over no request of an unknown API.
 STATEFUL = "+state"
 DELTAS = "+deltas"  # likewise for 0.2.0: the engine parses the output, or the client gets incremental frames
+MEDIA = "+media"  # likewise for 0.3.0: the plugin prepares the media, or they are not only images
 
 
 class Prompt(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +49,7 @@ class PromptRecord(Record, frozen=True, kw_only=True):
 
     @property
     def api(self) -> str:
-        return self.surface.removesuffix(DELTAS).removesuffix(STATEFUL)
+        return self.surface.removesuffix(MEDIA).removesuffix(DELTAS).removesuffix(STATEFUL)
 
 
 class SegmentRecord(Record, frozen=True, kw_only=True):

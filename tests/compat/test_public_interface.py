@@ -10,6 +10,11 @@ from tests.compat.release import TODAY, describe
 
 # Only a new pool without `canary.answer` gets another prompt.
 CANARY_DEFAULT = ("configuration", "Pool.spec.canary.prompt", 'default "The quick brown fox jumps over"')
+# These limits rose, so every request that was accepted still is.
+IMAGE_DEFAULTS = [
+    ("configuration", "GatewayConfig.images.maxBytes", "default 33554432"),
+    ("configuration", "GatewayConfig.images.maxPixels", "default 50000000"),
+]
 # The known differences of docs/reference/compatibility.md, as (section, subject, fact).
 WITHDRAWN = {
     "0.1.0": [
@@ -23,7 +28,8 @@ WITHDRAWN = {
         ("recorded_types", "Polled", "field busy"),
         CANARY_DEFAULT,
     ],
-    "0.2.0": [CANARY_DEFAULT],
+    "0.2.0": [CANARY_DEFAULT, *IMAGE_DEFAULTS],
+    "0.3.0": IMAGE_DEFAULTS,
 }
 
 SCRIPTS = {

@@ -44,7 +44,7 @@ from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, JournalRenewal
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.valkey import ValkeyBackend
 from infctl_daemon.gateway.journal.writer import JournalWriter
-from infctl_daemon.gateway.request.images import ImageLoader
+from infctl_daemon.gateway.request.images import ImageLoader, open_public_socket
 from infctl_daemon.gateway.resume.abort import Aborter
 from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
@@ -146,14 +146,22 @@ class Components:
         self.has_table = self.table.ready
 
     def _make_session(
-        self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
+        self,
+        limit: int = 0,
+        limit_per_host: int = 0,
+        tls: ssl.SSLContext | None = None,
+        socket_factory: aiohttp.SocketFactoryType | None = None,
     ) -> aiohttp.ClientSession:
         """Return a separate connection pool, so that slow requests cannot starve heartbeats.
 
         Its idle connections expire before an engine or a node daemon closes them.
         """
         connector = aiohttp.TCPConnector(
-            limit=limit, limit_per_host=limit_per_host, ssl=tls or True, keepalive_timeout=IDLE_TIMEOUT
+            limit=limit,
+            limit_per_host=limit_per_host,
+            ssl=tls or True,
+            keepalive_timeout=IDLE_TIMEOUT,
+            socket_factory=socket_factory,
         )
         self._sessions.append(aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()))
         return self._sessions[-1]
@@ -417,7 +425,12 @@ class Components:
             canceller=Canceller(requests, peers, canceller, self.takeover.is_after_outage),
             max_body=settings.max_body,
             media_hosts=settings.media_hosts,
-            images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
+            images=ImageLoader(
+                settings.images,
+                settings.media_hosts or (),
+                self._make_session(256, 32),
+                self._make_session(256, 32, socket_factory=open_public_socket),
+            ),
             names=names,
             responses=ResponsesRoutes(responses, retries),
             tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),

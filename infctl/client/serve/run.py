@@ -25,6 +25,7 @@ from infctl.client.local.plan import GATEWAY, NODE, Layout, read_facts, write_js
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
 from infctl.client.ops.gateway_drain import write_gateway_intent
 from infctl.client.serve.instance import DEFAULT_PORT, Instance, list_candidates, list_instances
+from infctl.client.serve.media import media_limits, media_sources
 from infctl.client.serve.plan import ServePlan
 from infctl.client.state.read import read_prefixes
 from infctl.config.context import job_context
@@ -267,6 +268,11 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
     if plan.tls:
         check_files(from_settings(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
+    engine_args = plan.document["spec"]["template"].get("engineArgs", [])
+    gateway.append(f"--media-url-hosts={','.join(media_sources(engine_args, plan.directory))}")
+    if limits := media_limits(engine_args):
+        write_json(layout.root / "gateway.json", {"images": limits})
+        gateway += ["--config", str(layout.root / "gateway.json")]
     node: tuple[str, ...] = ()
     mounts = plan.document["spec"]["template"].get("mounts", [])
     if plan.hub_cache or gpus or mounts or job_context():  # a daemon without a file starts sooner

@@ -63,14 +63,21 @@ class ResponsesPart(Part):
     max_bytes: int = Field(default=128 << 20, ge=1 << 20)
 
 
-class ImagesPart(Part):
-    """Limits on the images of a chat. `max_pixels` is for one image, and the others are for all images of a request."""
+MAX_IMAGE_COUNT = 10_000
+MAX_IMAGE_BYTES = 96 << 20  # in base64, all that the choices of one request may send to workers
+MAX_FETCH_SECONDS = 600
 
-    max_count: int = Field(default=100, ge=0, le=10_000)
-    max_bytes: int = Field(default=32 << 20, ge=1024, le=96 << 20)
-    max_pixels: int = Field(default=50_000_000, ge=1, le=170_000_000)  # SGLang decodes no larger one
+
+class ImagesPart(Part):
+    """Limits on all media of a chat. `max_pixels` is for one image, and `max_file_bytes` for one URL or local file."""
+
+    max_count: int = Field(default=100, ge=0, le=MAX_IMAGE_COUNT)
+    max_bytes: int = Field(default=64 << 20, ge=1024, le=MAX_IMAGE_BYTES)  # SGLang's default for one file
+    max_file_bytes: int | None = Field(default=None, ge=1024, le=MAX_IMAGE_BYTES)
+    # Phones take photos of 108 megapixels, and SGLang decodes none above 170.
+    max_pixels: int = Field(default=110_000_000, ge=1, le=170_000_000)
     max_total_pixels: int = Field(default=400_000_000, ge=1)
-    fetch_seconds: float = Field(default=10.0, gt=0, le=600)
+    fetch_seconds: float = Field(default=10.0, gt=0, le=MAX_FETCH_SECONDS)
 
 
 class ToolsPart(Part):

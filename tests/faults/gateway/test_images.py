@@ -133,7 +133,7 @@ async def test_images_as_clients_encode_them(http):
     bare = base64.urlsafe_b64encode(CAT).decode().rstrip("=")
     for part in (image(f"data:image/jpeg;base64,{wrapped}"), image(bare), {"type": "image_url", "image_url": bare}):
         assert await answer(http, CHAT, chat(part)) == cat
-    for form in ("JPEG", "WEBP", "GIF"):
+    for form in ("JPEG", "WEBP", "GIF", "BMP", "TIFF", "JPEG2000"):
         assert (await answer(http, CHAT, chat(image(picture(form=form)))))[1] == cat[1]
 
 
@@ -163,7 +163,7 @@ async def test_truncation_drops_an_image_with_its_message(http):
 
 async def test_bad_images_are_refused_before_they_run(cluster, http):
     (file := cluster.folder / "cat.png").write_bytes(CAT)
-    for source in (CAT[:-500], b"not an image", picture(form="BMP"), str(file), f"file://{file}", "data:,"):
+    for source in (CAT[:-500], b"not an image", picture(form="EPS"), str(file), f"file://{file}", "data:,"):
         code, message = await refusal(http, chat(image(CAT), image(source)))
         assert code == "invalid_image" and message.startswith("image 2 ")
     assert "aspect ratio" in (await refusal(http, chat(image(picture(size=(900, 2))))))[1]

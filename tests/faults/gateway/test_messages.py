@@ -119,7 +119,7 @@ async def test_a_text_only_model_refuses_images_except_in_tool_results(cluster, 
         return body("x", messages=[{"role": "user", "content": [result]}], max_tokens=8)
 
     noted = await http.post("/v1/messages", json=with_result([image]))
-    plain = await http.post("/v1/messages", json=with_result("[omitted: this model accepts only text]"))
+    plain = await http.post("/v1/messages", json=with_result("[omitted: this model accepts no images]"))
     assert noted.json()["content"] == plain.json()["content"] and noted.headers["x-infctl-ignored"] == "images"
 
 

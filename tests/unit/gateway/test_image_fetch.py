@@ -22,7 +22,7 @@ async def test_image_fetch_times_out():
     app.router.add_get("/", endless)
     async with TestServer(app) as server, aiohttp.ClientSession() as http:
         loader = ImageLoader(
-            dataclasses.replace(DEFAULTS.images, fetch_seconds=0.1), [f"127.0.0.1:{server.port}"], http
+            dataclasses.replace(DEFAULTS.images, fetch_seconds=0.1), [f"127.0.0.1:{server.port}"], http, http
         )
         with pytest.raises(ClientError, match=r"image 1 could not be fetched: .*images\.fetchSeconds"):
-            await loader.load([str(server.make_url("/"))])
+            await loader.load([("image", str(server.make_url("/")))])

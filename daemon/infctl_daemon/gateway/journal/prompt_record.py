@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from infctl.domain.model import CONTINUED, Contract
 from infctl.domain.request.replay import required
 from infctl.store.records import EndpointRecord
-from infctl.store.stream_records import DELTAS, STATEFUL, Prompt, PromptRecord
+from infctl.store.stream_records import DELTAS, MEDIA, STATEFUL, Prompt, PromptRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch, multiply
@@ -48,8 +48,8 @@ def estimate_size(prepared: PreparedRequest) -> int:
     for job in prepared.jobs[:: batch.per_prompt]:
         request = replace(job.request, prompt="")
         if request.images:
-            size += sum(map(len, request.extra["image_data"]))
-            request.extra = request.extra | {"image_data": None}
+            size += request.media_bytes
+            request.extra = request.extra | dict.fromkeys(request.select_media())
         size += 4 * len(job.prompt_ids) + len(job.text) + len(msgspec.json.encode(request))
     return size
 
@@ -77,6 +77,8 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
         surface += STATEFUL
     if batch.incremental or jobs[0].request.parser_state:
         surface += DELTAS
+    if jobs[0].request.media_prompt or any(item.kind != "image" for item in jobs[0].request.images):
+        surface += MEDIA
     return PromptRecord(
         stream=request_id,
         surface=surface,

@@ -25,6 +25,7 @@ IDS = "ids"
 REST = ""  # the path of what remains of a record
 FIELDS = (
     *("text", "asked.parser_state", "asked.extra.image_data", "bundle.parsing"),
+    *("asked.extra.video_data", "asked.extra.audio_data"),
     *("bundle.response.history", "bundle.response.echo.tools", "bundle.response.echo.instructions"),
     *("input", "response.tools", "response.instructions"),
 )

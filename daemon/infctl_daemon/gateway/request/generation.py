@@ -7,6 +7,7 @@ an engine cannot abort or continue a single choice of a request with n > 1.
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,24 +20,25 @@ from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD, Logprobs
 from infctl_daemon.gateway.request.response_options import ResponseOptions
-from infctl_engine.protocol import Delta, TokenDeltas, streamed_deltas
+from infctl_engine.protocol import Delta, MediaPrompt, TokenDeltas, streamed_deltas
 
 MAX_N = 128  # as in OpenAI's API
 MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
 
 
 class PromptImage(Struct):
-    """An image of a chat: its `position` in the prompt's ids, the `tokens` that it adds there, and a hash of it."""
+    """A chat's media item: its `position` in the prompt's ids, the `tokens` that it adds there, and a hash of it."""
 
     position: int
     tokens: int
     key: int
+    kind: str = "image"
 
 
 class GenerationRequest(Struct):
     """One choice to generate. `prompt` is text or ids; `may_be_empty` allows zero new tokens.
 
-    `images` describes the `image_data` in `extra`, if the gateway has checked it and so can replay it. With a
+    `images` describes the media in `extra`, if the gateway has loaded them and so can replay them. With a
     `parser_state`, the engine parses the output.
     """
 
@@ -49,6 +51,16 @@ class GenerationRequest(Struct):
     may_be_empty: bool = False
     images: list[PromptImage] = []
     parser_state: str = ""
+    media_prompt: MediaPrompt | None = None
+
+    def select_media(self, count: int | None = None) -> dict[str, list[str]]:
+        """Return the media fields with the first `count` of `images`, or all."""
+        counts = Counter(f"{item.kind}_data" for item in self.images[:count])
+        return {name: self.extra[name][:number] for name, number in counts.items()}
+
+    @property
+    def media_bytes(self) -> int:
+        return sum(len(url) for urls in self.select_media().values() for url in urls)
 
     @property
     def image_tokens(self) -> int:

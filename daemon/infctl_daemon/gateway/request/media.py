@@ -1,22 +1,26 @@
-"""Media in forwarded bodies: only inline data and URLs of allowed hosts reach a worker.
+"""Media in forwarded bodies: only inline data and allowed sources reach a worker.
 
-SGLang opens a string that is neither as a local file: by `file://`, by an absolute or a relative path, and under
-several keys of an object (`url`, `image`, `video`, `video_path`). So every string in a media field is checked.
+SGLang opens any string but data and URLs as a local file: by `file://`, by an absolute or a relative path, and
+under several keys of an object (`url`, `image`, `video`, `video_path`). So every string in a media field is checked.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
+from infctl.config.host_pattern import FILES, PUBLIC_HOSTS
 from infctl_daemon.gateway.errors import invalid
 
 # The engine detects the format from the bytes; the type only has to name the right kind of media.
 MEDIA_FIELDS = {"image_data": "image/jpeg", "video_data": "video/mp4", "audio_data": "audio/wav"}
 MAX_URL = 8192
 
-AllowedHosts = Sequence[str] | None  # None: every host
+AllowedHosts = Sequence[str] | None  # the entries of `mediaUrlHosts`; None: every host and no file
 
 _MEDIA_KEY = re.compile(r"(?:input_)?(image|video|audio)(?:s|_data|_url|_path)?")
 # The client chooses the keys inside these, so `image` may be the name of a tool's parameter.
@@ -45,7 +49,7 @@ def check_body_media(body: Any, hosts: AllowedHosts) -> None:
 
 
 def checked_media(field: str, value: Any, hosts: AllowedHosts) -> Any:
-    """Return the value of a media field in a form that cannot name a local file. Raises ClientError."""
+    """Return the value of a media field in a form that can name only an allowed file. Raises ClientError."""
     if isinstance(value, list):
         return [checked_media(field, item, hosts) if type(item) in (str, list, dict) else item for item in value]
     if isinstance(value, dict):
@@ -60,18 +64,39 @@ def _check_source(field: str, source: str, hosts: AllowedHosts) -> str:
     if source.startswith(("http://", "https://")):
         if len(source) > MAX_URL:
             raise invalid(f"a URL in {field} has more than {MAX_URL} characters", field, code="field_too_large")
-        if hosts is not None and not host_allowed(source, hosts):
+        # Only the worker sees the address that it connects to, and SGLang refuses a private one.
+        if hosts is not None and PUBLIC_HOSTS not in hosts and not host_allowed(source, hosts):
             message = f"the host of a URL in {field} is not in this gateway's mediaUrlHosts; send a data: URL instead"
             raise invalid(message, field, code="media_not_allowed")
         return source
     if (head := _DATA.match(source)) and _BASE64.fullmatch(source, head.end()):
         return source
+    if path := find_allowed_file(source, hosts or ()):
+        return path.as_uri()
     # Bare base64 can also be a path (a JPEG begins with `/9j/`), which the engine would try first.
     is_absolute_path = source.startswith("/") and not source.startswith("/9j/")
     if _BASE64.fullmatch(source) and len(source) % 4 == 0 and not is_absolute_path:
         return f"data:{MEDIA_FIELDS[field]};base64,{source}"
     message = f"{field} must be base64, a base64 data: URL or an http(s) URL; local files are not allowed"
     raise invalid(message, field, code="media_not_allowed")
+
+
+def find_allowed_file(source: str, hosts: Sequence[str]) -> Path | None:
+    """Return the real path for an absolute path or a `file:` URL, if it is within one of the `file:` entries."""
+    folders = [entry for entry in hosts if entry.startswith(FILES)]
+    if not folders or len(source) > MAX_URL or not source.startswith(("/", FILES)) or source.startswith("/9j/"):
+        return None
+    try:
+        path = _resolve(source)
+    except ValueError:  # a null character
+        return None
+    return path if any(path.is_relative_to(_resolve(folder)) for folder in folders) else None
+
+
+def _resolve(source: str) -> Path:
+    if source.startswith(FILES):
+        source = unquote(source.removeprefix("file://"))
+    return Path(os.path.realpath(source))
 
 
 def host_allowed(url: str, hosts: Sequence[str]) -> bool:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field
 
 from msgspec import Struct
 from tokenizers import Tokenizer
@@ -14,7 +13,7 @@ from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
-from infctl_daemon.gateway.request.vision import Vision
+from infctl_daemon.gateway.request.vision import MediaInput
 
 RecoveryContract = tuple[Contract, str]  # with the reason if it is weaker than `exact`
 _STRONGEST_FIRST = (Contract.EXACT, Contract.CONTINUABLE, Contract.RESTART_ONLY, Contract.NONE)
@@ -35,7 +34,7 @@ class ServedVariant:
     endpoints: Sequence[Endpoint] = ()
     shortest: int = 0
     later_system: bool | None = None  # whether its chat template shows later system messages, once that is known
-    vision: Vision | Literal[False] | None = None  # False: a text-only model; None: not known yet
+    media: dict[str, MediaInput | None] = field(default_factory=dict)  # by kind, once known; None: it takes none
     has_chat_layer: bool = False  # all its workers have, so a chat that needs it can run and fail over anywhere
 
     @property

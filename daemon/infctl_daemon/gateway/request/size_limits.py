@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence, Sized
 from itertools import accumulate, chain
 from typing import Any, NamedTuple
@@ -47,24 +48,31 @@ _LARGE_FIELDS = {
 }
 _BOUND_BY_BODY = frozenset({*MEDIA_FIELDS, "input_embeds"})
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},:'))
+# What precedes base64: the head of a data URL, or a key under which an API takes it bare.
+_BEFORE_MEDIA = re.compile(rb';base64,|"(?:(?:image_|video_|audio_)?(?:data|url)|images?)":[\s\[]{0,64}"(?!data:)')
 _NESTING = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
 
 
 class BodyLimits(NamedTuple):
-    """A body's maximum bytes (after decompression), JSON values, and entries in one array, for this `context`."""
+    """A body's maximum bytes (after decompression), JSON values, and entries in one array, for this `context`.
+
+    Inline media may take `media` bytes beyond `size`.
+    """
 
     size: int
     values: int
     array: int
     context: int = ASSUMED_CONTEXT
+    media: int = 0
 
 
-def body_limits(configured: int | None, context_length: int) -> BodyLimits:
+def body_limits(configured: int | None, context_length: int, media_bytes: int = 0) -> BodyLimits:
     """Return limits that admit a prompt of `context_length` tokens (0: not known yet). `configured`: `maxBodyBytes`."""
     context_length = context_length or ASSUMED_CONTEXT
     size = configured or max(MAX_BODY, BYTES_PER_TOKEN * context_length)
     values = max(MAX_VALUES, context_length + MAX_OBJECTS, (configured or 0) // 6)
-    return BodyLimits(size, values, max(MAX_OBJECTS, context_length), context_length)
+    media = 0 if configured else media_bytes * 4 // 3  # as base64
+    return BodyLimits(size, values, max(MAX_OBJECTS, context_length), context_length, media)
 
 
 async def yield_after(tokens: int) -> None:
@@ -77,8 +85,21 @@ def too_large(problem: str) -> ClientError:
     return ClientError(ErrorType.INVALID_REQUEST, f"the body {problem}", code="body_too_large", status=413)
 
 
+def _check_text_size(body: bytes, limit: int) -> None:
+    """Raise ClientError if the body has more than `limit` bytes besides its inline media."""
+    media = 0
+    position = 0
+    while match := _BEFORE_MEDIA.search(body, position, media + limit):
+        position = max(match.end(), body.find(b'"', match.end()))
+        media += position - match.end()
+    if len(body) - media > limit:
+        raise too_large(f"is larger than {limit} bytes, not counting media")
+
+
 def check_json(body: bytes, limits: BodyLimits) -> None:
     """Reject JSON that is too deep or has too many values, without decoding it. Raises ClientError."""
+    if len(body) > limits.size:
+        _check_text_size(body, limits.size)
     if len(body) <= MAX_KEYS and body.count(b"[") + body.count(b"{") <= MAX_DEPTH:
         return
     if b"\\" in body:

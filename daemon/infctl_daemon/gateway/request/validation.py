@@ -182,7 +182,7 @@ def _validate_sampling(request: GenerationRequest, max_new: int, vocab_size: int
         extras = {name for name in _AFFECT_REPLAY_TOP & request.extra.keys() if request.extra[name]}
         extras |= {"max_thinking_tokens"} & request.extra.keys()  # 0 is a budget too
         if request.images:
-            extras.discard("image_data")  # checked by the gateway, unlike that of `/generate`
+            extras -= request.select_media().keys()  # loaded by the gateway, unlike those of `/generate`
         fields["extras"] = frozenset(
             extras | {name for name in _AFFECT_REPLAY_SAMPLING & params.keys() if params[name]}
         )

@@ -262,7 +262,7 @@ class Dispatcher(StreamObserver):
         if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
         if prefill is not None:
-            unparsed = Options(steps=options.steps, rendered=options.rendered)
+            unparsed = Options(steps=options.steps, rendered=options.rendered, media=options.media)
             attempt.prefill = PrefillAttempt(attempt, prefill.launch, *build_request(prefill, unparsed))
             self.registry.join(prefill.launch, attempt)
             attempt.prefill.upstream.start(*address(prefill.url), self._tls_for(prefill))
@@ -309,7 +309,7 @@ class Dispatcher(StreamObserver):
 
 
 def _plugin_options(stream: Stream) -> Options:
-    options = Options(always_meta=wants_meta(stream))
+    options = Options(always_meta=wants_meta(stream), media=stream.job.request.media_prompt)
     if parser_state := stream.job.request.parser_state:
         deltas = stream.job.deltas[: len(stream.tokens)]
         options.rendered = True

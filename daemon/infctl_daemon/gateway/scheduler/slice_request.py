@@ -13,6 +13,7 @@ from infctl.domain.request.replay import GRAMMARS, Continue
 from infctl.domain.routing.slices import Source
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.request.generation import PromptImage
+from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.preparation import Preparation
@@ -101,8 +102,7 @@ class SliceSender:
         ids = (stream.job.prompt_ids + stream.tokens)[:id_count]
         end = len(ids) + sum(image.tokens for image in request.images[:image_count])
         extra = {name: request.extra[name] for name in _CACHE_KEY_FIELDS if name in request.extra}
-        if image_count:
-            extra["image_data"] = request.extra["image_data"][:image_count]
+        extra |= request.select_media(image_count)
         sampling: dict[str, Any] = dict(_GREEDY)
         if id_count >= len(stream.job.prompt_ids) + len(stream.tokens):
             end = preparation.tokens  # the images' tokens are estimates
@@ -141,8 +141,11 @@ class SliceSender:
         elif rank is not None:
             extra = extra | {"routed_dp_rank": rank}
         engine_request = EngineRequest(request.rid, ids, sampling, Continue(max_new, 0, ()), extra)
+        options = Options(rendered=True)
+        if not extra.keys().isdisjoint(MEDIA_FIELDS):
+            options.media = preparation.stream.job.request.media_prompt
         for worker in workers:
-            payload, frames = engine_request.encode(worker, self.table.api_key(worker.launch), Options(rendered=True))
+            payload, frames = engine_request.encode(worker, self.table.api_key(worker.launch), options)
             self._connect(request, worker, payload, frames)
         return request
 

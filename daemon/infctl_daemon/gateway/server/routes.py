@@ -183,8 +183,8 @@ class ClientRoutes:
 
     async def _parse(self, request: web.Request, read: Callable[[bytes], T]) -> T:
         """Receive a JSON body within the limits and pass it to `read`. Raises ClientError."""
-        limits = body_limits(self.max_body, self.table.longest_context)
-        body = request[BODY] = await _read_body(request, limits.size, self.auth.bounds.body)
+        limits = body_limits(self.max_body, self.table.longest_context, self.images.limits.max_bytes)
+        body = request[BODY] = await _read_body(request, limits.size + limits.media, self.auth.bounds.body)
 
         def parse() -> T:
             check_json(body, limits)

@@ -14,6 +14,7 @@ from infctl.domain.model import CONTINUED
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break
 from infctl_daemon.gateway.errors import engine_message, first_line
+from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import mismatch
@@ -130,18 +131,18 @@ class Attempt:
         return not self._unconfirmed
 
     def _check_prompt_length(self, engine_tokens: int | None) -> bool:
-        """Learn the length of a prompt with images from its first attempt, and fail a replay that has another.
+        """Learn the length of a prompt with media from its first attempt, and fail a replay that has another.
 
-        The engine expands images again in each attempt, and for some models also tokenises all the text again.
+        The engine expands media again in each attempt, and without the plugin it may also tokenise all the text again.
         """
         job = self.stream.job
-        if not engine_tokens or not job.request.extra.get("image_data"):
+        if not engine_tokens or not any(map(job.request.extra.get, MEDIA_FIELDS)):
             return True
         if not self.base:
             job.image_tokens = engine_tokens - len(job.prompt_ids)
         elif engine_tokens != (expected := job.prompt_tokens + self.base):
             self._fail(
-                Break.NOT_RESTORED, f"the replay of a chat with images has {engine_tokens} tokens, not {expected}"
+                Break.NOT_RESTORED, f"the replay of a chat with media has {engine_tokens} tokens, not {expected}"
             )
             return False
         return True

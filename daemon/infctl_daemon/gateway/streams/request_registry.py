@@ -93,7 +93,7 @@ class ClientRequest:
         size = sum(stream.job.logprobs.size for stream in self.streams if stream.job.logprobs is not None)
         size += self.batch.response.size if self.batch.response else 0
         if (request := self.streams[0].job.request).images:
-            size += sum(map(len, request.extra["image_data"])) * (2 if self.batch.stored else 1)
+            size += request.media_bytes * (2 if self.batch.stored else 1)
         size += len(request.parser_state) + sum(BYTES_PER_TOKEN * len(stream.job.deltas) for stream in self.streams)
         return size + sum(
             BYTES_PER_TOKEN * (len(stream.job.prompt_ids) + len(stream.tokens)) + len(stream.text)

@@ -8,7 +8,7 @@ from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
-from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart
+from infctl_daemon.gateway.protocols.chat.image_parts import MediaPart
 from infctl_daemon.gateway.protocols.messages.request import read_messages
 from infctl_daemon.gateway.protocols.messages.response import BlockEncoder, anthropic_error
 from tests.support.clients.anthropic_events import content_of, events_of
@@ -52,7 +52,7 @@ def test_the_history_of_an_agent_becomes_a_chat():
         {"role": "system", "content": "You code.\nWell.\nBe brief."},
         {"role": "user", "content": [{"type": "text", "text": "Look"}, {"type": "text", "text": "up"}]},
         {"role": "assistant", "content": None, "reasoning_content": "Hm.", "tool_calls": [call]},
-        {"role": "tool", "tool_call_id": "t1", "content": [ImagePart("AAAA")]},
+        {"role": "tool", "tool_call_id": "t1", "content": [MediaPart("AAAA")]},
         {"role": "user", "content": "And?\n\n<system>Hurry.</system>"},
     ]
 

@@ -1,6 +1,6 @@
 """Validates a chat's messages as far as the gateway can give a precise error. The worker may still reject them.
 
-Content that tokenisation would lose (audio, video, files) is rejected, never dropped silently.
+Content that tokenisation would lose (such as files) is rejected, never dropped silently.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, url_of
+from infctl_daemon.gateway.protocols.chat.image_parts import PART_KINDS, MediaPart, read_part
 
 ROLES = ("system", "developer", "user", "assistant", "tool", "function", "latest_reminder", "root")
 _ROLES_WITH_TOOLS = ("system", "developer", "root")
@@ -41,16 +41,17 @@ def check_messages(messages: list[dict[str, Any]]) -> None:
 
 
 def _normalise_part(part: Any, path: str) -> dict[str, Any]:
-    if isinstance(part, ImagePart):
+    if isinstance(part, MediaPart):
         return part
     kind = str(part.get("type")) if isinstance(part, dict) else type(part).__name__
-    if kind in ("image_url", "input_image"):
-        if (url := url_of(part)) is None:
-            raise invalid(f"{path}: an image part needs image_url.url", f"{path}.content")
-        return ImagePart(url)
+    if media_kind := PART_KINDS.get(kind):
+        if (media := read_part(part, media_kind)) is None:
+            source = "input_audio.data" if kind == "input_audio" else f"{media_kind}_url.url"
+            raise invalid(f"{path}: this part needs {source}", f"{path}.content")
+        return media
     texts = {key: part[key] for key in _TEXT_KEYS.get(kind, ()) if isinstance(part.get(key), str)}
     if not texts:
-        raise invalid(f"{path}: only parts with text or an image are supported, not {kind[:40]!r}", f"{path}.content")
+        raise invalid(f"{path}: only parts with text or media are supported, not {kind[:40]!r}", f"{path}.content")
     return {"type": kind, **texts}
 
 

@@ -17,10 +17,11 @@ from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch, render_request
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
-from infctl_daemon.gateway.protocols.chat.image_parts import sources_in
+from infctl_daemon.gateway.protocols.chat.image_parts import media_in
+from infctl_daemon.gateway.protocols.chat.media_tokens import TokenCounter
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_grammar
 from infctl_daemon.gateway.protocols.chat.size_check import check_chat
-from infctl_daemon.gateway.protocols.chat.vision import ImageRenderer
+from infctl_daemon.gateway.protocols.chat.vision import MediaRenderer
 from infctl_daemon.gateway.protocols.json_body import raw_fields, split_ids
 from infctl_daemon.gateway.request.auto_truncate import tokenize_limit
 from infctl_daemon.gateway.request.generation import RequestBatch
@@ -43,30 +44,42 @@ async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc:
     """Check that a chat of `size` bytes can fit the variant, then render it. Raises ClientError."""
     if chat.input_ids is None:
         await check_chat(chat, size, served.tokenizer, tokenize_limit(served.record, chat.generation.max_new))
-    build = partial(_build_batch, served, rpc, pin)
-    if sources := sources_in(chat.rendering["messages"]):
-        renderer = ImageRenderer(served, rpc, pin, partial(render, rpc, served.record, pin=pin), build)
-        return await renderer.batch(chat, sources)
-    return await build(chat, chat.input_ids)
+    render_chat = partial(_render_chat, served, rpc, pin)
+    build = partial(_build_batch, served)
+    if media_in(chat.rendering["messages"]):
+        return await MediaRenderer(served, TokenCounter(served.record, rpc, pin), render_chat, build).batch(chat)
+    return build(chat, await render_chat(chat))
 
 
-async def _build_batch(
-    served: ServedVariant, rpc: WorkerRpc, pin: str, chat: ChatRequest, ids: list[int] | None
-) -> RequestBatch:
-    """`ids` is the prompt, if it is known already. Raises ClientError."""
+def _uses_chat_layer(served: ServedVariant, chat: ChatRequest) -> bool:
+    return served.has_chat_layer and _ONLY_TOKENIZE.isdisjoint(chat.rendering)
+
+
+async def _render_chat(served: ServedVariant, rpc: WorkerRpc, pin: str, chat: ChatRequest) -> Rendered:
+    """Without the chat layer, the result has only ids. Raises ClientError."""
     record = served.record
-    if served.has_chat_layer and _ONLY_TOKENIZE.isdisjoint(chat.rendering):
+    rendered = Rendered([], {})
+    if _uses_chat_layer(served, chat):
         body = msgspec.structs.asdict(render_request(chat, record))
         rendered = await _post(rpc, record, RENDER_PATH, body, pin, Rendered)
-        if ids is not None:
-            rendered.input_ids = ids
-        # SGLang has no grammar to force some formats. A JSON list does it, except inside the channels of `muse`.
-        if chat.parsing.forced and not has_grammar(rendered.sampling_params) and record.tool_call_parser != "muse":
-            return fallback_batch(chat, rendered.input_ids, served)
-        return engine_batch(chat, rendered, record)
-    if ids is None:
-        ids = await render(rpc, record, chat.rendering, pin)
-    return fallback_batch(chat, ids, served)
+    # The plugin of 0.3.0 repeats the first special token of a prompt with media.
+    lacks_media = rendered.media is None and media_in(chat.rendering["messages"])
+    if chat.input_ids is not None:
+        rendered.input_ids = chat.input_ids
+    elif lacks_media or not rendered.input_ids:
+        rendered.input_ids = await render(rpc, record, chat.rendering, pin)
+    return rendered
+
+
+def _build_batch(served: ServedVariant, chat: ChatRequest, rendered: Rendered) -> RequestBatch:
+    """Raises ClientError."""
+    record = served.record
+    if not _uses_chat_layer(served, chat):
+        return fallback_batch(chat, rendered.input_ids, served)
+    # SGLang has no grammar to force some formats. A JSON list does it, except inside the channels of `muse`.
+    if chat.parsing.forced and not has_grammar(rendered.sampling_params) and record.tool_call_parser != "muse":
+        return fallback_batch(chat, rendered.input_ids, served)
+    return engine_batch(chat, rendered, record)
 
 
 async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) -> bool:

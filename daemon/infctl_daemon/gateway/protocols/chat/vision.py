@@ -1,189 +1,227 @@
-"""Renders a chat with images, and finds out how many tokens the engine will make of them.
+"""Renders a chat with images, video or audio (ADR 31).
 
-The prompt has a placeholder for each image, which the engine expands in every attempt. SGLang has no route that counts
-the result, but it names the count when it refuses a request as too long, which costs no time in its scheduler.
+The prompt has a placeholder for each item, which the engine's processor expands in every attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import re
+from collections import Counter
 from collections.abc import Awaitable, Callable
-from itertools import takewhile
 from typing import Any
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
-from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
+from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.protocols.chat import image_parts as parts
-from infctl_daemon.gateway.protocols.chat.request import ChatRequest
+from infctl_daemon.gateway.protocols.chat.media_tokens import MediaRefused, TokenCounter
+from infctl_daemon.gateway.protocols.chat.request import ChatRequest, read_chat
 from infctl_daemon.gateway.request.generation import PromptImage, RequestBatch
-from infctl_daemon.gateway.request.images import Image, invalid_image
+from infctl_daemon.gateway.request.images import Media, invalid_media
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import MAX_MEDIA_BYTES, check_at_most
-from infctl_daemon.gateway.request.vision import Vision
-from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse, WorkerRpc
+from infctl_daemon.gateway.request.vision import MediaInput
+from infctl_engine.protocol import Rendered
 
 log = structlog.get_logger()
-Render = Callable[[dict[str, Any]], Awaitable[list[int]]]
-MAX_CACHED_SIZES = 4096  # whose token counts are cached
 BANNED_BIAS = -100.0  # a logit bias
-_TOO_MANY_TOKENS = 2**30  # new tokens
-_TOKEN_COUNT = re.compile(r"(\d+) tokens from the input|[Ii]nput(?: length)? \((\d+) tokens\)")
-# Tokens that a processor inserts, or that stand for other media, do not show in a rendered chat.
-_MEDIA_TOKEN = re.compile(r"[<\[](?:.*[^a-z])?(?:image|img|vision|video|audio|media)(?:[^a-z].*)?[>\]]", re.IGNORECASE)
-
-
-class _ImageRefused(Exception):
-    """The engine cannot process an image; the message is its own."""
+Inputs = dict[str, MediaInput]  # by kind
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class ImageRenderer:
-    """`render` turns a chat into ids on a worker of `served`. `build` makes its batch, with these ids if given."""
+class MediaRenderer:
+    """`render` has a worker of `served` render a chat, and `build` makes a batch of the result."""
 
     served: ServedVariant
-    rpc: WorkerRpc
-    pin: str
-    render: Render
-    build: Callable[[ChatRequest, list[int] | None], Awaitable[RequestBatch]]
+    counter: TokenCounter
+    render: Callable[[ChatRequest], Awaitable[Rendered]]
+    build: Callable[[ChatRequest, Rendered], RequestBatch]
 
-    async def batch(self, chat: ChatRequest, sources: list[str]) -> RequestBatch:
-        """Build the batch of a chat whose images have these `sources`. Raises ClientError."""
-        served = self.served
-        if served.vision is None:
-            served.vision = await self._probe() or False
-        if not (vision := served.vision):
-            messages = parts.without_images(chat.rendering["messages"], served.record.model)
-            chat = dataclasses.replace(chat, rendering={**chat.rendering, "messages": messages})
-            batch = await self.build(chat, chat.input_ids)
-            return replace(batch, ignored=[*batch.ignored, "images"])
+    async def batch(self, chat: ChatRequest) -> RequestBatch:
+        """Raises ClientError."""
+        chat, inputs = await self._keep_supported(chat)
+        if not inputs:
+            return self.build(chat, await self.render(chat))
         assert chat.images is not None
-        images = await chat.images.load(sources)
-        data_urls = [image.url for image in images]
-        check_at_most(chat.n * sum(map(len, data_urls)), MAX_MEDIA_BYTES, "bytes of images across all choices", "n")
-        ids, rendering = await self._render_prompt(chat, vision, len(images))
-        starts = [position for position, token in enumerate(ids) if token == vision.first_id]
-        if len(starts) != len(images):
-            starts = [0] * len(images)
-        prompt_images = [
-            PromptImage(position, await self._count_image_tokens(vision, image, number), image.key)
-            for number, (position, image) in enumerate(zip(starts, images, strict=True), 1)
-        ]
-        # A placeholder in the output would be a placeholder without an image in a replay's prompt.
+        media_parts = parts.media_in(chat.rendering["messages"])
+        items = await chat.images.load([(part.kind, part.source) for part in media_parts])
+        size = chat.n * sum(len(item.url) for item in items)
+        check_at_most(size, MAX_MEDIA_BYTES, "bytes of media across all choices", "n")
+        chat, rendered = await self._render_prompt(chat, inputs, items)
+        data, placed = await self._place(rendered, inputs, items)
+        # A placeholder in the output would be a placeholder without an item in a replay's prompt.
+        banned = {str(token): BANNED_BIAS for known in inputs.values() for token in known.media_ids}
         sampling = chat.generation.sampling
-        banned = dict.fromkeys(map(str, vision.media_ids), BANNED_BIAS)
         generation = replace(
             chat.generation,
             sampling={**sampling, "logit_bias": {**(sampling.get("logit_bias") or {}), **banned}},
-            extra={**chat.generation.extra, "image_data": data_urls},
-            images=prompt_images,
+            extra={**chat.generation.extra, **data},
+            images=placed,
+            media_prompt=rendered.media.prompt if rendered.media else None,
         )
-        return await self.build(dataclasses.replace(chat, generation=generation, rendering=rendering), ids)
+        ignored = chat.ignored
+        if rendered.media is None:
+            ignored = [*ignored, *parts.list_options(chat.rendering, media_parts)]
+        tokens = len(rendered.input_ids) + generation.image_tokens + (generation.max_new or 0)
+        if len(items) > 1 and tokens > self.served.record.context_length:
+            await self._count_together(rendered, data, placed)
+        return self.build(dataclasses.replace(chat, generation=generation, ignored=ignored), rendered)
 
-    async def _render_prompt(self, chat: ChatRequest, vision: Vision, images: int) -> tuple[list[int], dict[str, Any]]:
-        """Return a prompt with exactly one placeholder for each image, and the chat that gave it.
+    async def _keep_supported(self, chat: ChatRequest) -> tuple[ChatRequest, Inputs]:
+        """Return the chat with only the kinds of media that the model takes, and how it takes them."""
+        served = self.served
+        inputs = {}
+        for kind in dict.fromkeys(part.kind for part in parts.media_in(chat.rendering["messages"])):
+            if kind not in served.media:
+                served.media[kind] = await self._probe(kind)
+            if known := served.media[kind]:
+                inputs[kind] = known
+            else:
+                chat = _with_messages(chat, parts.without_kind(chat.rendering["messages"], kind, served.record.model))
+                chat.ignored = [*chat.ignored, parts.PLURALS[kind]]
+        return chat, inputs
+
+    async def _render_prompt(
+        self, chat: ChatRequest, inputs: Inputs, items: list[Media]
+    ) -> tuple[ChatRequest, Rendered]:
+        """Return a chat whose prompt has a placeholder for each item, and that prompt.
 
         SGLang 0.5.23 may never answer any other prompt.
         """
+        expected: Counter[str] = Counter()
+        for item in items:
+            expected.update(inputs[item.kind].markers)
 
-        async def has_all_placeholders(ids: list[int]) -> bool:
-            (text,) = await asyncio.to_thread(self.served.tokenizer.decode_batch, [ids], skip_special_tokens=False)
-            return all(text.count(marker) == per_image * images for marker, per_image in vision.markers.items())
+        async def shows_all(rendered: Rendered) -> bool:
+            if rendered.media and len(rendered.media.urls) != len(items):
+                return False
+            text = await self._decode(rendered.input_ids)
+            # One marker is enough, because a template may put the others around a whole run of items.
+            matches = [text.count(marker) == count for marker, count in expected.items() if count]
+            return not matches or any(matches)
 
-        if (ids := chat.input_ids) is not None:
-            if max(ids, default=0) < self.served.record.vocab_size and await has_all_placeholders(ids):
-                return ids, chat.rendering
-            raise invalid("input_ids must be in the vocabulary and have one placeholder for each image", "input_ids")
-        rendering = await asyncio.to_thread(parts.escaped, chat.rendering, vision.markers)
-        if parts.has_result_images(messages := rendering["messages"]):
-            if (ids := await self._try_render(rendering)) and await has_all_placeholders(ids):
-                return ids, rendering
-            rendering["messages"] = parts.with_images_after_results(messages)  # many templates show only a user's
-        if await has_all_placeholders(ids := await self.render(rendering)):
-            return ids, rendering
-        message = "the model's chat template does not show each image once; send images in user messages"
-        raise invalid(message, "messages", code="template_refused")
+        own_ids = chat.input_ids
+        messages = parts.with_numbers(chat.rendering["messages"])
+        rendering = await asyncio.to_thread(parts.escaped, {**chat.rendering, "messages": messages}, expected)
+        chat = dataclasses.replace(chat, rendering=rendering, input_ids=None)
+        rendered = None
+        if parts.has_result_media(rendering["messages"]):
+            rendered = await self._try_render(chat)
+            if not (rendered and await shows_all(rendered)):  # many templates show only a user's
+                chat = _with_messages(chat, parts.with_media_after_results(rendering["messages"]))
+                rendered = None
+        rendered = rendered or await self.render(chat)
+        if own_ids is not None:
+            await self._use_ids(rendered, own_ids, expected)
+        if not await shows_all(rendered):
+            message = "the model's chat template does not show each media part once; send them in user messages"
+            raise invalid(message, "messages", code="template_refused")
+        return chat, rendered
 
-    async def _try_render(self, rendering: dict[str, Any]) -> list[int] | None:
+    async def _use_ids(self, rendered: Rendered, ids: list[int], expected: Counter[str]) -> None:
+        """Replace the prompt by the client's own. Raises ClientError."""
+        text = await self._decode(ids)
+        if any(text.count(marker) != count for marker, count in expected.items()):
+            raise invalid("input_ids must have one placeholder for each media part", "input_ids")
+        rendered.input_ids = ids
+        if rendered.media:
+            rendered.media.prompt = replace(rendered.media.prompt, length=len(ids), text="")
+
+    async def _place(
+        self, rendered: Rendered, inputs: Inputs, items: list[Media]
+    ) -> tuple[dict[str, list[str]], list[PromptImage]]:
+        """Return the media fields for the engine, and where each item adds how many tokens. Raises ClientError."""
+        numbers = list(range(len(items)))
+        prompt = None
+        if rendered.media:
+            numbers = list(map(parts.number_of, rendered.media.urls))  # SGLang sorts tool results by their calls
+            prompt = rendered.media.prompt
+        data = {}
+        placed = []
+        for kind, known in inputs.items():
+            own_numbers = [number for number in numbers if items[number].kind == kind]
+            data[f"{kind}_data"] = [items[number].url for number in own_numbers]
+            starts = [position for position, token in enumerate(rendered.input_ids) if token == known.first_id]
+            if len(starts) != len(own_numbers):
+                starts = [0] * len(own_numbers)
+            for index, number in enumerate(own_numbers):
+                try:
+                    tokens = await self.counter.count_item(known, items[number], prompt, index)
+                except MediaRefused as error:
+                    raise invalid_media(f"{kind} {number + 1}", f"was rejected by the model: {error}") from None
+                placed.append(PromptImage(starts[index], tokens, items[number].key, kind))
+        return data, sorted(placed, key=lambda item: item.position)
+
+    async def _count_together(self, rendered: Rendered, data: dict[str, list[str]], placed: list[PromptImage]) -> None:
+        """Correct the counts of a chat that seems too long: some processors divide a budget among all its items."""
+        if rendered.media is None:
+            return
+        try:
+            total = await self.counter.count_added(rendered.input_ids, data, rendered.media.prompt)
+        except MediaRefused as error:
+            raise invalid_media("the media", f"were rejected by the model: {error}") from None
+        estimate = max(1, sum(item.tokens for item in placed))
+        for item in placed:
+            item.tokens = item.tokens * total // estimate
+
+    async def _probe(self, kind: str) -> MediaInput | None:
+        """Compare a chat with one item to one without. Return None if the model takes none. Raises ClientError."""
+        record = self.served.record
+        plain = await self._try_render(_make_probe(record.model))
+        shown = await self._try_render(_make_probe(record.model, parts.MediaPart("", kind)))
+        if not plain or not shown:
+            return None
+        ids = shown.input_ids
+        media = shown.media
+        ordinary_ids = {*plain.input_ids, *record.eos_ids}
+        new_ids = [token for token in ids if token not in ordinary_ids]
+        if not (await self._decode(new_ids)).strip():
+            return None
+        if media is None and kind == "image" and not await self._expands_images(ids):
+            return None
+        added_tokens = self.served.tokenizer.get_added_tokens_decoder()
+        candidates = [token for token in new_ids if token in added_tokens and added_tokens[token].special]
+        markers = []
+        if media:
+            candidates += media.placeholder_ids
+            markers += media.placeholders
+        media_ids = [token for token in candidates if 0 <= token < record.vocab_size and token not in ordinary_ids]
+        markers += [added_tokens[token].content for token in media_ids if token in added_tokens]
+        text = await self._decode(ids)
+        counts = {marker: text.count(marker) for marker in markers if marker}
+        first_id = next((token for token in new_ids if token in media_ids), None)
+        return MediaInput(ids, media.prompt if media else None, counts, media_ids, first_id)
+
+    async def _expands_images(self, ids: list[int]) -> bool:
+        """A text model may share its template with a vision model, and without the plugin a processor must take ids."""
+        try:
+            tokens = await self.counter.count_added(ids, {"image_data": [parts.BLANK]}, None)
+        except MediaRefused as error:
+            log.warning("images.unsupported", model=self.served.record.model, why=str(error))
+            return False
+        return tokens > 0 or await self.counter.claims_vision()
+
+    async def _try_render(self, chat: ChatRequest) -> Rendered | None:
         """Render a chat, or return None if the template rejects it."""
         try:
-            return await self.render(rendering)
+            return await self.render(chat)
         except ClientError as error:
             if error.code != "template_refused":
                 raise
             return None
 
-    async def _count_image_tokens(self, vision: Vision, image: Image, number: int) -> int:
-        """Return how many tokens an image adds to a prompt. Raises ClientError."""
-        if (tokens := vision.tokens.get(image.size)) is None:
-            try:
-                tokens = max(0, await self._count_prompt_tokens(vision.prompt, image.url) - vision.length)
-            except _ImageRefused as error:
-                raise invalid_image(number, f"was rejected by the model: {error}") from None
-            if len(vision.tokens) >= MAX_CACHED_SIZES:
-                vision.tokens.clear()
-            vision.tokens[image.size] = tokens
-        return tokens
-
-    async def _probe(self) -> Vision | None:
-        """Compare a chat with an image to one without. Return None for a text-only model. Raises ClientError."""
-        record = self.served.record
-        tokenizer = self.served.tokenizer
-        text = {"type": "text", "text": "a"}
-        plain = await self._try_render({"messages": [{"role": "user", "content": [text]}]})
-        ids = await self._try_render({"messages": [{"role": "user", "content": [parts.ImagePart(parts.BLANK), text]}]})
-        if not plain or not ids or not (added := _find_inserted(plain, ids)):
-            return None
-        try:
-            length = await self._count_prompt_tokens(ids)
-            if await self._count_prompt_tokens(ids, parts.BLANK) <= length and not await self._claims_vision():
-                return None  # it shares its template with a vision model, and would ignore the image
-        except _ImageRefused as error:
-            log.warning("images.unsupported", model=record.model, why=str(error))
-            return None
-        media = {
-            token: added_token.content
-            for token, added_token in tokenizer.get_added_tokens_decoder().items()
-            if token < record.vocab_size and token not in plain and token not in record.eos_ids
-            if _MEDIA_TOKEN.fullmatch(added_token.content) or (added_token.special and token in added)
-        }
-        first_id = next((token for token in added if token in media), None)
-        markers = {name: added.count(token) for token, name in media.items()}
-        if first_id is None and (match := re.search(r"<\S+>", tokenizer.decode(added, skip_special_tokens=False))):
-            markers[match[0]] = 1  # a placeholder of ordinary tokens
-        return Vision(ids, length, markers, list(media), first_id)
-
-    async def _claims_vision(self) -> bool:
-        info = msgspec.json.decode((await self._post("/model_info", None)).body, type=dict[str, Any])
-        return bool(info.get("has_image_understanding"))
-
-    async def _count_prompt_tokens(self, ids: list[int], image: str = "") -> int:
-        """Return the engine's length of a prompt. Raises _ImageRefused and ClientError."""
-        body = {"input_ids": ids, "sampling_params": {"max_new_tokens": _TOO_MANY_TOKENS}}
-        reply = await self._post("/generate", {**body, "image_data": [image]} if image else body)
-        message = engine_message(reply.body)
-        if (match := _TOKEN_COUNT.search(message)) is None:
-            raise _ImageRefused(message)
-        return int(match[1] or match[2])
-
-    async def _post(self, path: str, body: dict[str, Any] | None) -> WorkerResponse:
-        record = self.served.record
-        try:
-            return await self.rpc.post(record, path, body, self.pin, refusals=(400, 500) if body else ())
-        except NoWorkerResponse as error:
-            raise error.to_client_error(f"no worker of {record.model} could process the images") from None
+    async def _decode(self, ids: list[int]) -> str:
+        (text,) = await asyncio.to_thread(self.served.tokenizer.decode_batch, [ids], skip_special_tokens=False)
+        return str(text)
 
 
-def _find_inserted(before: list[int], after: list[int]) -> list[int]:
-    """Return what is left of `after` without the beginning and the end that it shares with `before`."""
+def _with_messages(chat: ChatRequest, messages: list[parts.Message]) -> ChatRequest:
+    return dataclasses.replace(chat, rendering={**chat.rendering, "messages": messages})
 
-    def count_shared(left: list[int], right: list[int]) -> int:
-        return sum(takewhile(bool, map(int.__eq__, left, right)))
 
-    start = count_shared(before, after)
-    end = len(after) - count_shared(before[start:][::-1], after[start:][::-1])
-    return after[start:end]
+def _make_probe(model: str, *media: dict[str, Any]) -> ChatRequest:
+    message = {"role": "user", "content": [*media, {"type": "text", "text": "a"}]}
+    return read_chat(msgspec.json.encode({"model": model, "messages": [message]}))

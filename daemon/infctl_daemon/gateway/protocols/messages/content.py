@@ -9,7 +9,7 @@ from typing import Any, Literal
 from msgspec import Struct
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, content_of
+from infctl_daemon.gateway.protocols.chat.image_parts import MediaPart, content_of
 
 # Claude Code starts its system prompt with this block, which changes with each request and would defeat prefix caches.
 BILLING_HEADER = "x-anthropic-billing-header:"
@@ -117,7 +117,7 @@ def _as_blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
 
 def _user_turn(blocks: Sequence[Block], path: str) -> list[dict[str, Any]]:
     """Return a message for each tool result, and one for each run of other blocks."""
-    runs: list[ToolResult | list[str | ImagePart]] = []
+    runs: list[ToolResult | list[str | MediaPart]] = []
     for block in blocks:
         if isinstance(block, ToolResult):
             runs.append(block)
@@ -165,9 +165,9 @@ def _append_note(chat: list[dict[str, Any]], note: str) -> None:
         last["content"] = f"{last['content']}\n\n{note}" if last["content"] else note
 
 
-def _read_image(block: Block) -> ImagePart | None:
+def _read_image(block: Block) -> MediaPart | None:
     source = block.source if isinstance(block, Image) else None
-    return ImagePart(data_or_url) if source and (data_or_url := source.data or source.url) else None
+    return MediaPart(data_or_url) if source and (data_or_url := source.data or source.url) else None
 
 
 def _read_text(block: Block, path: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, content_of, url_of
+from infctl_daemon.gateway.protocols.chat.image_parts import PART_KINDS, MediaPart, content_of, read_part
 from infctl_daemon.gateway.protocols.responses.tools import function_name, objects
 from infctl_daemon.gateway.request.response_options import Item
 
@@ -23,7 +23,7 @@ _OUTPUTS = ("function_call_output", "custom_tool_call_output", "local_shell_call
 _ARGUMENT_FIELDS = ("action", "actions", "operation", "queries", "code")
 _RESULT_FIELDS = ("output", "outputs", "results", "error", "status")
 _TOOL_LISTS = ("additional_tools", "tool_search_output")
-_IMAGES = ("input_image", "image_url", "computer_screenshot")
+_MEDIA_KINDS = {**PART_KINDS, "computer_screenshot": "image"}
 _REASONING_MARK = "infctl:"
 
 
@@ -99,7 +99,7 @@ def _translate_message(item: Item, path: str) -> Message:
     if role == "user" and not isinstance(content, str):
         return {
             "role": role,
-            "content": content_of([_read_image(part) or _read_text(part, path) for part in objects(content, path)]),
+            "content": content_of([_read_media(part) or _read_text(part, path) for part in objects(content, path)]),
         }
     texts = [content] if isinstance(content, str) else [_read_text(part, path) for part in objects(content, path)]
     if role in ("system", "developer"):
@@ -108,26 +108,27 @@ def _translate_message(item: Item, path: str) -> Message:
     return {"role": role, "content": "".join(texts)}
 
 
-def _read_image(part: Any) -> ImagePart | None:
-    url = url_of(part) if isinstance(part, dict) and part.get("type") in _IMAGES else None
-    return ImagePart(url) if url else None
+def _read_media(part: Any) -> MediaPart | None:
+    kind = _MEDIA_KINDS.get(str(part.get("type"))) if isinstance(part, dict) else None
+    return read_part(part, kind) if kind else None
 
 
 def inline_images(items: list[Item], data: dict[str, str]) -> None:
-    """Replace image URLs by their `data` in place, so that a stored conversation does not depend on their hosts."""
+    """Replace media URLs by their `data` in place, so that a stored conversation does not depend on their hosts."""
     for item in items:
         for content in map(item.get, ("content", *_RESULT_FIELDS)):
             for part in content if isinstance(content, list) else [content]:
-                if part and (image := _read_image(part)) and image.source in data:
-                    part["image_url"] = data[image.source]
+                if part and (media := _read_media(part)) and (url := data.get(media.source)):
+                    name = media["type"]
+                    part[name] = {**part[name], "url": url} if isinstance(part.get(name), dict) else url
 
 
 def _read_text(part: dict[str, Any], path: str) -> str:
     kind = str(part.get("type"))
-    if kind in _IMAGES:
-        raise invalid(f"{path}: an image must be in a user message, and have an image_url", path)
+    if kind in _MEDIA_KINDS:
+        raise invalid(f"{path}: media must be in a user message, and have a source such as image_url", path)
     if kind not in _TEXT_FIELDS:
-        raise invalid(f"{path}: only text and image parts are supported, not {kind[:40]!r}", path)
+        raise invalid(f"{path}: only text and media parts are supported, not {kind[:40]!r}", path)
     if not isinstance(text := part.get(_TEXT_FIELDS[kind]), str):
         raise invalid(f"{path}: {_TEXT_FIELDS[kind]} must be a string", path)
     return text
@@ -152,7 +153,7 @@ def _call_id(item: Item, path: str) -> str:
 
 def _tool_message(item: Item, path: str) -> Message:
     output = next((item[name] for name in _RESULT_FIELDS if item.get(name) is not None), "")
-    parts = [_read_image(part) or _result_text(part) for part in (output if isinstance(output, list) else [output])]
+    parts = [_read_media(part) or _result_text(part) for part in (output if isinstance(output, list) else [output])]
     texts = [part for part in parts if isinstance(part, str)]
     content = "".join(texts) if len(texts) == len(parts) else content_of(parts)
     return {"role": "tool", "tool_call_id": _call_id(item, path), "content": content}
@@ -163,7 +164,7 @@ def _result_text(part: Any) -> str:
     if isinstance(part, str):
         return part
     kind = part.get("type") if isinstance(part, dict) else None
-    if kind in (*_IMAGES, "input_file", "input_audio"):
+    if kind in (*_MEDIA_KINDS, "input_file"):
         return f"[{kind} omitted: unsupported content]"
     if kind in ("input_text", "output_text", "text") and isinstance(text := part.get("text"), str):
         return text

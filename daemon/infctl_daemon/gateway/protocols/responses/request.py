@@ -104,7 +104,7 @@ class ResponsesRequest(ChatRequest):
         batch.response = self.options
         generation.sampling.setdefault("temperature", TEMPERATURE)
         loaded = self.images.loaded if self.images else {}
-        if fetched := {source: image.url for source, image in loaded.items() if is_remote(source)}:
+        if fetched := {source: item.url for (_, source), item in loaded.items() if is_remote(source)}:
             inline_images(self.options.history, fetched)
         return batch
 
