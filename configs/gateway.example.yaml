@@ -16,6 +16,8 @@ endpoints: ["127.0.0.1:2379"]
 listen: "0.0.0.0:8080"              # clients; any non-loopback address requires authentication (docs/operate/security.md)
 keysFile: /etc/infctl/keys.yaml     # API keys; reloaded when the file changes
 # anonymous: true                   # also serve clients without a key or certificate
+# publicMetrics: true               # serve the engines' /metrics without a key
+# openOperatorRoutes: true          # let every client flush caches and profile
 # tls:                              # renewed files are picked up without a restart
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key

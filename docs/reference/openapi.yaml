@@ -370,6 +370,47 @@ paths:
   /get_model_info: *info
   /server_info: *info
   /get_server_info: *info
+  /metrics:
+    get:
+      summary: Read every engine's Prometheus series, with the label `group`
+      responses:
+        "200": {description: The series., content: {text/plain: {schema: {type: string}}}}
+        4XX: {$ref: "#/components/responses/Error"}
+        5XX: {$ref: "#/components/responses/Error"}
+  /abort_request:
+    post:
+      summary: End the caller's own requests, by their `rid` or all of them
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Abort"}
+      responses:
+        "200":
+          description: How many requests were ended.
+          content:
+            application/json:
+              schema: {type: object, required: [aborted], properties: {aborted: {type: integer}}}
+        4XX: {$ref: "#/components/responses/Error"}
+        5XX: {$ref: "#/components/responses/Error"}
+  /flush_cache: &operatorRoute
+    post: &onAllGroups
+      summary: Send SGLang's request of this name to every group; for operators
+      parameters:
+        - {name: group, in: query, description: Only this group., schema: {type: string}}
+        - {name: model, in: query, description: Only the groups of this model., schema: {type: string}}
+      responses:
+        "200": {description: Every group has done it., content: {text/plain: {schema: {type: string}}}}
+        4XX: {$ref: "#/components/responses/Error"}
+        5XX: {$ref: "#/components/responses/Error"}
+    get: *onAllGroups
+  /hicache/storage-backend/clear: {post: *onAllGroups}
+  /clear_hicache_storage_backend: *operatorRoute
+  /start_profile: *operatorRoute
+  /stop_profile: *operatorRoute
+  /start_expert_distribution_record: *operatorRoute
+  /stop_expert_distribution_record: *operatorRoute
+  /dump_expert_distribution_record: *operatorRoute
   /health:
     get:
       operationId: health
@@ -844,3 +885,9 @@ components:
         result: {}
         result_omitted: {type: boolean}
         error: {type: string}
+    Abort:
+      type: object
+      required: []
+      properties:
+        rid: {type: [string, 'null'], maxLength: 1032}
+        abort_all: {type: boolean}

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -94,7 +95,7 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
     authority = Authority(tmp_path / "tls")
     authority.issue("server")
     (tmp_path / "sglang.yaml").write_text(f"admin-api-key: {KEY}-admin\n")
-    line = f"--model-path org/tiny --api-k={KEY} --config sglang.yaml"
+    line = f"--model-path org/tiny --api-k={KEY} --config sglang.yaml --enable-metrics"
     line += " --download-dir models --ssl-certfile tls/server.pem --ssl-keyfile tls/server.key"
 
     def use():
@@ -107,6 +108,12 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
             assert json.loads(curl.stdout)["usage"]["completion_tokens"] > 0
             assert "set INFCTL_API_KEY" in home.run("chat", stdin="Hi\n", **trust).stderr
             assert home.infctl("chat", "--max-tokens", "4", stdin="Hi\nAnd?\n", INFCTL_API_KEY=KEY, **trust).strip()
+
+            tls = ssl.create_default_context(cafile=trust["SSL_CERT_FILE"])
+            with httpx.Client(base_url=home.url, verify=tls, timeout=60, trust_env=False) as http:
+                assert 'sglang:num_requests_total{group="tiny-0",' in http.get("/metrics").text
+                flushes = [http.post("/flush_cache", headers={"x-api-key": key}) for key in ("", KEY, f"{KEY}-admin")]
+                assert [response.status_code for response in flushes] == [401, 403, 200]
 
             visible_texts = [
                 started.stdout,

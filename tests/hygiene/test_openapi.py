@@ -23,6 +23,7 @@ from infctl_daemon.gateway.protocols.tokenize import DetokenizeBody, TokenizeBod
 from infctl_daemon.gateway.server.operator_routes import OperatorRoutes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.routes import ClientRoutes
+from infctl_daemon.gateway.streams.abort import Abort
 from infctl_daemon.gateway.tools.routes import ToolClaimBody, ToolRenewBody, ToolResultBody, ToolRoutes
 
 ROOT = Path(__file__).parents[2]
@@ -42,6 +43,7 @@ BODIES: tuple[type[msgspec.Struct], ...] = (
     ToolClaimBody,
     ToolRenewBody,
     ToolResultBody,
+    Abort,
 )
 
 

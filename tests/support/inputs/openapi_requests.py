@@ -75,6 +75,8 @@ def described_requests(model: str) -> st.SearchStrategy[schemathesis.Case]:
     schemas["ResponsesBody"]["required"] += ["input", "max_output_tokens"]
     roles = ("user", "tool")
     schemas["ChatBody"]["properties"]["messages"] = {"enum": [[{"role": role, "content": "x"}] for role in roles]}
+    # these only refuse an ordinary client, and would take a third of the examples
+    document["paths"] = {path: item for path, item in document["paths"].items() if "for operators" not in str(item)}
     operations = [parsed.ok() for parsed in schemathesis.openapi.from_dict(document).get_all_operations()]
     modes = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
     return st.one_of([operation.as_strategy(mode) for operation in operations for mode in modes])
