@@ -27,7 +27,9 @@ def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
     try:
         from infctl_engine import routes
 
-        routes.add_to(sys.modules["sglang.srt.entrypoints.http_server"].app)
+        app = sys.modules["sglang.srt.entrypoints.http_server"].app
+        routes.add_to(app)
+        routes.add_relay(app, manager=args[0])
     except Exception:
         replay.log.exception("infctl: cannot add the plugin's routes")
 

@@ -15,10 +15,11 @@ from sglang.srt.entrypoints.api_contract import generate_contract_error
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
 
-from infctl_engine import chat, media, protocol
+from infctl_engine import chat, media, protocol, relay, relay_guard
 from infctl_engine.features import note_features
 from infctl_engine.frames import ParserFailed, error_event, frames_of
 from infctl_engine.protocol import Options, RenderRequest
+from infctl_engine.relay_protocol import RELAY_PATH, ROUTES_PATH, RelayRequest
 from infctl_engine.replay import COUNT, log
 from infctl_engine.token_feed import ParsedDifferently, TokenFeed
 
@@ -30,6 +31,23 @@ def add_to(app: Any) -> None:
     app.add_api_route(protocol.RENDER_PATH, render, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.GENERATE_PATH, generate, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.COUNT_PATH, count, methods=["POST"], include_in_schema=False)
+
+
+def add_relay(app: Any, manager: Any) -> None:
+    relay_guard.install(manager)
+    app.add_api_route(ROUTES_PATH, list_routes, methods=["GET"], include_in_schema=False)
+    app.add_api_route(RELAY_PATH, run_relayed, methods=["POST"], include_in_schema=False)
+
+
+async def list_routes(request: Request) -> Response:
+    return Response(_encode(relay.list_client_routes(request.app)), media_type="application/json")
+
+
+async def run_relayed(request: Request) -> Response:
+    relayed = msgspec.json.decode(await request.body(), type=RelayRequest)
+    if relayed.route not in relay.list_client_routes(request.app):
+        return _refusal("this is not one of the engine's routes for clients")
+    return _EventStream(relay.Exchange(request.scope, relayed).events(), media_type="text/event-stream")
 
 
 async def render(request: Request) -> Response:

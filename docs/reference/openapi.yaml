@@ -430,6 +430,18 @@ paths:
       responses:
         "200": &generates {description: The same as `/ready`., content: {application/json: {schema: {type: object}}}}
         "503": *generates
+  /ping:
+    get:
+      operationId: ping
+      summary: Check readiness, under SageMaker's name
+      security: []
+      responses: {"200": *generates, "503": *generates}
+  /:
+    get:
+      operationId: root
+      summary: Check liveness, as Ollama's clients do
+      responses:
+        "200": {description: The same as `/health`., content: {application/json: {schema: {type: object}}}}
   /ready:
     get:
       operationId: ready

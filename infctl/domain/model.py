@@ -74,6 +74,7 @@ class Endpoint:
     # of a decode worker: the prefill launches with which it has passed the canary (None: all), or answered wrongly
     passed: frozenset[str] | None = None
     wrong: frozenset[str] = frozenset()
+    routes: frozenset[str] = frozenset()  # that can be relayed to it
 
     @property
     def variant(self) -> Variant:

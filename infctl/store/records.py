@@ -430,6 +430,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
     silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
     prefix_cache: bool = True  # False: the engine says that it keeps no prefix
+    routes: list[str] = msgspec.field(default_factory=list)  # that gateways may relay, such as "POST /v1/score"
 
 
 class Secret(Record, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ _SECRET_WORDS = frozenset(
         "token",
     )
 )
-_SECRET_KEY_KINDS = frozenset(("api", "private", "access", "encryption", "signing"))
+_SECRET_KEY_KINDS = frozenset(("admin", "api", "private", "access", "encryption", "signing"))
 _WORDS = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z0-9]+")
 _URL_CREDENTIALS = re.compile(r"(?<=://)[^/@\s]+@")
 _FLAG = re.compile(r"(--?[\w-]+)(=(.*))?", re.DOTALL)

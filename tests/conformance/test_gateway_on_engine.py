@@ -22,7 +22,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, Generation, PoolSpec, Secret
-from tests.conformance.engines import API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, REVISION, Engine
+from tests.conformance.engines import ADMIN_KEY, API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, REVISION, Engine
 from tests.support.clusters.lenient_timers import lenient_timers
 from tests.support.store.etcd import BINARIES, LiveEtcd
 
@@ -69,7 +69,7 @@ async def gateway(engine: Engine, folder: Path, **known: Any) -> AsyncIterator[s
         )
         await store.put(keys.pool_spec("p"), encode(PoolSpec(name="p", model=NAME)))
         await store.put(keys.group_generation("g"), encode(Generation(generation=1, launch=record.launch)))
-        await store.put(keys.secret("g"), encode(Secret(launch=record.launch, api_key=API_KEY)))
+        await store.put(keys.secret("g"), encode(Secret(launch=record.launch, api_key=API_KEY, admin_key=ADMIN_KEY)))
         await store.put(keys.endpoint("g"), encode(record))
         log = folder / "gateway.log"
         command = [*lenient_timers(folder)["gateway"], "--endpoints", etcd.endpoint, "--name", "gw"]

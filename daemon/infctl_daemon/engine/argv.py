@@ -244,7 +244,7 @@ def build(
 
 
 def key_file(api_key: str, admin_key: str) -> bytes:
-    """Return the content of the `--config` file. The admin key is the same key, so that gateways can abort."""
+    """Return the content of the `--config` file."""
     return yaml.safe_dump({"api-key": api_key, "admin-api-key": admin_key}).encode()
 
 

@@ -24,6 +24,7 @@ from infctl_daemon.engine.answer_check import TopLogprobs, read_top_logprobs
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import unverified_context
 from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
+from infctl_engine.relay_protocol import ROUTES_PATH
 
 SHED = "Shed"
 # SGLang's marker for "no peer", as in its own health checks: no KV is transferred (0.5.23)
@@ -179,6 +180,11 @@ class EngineClient:
     async def metrics(self, timeout: float) -> tuple[int, bytes]:
         """Return the status and the body of `/metrics`. Raises NotReady."""
         return await self._exchange("GET", "/metrics", timeout, None, fresh=True)
+
+    async def client_routes(self, timeout: float) -> list[str]:
+        """Return the routes that gateways may relay, or none if the engine cannot say. Raises NotReady."""
+        status, data = await self._request("GET", ROUTES_PATH, timeout, fresh=True)
+        return list(map(str, data)) if status == 200 and isinstance(data, list) else []
 
     async def loads(self, timeout: float = 0.5) -> SchedulerLoads:
         """Read `/v1/loads`. Raises NotReady; a timeout means that the engine's HTTP loop is blocked."""

@@ -69,6 +69,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     task: str = ""  # of an embedding or rerank engine
     # in place of `model`, so that an older daemon cannot adopt such an engine and send it a generation
     embedding_model: dict[str, Any] | None = None
+    routes: list[str] = msgspec.field(default_factory=list)
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""
     gate_port: int = 0

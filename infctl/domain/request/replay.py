@@ -40,7 +40,7 @@ class Sampling:
     ignore_eos: bool = False
     extras: frozenset[str] = frozenset()
     open_ended: bool = False
-    task: str = ""  # of an embedding or rerank request
+    task: str = ""  # of a relayed request: embeddings, rerank or relay
 
 
 # features that prevent a replay, with the reason for the recovery header

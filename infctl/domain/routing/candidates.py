@@ -96,7 +96,7 @@ class Candidates:
         """Filter the cached eligible endpoints by this request's exclusions and context length."""
         key = (
             wanted.model, wanted.revision, wanted.tokenizer_digest, wanted.deterministic, wanted.adapter,
-            wanted.engine_version, wanted.capabilities, pin, last_resort,
+            wanted.engine_version, wanted.capabilities, wanted.relayed_route, pin, last_resort,
         )  # fmt: skip
         if (cached := self._eligible.get(key)) is None:
             common = Requirements(
@@ -107,6 +107,7 @@ class Candidates:
                 adapter=wanted.adapter,
                 engine_version=wanted.engine_version,
                 capabilities=wanted.capabilities,
+                relayed_route=wanted.relayed_route,
             )
             pinned = [e for e in self.endpoints if pin in ("", e.group)]
             cached = _remember(self._eligible, key, find_eligible(pinned, common, last_resort=last_resort))

@@ -49,6 +49,7 @@ class Requirements:
     adapter: str = ""
     engine_version: str = ""
     capabilities: frozenset[str] = frozenset()
+    relayed_route: str = ""
 
 
 def compatible(endpoint: Endpoint, wanted: Requirements) -> bool:
@@ -59,6 +60,7 @@ def compatible(endpoint: Endpoint, wanted: Requirements) -> bool:
         and (not wanted.tokenizer_digest or endpoint.tokenizer_digest == wanted.tokenizer_digest)
         and endpoint.context_length >= wanted.context_length
         and (not wanted.adapter or wanted.adapter in endpoint.adapters)
+        and (not wanted.relayed_route or wanted.relayed_route in endpoint.routes)
         and wanted.capabilities <= endpoint.capabilities
         and (not wanted.deterministic or (endpoint.deterministic and _has_same_engine(endpoint, wanted)))
     )

@@ -173,7 +173,7 @@ async def test_bad_input_to_the_tokenizer_is_named(http, path, body, param):
 
 
 async def test_the_other_routes_of_sglang_name_an_alternative(http):
-    for path in ("/v1/classify", "/load_lora_adapter", "/"):
+    for path in ("/open_session", "/load_lora_adapter"):
         for error in (await get(http, path, 404), await post(http, path, {}, 404)):
             assert error["error"]["code"] == "route_not_served"
             assert error["error"]["message"].startswith(f"{path} is not served: ")

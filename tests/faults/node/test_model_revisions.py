@@ -125,12 +125,13 @@ async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster
     assert [reply["meta_info"]["cached_tokens"] > 0 for reply in cached] == [False, True]
 
 
-async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any]) -> Any:
+async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any], *, admin: bool = False) -> Any:
     """Send a request to the group's engine directly."""
     endpoint = await cluster.endpoint(group)
     kv = await cluster.store.get(cluster.keys.secret(group))
     assert endpoint is not None and kv is not None
-    headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
+    secret = decode(Secret, kv.value)
+    headers = {"authorization": f"Bearer {secret.admin_key if admin else secret.api_key}"}
     async with aiohttp.ClientSession(headers=headers) as http, http.post(endpoint.url + path, json=body) as response:
         assert response.status == 200
         return await response.json()
@@ -142,7 +143,7 @@ async def test_adopted_0_1_0_launch_learns_revision_and_limit(cluster: Cluster, 
     cluster.processes["noded"].send_signal(signal.SIGKILL)
     cluster.processes["noded"].wait(5)
     # Leave engine, state file and endpoint as that release would have.
-    await post(cluster, "old", "/update_weight_version", {"new_version": before.legacy_revision})
+    await post(cluster, "old", "/update_weight_version", {"new_version": before.legacy_revision}, admin=True)
     file = cluster.folder / "node" / "groups" / "old.json"
     state = json.loads(file.read_text())
     del state["token_limit"], state["cache_salt"]

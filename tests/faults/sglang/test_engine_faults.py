@@ -96,7 +96,7 @@ async def uninterrupted(cluster: Cluster, group: str, prompt: str, first: Sequen
     async with await engine_of(cluster, group) as http:
 
         async def flushed() -> bool:
-            async with http.post("/flush_cache") as answer:
+            async with http.post("/flush_cache", headers=await cluster.admin_headers(group)) as answer:
                 return answer.status == 200
 
         await until(flushed, 20, "the cache is empty", every=0.5)

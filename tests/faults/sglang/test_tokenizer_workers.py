@@ -94,7 +94,8 @@ async def test_abort_reaches_a_request_of_another_worker(cluster):
     async with await connect_to(cluster, first) as owner, owner.post("/generate", json=request) as stream:
         await stream.content.readline()
         async with await connect_to(cluster, second) as other:
-            await other.post("/abort_request", json={"rid": "to-abort"}, raise_for_status=True)
+            headers = await cluster.admin_headers("a")
+            await other.post("/abort_request", json={"rid": "to-abort"}, headers=headers, raise_for_status=True)
         assert b'"type":"abort"' in await stream.content.read()
 
 

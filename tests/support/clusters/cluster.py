@@ -26,7 +26,7 @@ from infctl.adapters.etcd import EtcdStore, TlsFiles
 from infctl.store.codec import Record, decode
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GroupStatus, StreamRecord
+from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GroupStatus, Secret, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
@@ -187,6 +187,12 @@ class Cluster:
     async def read_record(self, key: str, kind: type[Record]) -> Record | None:
         kv = await self.store.get(key)
         return decode(kind, kv.value) if kv else None
+
+    async def admin_headers(self, group: str) -> dict[str, str]:
+        """Return the headers for the admin routes of the group's engine."""
+        secret = await self.read_record(self.keys.secret(group), Secret)
+        assert isinstance(secret, Secret)
+        return {"authorization": f"Bearer {secret.admin_key}"}
 
     async def endpoint(self, group: str) -> EndpointRecord | None:
         kv = await self.store.get(self.keys.endpoint(group))

@@ -54,7 +54,8 @@ async def to_engine(cluster: Cluster, group: str, route: str, request: object = 
     endpoint = await cluster.endpoint(group)
     secret = await cluster.read_record(cluster.keys.secret(group), Secret)
     assert endpoint is not None and isinstance(secret, Secret)
-    async with aiohttp.ClientSession(headers={"authorization": f"Bearer {secret.api_key}"}) as http:
+    key = secret.admin_key if route == "/flush_cache" else secret.api_key
+    async with aiohttp.ClientSession(headers={"authorization": f"Bearer {key}"}) as http:
         response = await http.post(endpoint.url + route, json=request)
         await response.read()
         return response

@@ -162,7 +162,7 @@ def _content(stream: Stream) -> dict[str, Any]:
     job = stream.job
     return {
         "prompt_ids": job.prompt_ids,
-        "token_ids": stream.tokens,
+        "token_ids": [] if job.sampling.task else stream.tokens,
         "text": stream.full_text,
         "sampling": job.request.sampling,
         "limits": job.sampling,

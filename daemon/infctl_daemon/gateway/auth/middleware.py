@@ -26,7 +26,7 @@ from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.server_tls import ServerTls
 
-OPEN = frozenset({"/health", "/ready", "/health_generate"})  # load balancers have no key
+OPEN = frozenset({"/health", "/ready", "/health_generate", "/ping"})  # load balancers have no key
 # reading or cancelling a response, or running its tool calls, does not count as a new request
 UNCOUNTED_PATHS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/", "/abort_request")
 

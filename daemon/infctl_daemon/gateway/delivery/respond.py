@@ -27,9 +27,10 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.disconnect_queue import DisconnectQueue
 from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
+from infctl_daemon.gateway.delivery.relay_writer import RelayWriter
 from infctl_daemon.gateway.delivery.response_snapshot import snapshot
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
-from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
+from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, UNBUFFERED, SseResponse, end_with_connection
 from infctl_daemon.gateway.errors import ClientError, invalid, json_response
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
@@ -45,7 +46,6 @@ CATCH_UP_SECONDS = 10.0
 log = structlog.get_logger()
 # seconds to delay our status line, because a full engine responds with 200 and only then rejects the request
 HEAD_WAIT = 0.5
-UNBUFFERED = {"cache-control": "no-store", "x-accel-buffering": "no"}  # nginx buffers a response unless told not to
 
 
 @dataclass(eq=False)
@@ -81,6 +81,9 @@ class Responder:
 
         Each stream must already count this reader. Raises ClientError before the response has begun.
         """
+        first = client_request.streams[0]
+        if first.job.relayed_route or (first.job.sampling.task and not stream):
+            return await RelayWriter(first).respond(request, client_request.headers)
         encoder = client_request.encoder()
         background = client_request.batch.background
         if after is not None:
@@ -202,12 +205,6 @@ def _unsubscribe(streams: Sequence[Stream], writer: ResponseWriter) -> None:
     for stream, choice in zip(streams, writer.choices, strict=True):
         stream.unsubscribe(choice)
     writer.choices.clear()  # breaks a reference cycle
-
-
-def end_with_connection(request: web.Request, response: web.StreamResponse) -> None:
-    """End the response by closing the connection for HTTP/1.0, which has no chunked encoding."""
-    if request.version < (1, 1):
-        response.force_close()
 
 
 @dataclass(frozen=True, slots=True)

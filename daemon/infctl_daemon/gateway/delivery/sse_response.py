@@ -12,6 +12,14 @@ from functools import lru_cache
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 
+UNBUFFERED = {"cache-control": "no-store", "x-accel-buffering": "no"}  # nginx buffers a response unless told not to
+
+
+def end_with_connection(request: web.Request, response: web.StreamResponse) -> None:
+    """End the response by closing the connection for HTTP/1.0, which has no chunked encoding."""
+    if request.version < (1, 1):
+        response.force_close()
+
 
 @lru_cache(1)
 def _format_date(second: int) -> str:

@@ -1,22 +1,22 @@
-"""`/v1/embeddings` and `/v1/rerank`. The known fields go to one worker, and its response to the client unchanged."""
+"""`/v1/embeddings` and `/v1/rerank`: the relayed routes whose fields the gateway knows."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.relay import make_batch, object_decoder
 from infctl_daemon.gateway.protocols.sse import ChoiceEncoder, ResponseEncoder, data
 from infctl_daemon.gateway.protocols.usage import Usage
-from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
-from infctl_daemon.gateway.request.media import AllowedHosts, checked_media
-from infctl_daemon.gateway.request.size_limits import MAX_NAME, check_at_most
-from infctl_daemon.gateway.request.tokenize import MAX_TEXTS
+from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+from infctl_daemon.gateway.request.media import AllowedHosts
+from infctl_daemon.gateway.request.relayed import RelayedRequest
+from infctl_daemon.gateway.request.size_limits import MAX_NAME
 
 Content = str | list[dict[str, Any]]
-_MEDIA = {"image": "image_data", "image_url": "image_data", "video": "video_data", "video_url": "video_data"}
 
 
 class _Body(msgspec.Struct, kw_only=True):
@@ -40,55 +40,34 @@ class RerankBody(_Body, kw_only=True):
     return_documents: bool | None = None
 
 
-Body = TypeVar("Body", bound=_Body)
-
-
 def read_embeddings(raw: bytes, hosts: AllowedHosts) -> RequestBatch:
     """Raises ClientError."""
-    body = _decode(raw, EmbeddingsBody)
-    if not body.input:
+    fields = _decode(raw, EmbeddingsBody)
+    inputs = fields["input"]
+    if not inputs:
         raise invalid("input cannot be empty", "input")
-    if isinstance(body.input, list):
-        if len(set(map(type, body.input))) > 1 or [] in body.input:
-            raise invalid("the items of input must be of one type, and not empty", "input")
-        if not isinstance(body.input[0], int):
-            check_at_most(len(body.input), MAX_TEXTS, "inputs", "input")
-            _check_media(body.input, hosts)
-    return _make_batch(body)
+    if isinstance(inputs, list) and (len(set(map(type, inputs))) > 1 or [] in inputs):
+        raise invalid("the items of input must be of one type, and not empty", "input")
+    return make_batch(RelayedRequest("POST /v1/embeddings", fields), hosts)
 
 
 def read_rerank(raw: bytes, hosts: AllowedHosts) -> RequestBatch:
     """Raises ClientError."""
-    body = _decode(raw, RerankBody)
-    check_at_most(len(body.documents), MAX_TEXTS, "documents", "documents")
-    for content in (body.query, *body.documents):
-        if isinstance(content, list):
-            _check_media(content, hosts)
-    return _make_batch(body)
+    return make_batch(RelayedRequest("POST /v1/rerank", _decode(raw, RerankBody)), hosts)
 
 
-def _decode(raw: bytes, kind: type[Body]) -> Body:
+def _decode(raw: bytes, kind: type[_Body]) -> dict[str, Any]:
+    """Return the fields that are not null, after checking those that `kind` has."""
     try:
-        return msgspec.json.decode(raw, type=kind)
+        fields = object_decoder.decode(raw)
+        msgspec.convert(fields, kind)
     except (msgspec.MsgspecError, ValueError) as error:
         raise invalid(f"invalid body: {error}") from None
-
-
-def _check_media(parts: Sequence[object], hosts: AllowedHosts) -> None:
-    for part in parts:
-        if isinstance(part, dict):
-            for name in part.keys() & _MEDIA:
-                part[name] = checked_media(_MEDIA[name], part[name], hosts)
-
-
-def _make_batch(body: _Body) -> RequestBatch:
-    fields = {name: value for name, value in msgspec.structs.asdict(body).items() if value is not None}
-    model = fields.pop("model", "")
-    return RequestBatch([GenerationRequest(model, prompt=[], sampling={}, max_new=0, extra=fields)], stream=False)
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 class EmbeddingEncoder(ResponseEncoder, ChoiceEncoder):
-    """Encodes the response and its only choice. A client that follows the stream gets the body as one event."""
+    """Gives a client that follows the stream the whole body as one event."""
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChoiceEncoder:
         self._job = job
@@ -110,4 +89,5 @@ class EmbeddingEncoder(ResponseEncoder, ChoiceEncoder):
         return data(self.body([], usage)) + b"data: [DONE]\n\n"
 
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> Any:
-        return msgspec.Raw(self._job.response)
+        assert self._job.response is not None
+        return msgspec.Raw(self._job.response.body)

@@ -33,6 +33,7 @@ from infctl_daemon.gateway.protocols.sse import ResponseEncoder, data
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 
 
@@ -73,13 +74,14 @@ class ResponseInfo:
 class Api:
     """`parse` returns a RequestBatch, or a request that `render` turns into one with the help of a worker.
 
+    The relay has neither a `path` nor `parse`, since it reads the method, query and content type too.
     `native` marks SGLang's own API: the model may be omitted, and responses carry the engine's `meta_info`.
     `error_shape` replaces OpenAI's error format at `path` and below it.
     `keep_alive` and `error_event` are for a streamed response that has no encoder yet.
     """
 
     path: str
-    parse: Callable[[bytes, AllowedHosts], ParsedRequest]
+    parse: Callable[[bytes, AllowedHosts], ParsedRequest] | None
     encoder: Callable[[ResponseInfo], ResponseEncoder]
     render: Callable[[Any, int, ServedVariant, WorkerRpc, str], Awaitable[RequestBatch]] | None = None
     native: bool = False
@@ -132,4 +134,5 @@ APIS = {
     ),
     EMBEDDINGS: Api(TASK_PATHS[EMBEDDINGS], read_embeddings, lambda info: EmbeddingEncoder()),
     RERANK: Api(TASK_PATHS[RERANK], read_rerank, lambda info: EmbeddingEncoder()),
+    RELAY: Api("", None, lambda info: EmbeddingEncoder()),
 }

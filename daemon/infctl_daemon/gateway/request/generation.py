@@ -19,6 +19,7 @@ from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD, Logprobs
+from infctl_daemon.gateway.request.relayed import RELAY, RELAYED_FIELD, RelayedRequest, RelayedResponse
 from infctl_daemon.gateway.request.response_options import ResponseOptions
 from infctl_engine.protocol import Delta, MediaPrompt, TokenDeltas, streamed_deltas
 
@@ -63,6 +64,12 @@ class GenerationRequest(Struct):
         return sum(len(url) for urls in self.select_media().values() for url in urls)
 
     @property
+    def relayed(self) -> RelayedRequest:
+        """Only a relayed request has it."""
+        relayed: RelayedRequest = self.extra[RELAYED_FIELD]
+        return relayed
+
+    @property
     def image_tokens(self) -> int:
         return sum(image.tokens for image in self.images) if self.images else 0
 
@@ -92,7 +99,7 @@ class GenerationJob:
     deltas: list[TokenDeltas] = dataclasses.field(default_factory=list)  # by token, if the engine parses the output
     blocks: list[int] | None = None  # the prompt's block hashes, once they are known
     parsed_differently: bool = False  # by a replay, so later ones repeat the original steps exactly
-    response: bytes = b""  # the engine's, to an embedding or rerank request
+    response: RelayedResponse | None = None
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:
         """Return what the engine parsed from these output tokens."""
@@ -107,6 +114,11 @@ class GenerationJob:
     def wants_prompt_logprobs(self) -> bool:
         extra = self.request.extra
         return bool(extra.get("return_logprob")) and extra.get(PROMPT_LOGPROBS_FIELD, -1) >= 0
+
+    @property
+    def relayed_route(self) -> str:
+        """The route that its worker must list, or ""."""
+        return self.request.relayed.route if self.sampling.task == RELAY else ""
 
     @property
     def adapter(self) -> str:

@@ -29,15 +29,9 @@ from infctl.store.keys import Keys
 from infctl.store.stream_records import ResponseRecord
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of, set_principal
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.delivery.respond import (
-    UNBUFFERED,
-    Responder,
-    ResumeOptions,
-    bool_param,
-    end_with_connection,
-    resume_options,
-)
+from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions, bool_param, resume_options
 from infctl_daemon.gateway.delivery.response_snapshot import local_record
+from infctl_daemon.gateway.delivery.sse_response import UNBUFFERED, end_with_connection
 from infctl_daemon.gateway.errors import ClientError, json_response, typed_errors
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.metrics import RETURNS

@@ -63,6 +63,7 @@ class RoutingTable:
         self._grace = grace
         self._records: dict[str, EndpointRecord] = {}
         self._views: dict[str, Endpoint] = {}
+        self.known_routes: set[str] = set()  # also of past launches, so that a request can wait for the next
         self._launches: dict[str, EndpointRecord] = {}
         self._secrets: dict[str, Secret] = {}
         self._generations: dict[str, Generation] = {}
@@ -367,6 +368,7 @@ class RoutingTable:
         if previous is not None and previous.launch != record.launch:
             self._forget_launch(previous.launch)
         self._records[record.group] = self._launches[record.launch] = record
+        self.known_routes.update(record.routes)
         self._views[record.group] = self._make_view(record)
         caches = max(1, record.replicas * record.attention_ranks)
         self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens)
@@ -543,6 +545,7 @@ def _make_endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
         capabilities=frozenset(record.capabilities),
         role=Role(role) if is_known_role else Role.UNIFIED,
         task=task_of(record.role),
+        routes=frozenset(() if role in (Role.PREFILL, Role.DECODE) else record.routes),
         template_hash=record.template_hash,
     )
 

@@ -6,9 +6,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-import msgspec
-
-from infctl.domain.engine.embedding import TASK_PATHS, can_serve
+from infctl.domain.engine.embedding import can_serve
 from infctl.domain.ids import FIRST, Epoch, engine_rid
 from infctl.domain.model import CONTINUED, Variant
 from infctl.domain.request import events as ev
@@ -44,16 +42,17 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import is_replay
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
-from infctl_daemon.gateway.streams.embedding_attempt import EmbeddingAttempt, EmbeddingReader
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.relay_attempt import RelayAttempt
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import bind
 from infctl_daemon.gateway.upstream.frames import FrameReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
-from infctl_daemon.gateway.upstream.request import EngineRequest, address, bootstrap_fields, http_request
+from infctl_daemon.gateway.upstream.relay import encode_relayed
+from infctl_daemon.gateway.upstream.request import EngineRequest, address, bootstrap_fields
 from infctl_engine.protocol import Options, checksum, steps_of
 
 NO_PROMPT_LOGPROBS_ON_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
@@ -165,7 +164,8 @@ class Dispatcher(StreamObserver):
         worker = route.decoder
         prompt_worker = route.prefill or worker
         # A generation would kill an embedding engine, and a pair serves nothing else.
-        if not can_serve(worker.task, job.sampling.task) or (job.sampling.task and route.prefill):
+        is_served = job.relayed_route or can_serve(worker.task, job.sampling.task)
+        if not is_served or (job.sampling.task and route.prefill):
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, f"group/{worker.group} does not serve this route")
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
@@ -179,7 +179,7 @@ class Dispatcher(StreamObserver):
             if too_late := self.replays.check_deadline(stream, epoch, uncached_tokens, prefill_rate):
                 return too_late
         self.admission.slot_queue.sent(stream, choice.cached)
-        # Slots pace new and refused requests, and an embedding engine has no streams to protect.
+        # Slots pace new and refused requests, and a relayed one has no prompt that could be prefilled in slices.
         if not is_replay(stream) or job.sampling.task:
             return self._send(stream, epoch, route, prompt, choice)
         now = self.context.now()
@@ -232,10 +232,7 @@ class Dispatcher(StreamObserver):
         def build_request(target: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
             """Return the HTTP request for one worker, and the reader of its response."""
             if job.sampling.task:
-                body = msgspec.json.encode({**job.request.extra, "model": target.model})
-                path = TASK_PATHS[job.sampling.task]
-                reader = EmbeddingReader(target.vocab_size)
-                return http_request(target.url, table.api_key(target.launch), body, trace, path), reader
+                return encode_relayed(job, target, table.api_key(target.launch), trace)
             request = EngineRequest(rid, ids, job.request.sampling, plan, extra, trace)
             return request.encode(target, table.api_key(target.launch), options)
 
@@ -252,7 +249,7 @@ class Dispatcher(StreamObserver):
             routing=choice,
             transfer=transfer,
         )
-        attempt_type = EmbeddingAttempt if job.sampling.task else Attempt
+        attempt_type = RelayAttempt if job.sampling.task else Attempt
         attempt = attempt_type(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
             attempt.expect_receipts(plan.carried, {record.launch, (prefill or record).launch})

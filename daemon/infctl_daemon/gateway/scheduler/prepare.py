@@ -21,10 +21,11 @@ from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
 from infctl_daemon.gateway.request.auto_truncate import tokenize_limit, truncate
 from infctl_daemon.gateway.request.context import RequestContext
-from infctl_daemon.gateway.request.embedding import make_embedding_job
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant, weakest
+from infctl_daemon.gateway.request.relay_job import make_relay_job
+from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most, yield_after
 from infctl_daemon.gateway.request.tokenize import encode
 from infctl_daemon.gateway.request.validation import validate_all
@@ -49,8 +50,11 @@ async def prepare(
     served: ServedVariant,
 ) -> PreparedRequest:
     """Prepare a request for one variant. `journal` is the default for resumable ones. Raises ClientError."""
-    if api in TASK_PATHS:
-        jobs = [make_embedding_job(api, batch.answers[0], served.record)]
+    if api == RELAY and caller.options.recovery_required:
+        message = "recovery is required, and a relayed request could not be continued on another worker"
+        raise invalid(message, "recovery", code="recovery_impossible")
+    if api == RELAY or api in TASK_PATHS:
+        jobs = [make_relay_job(api, batch.answers[0], served)]
         contracts = [(Contract.RESTART_ONLY, api)]
         why_not = "not-continuable"
         return PreparedRequest(caller, api, served, batch, jobs, contracts, JournalMode.OFF, why_not, arrived_at)

@@ -301,6 +301,7 @@ class Router:
             adapter=job.adapter if needs_adapter else "",
             engine_version=stream.placement.engine_version,
             capabilities=capabilities,
+            relayed_route=job.relayed_route,
         )
 
     def any_worker(self, requirements: Requirements, pin: str = "") -> EndpointRecord | None:

@@ -269,6 +269,8 @@ class SlotQueue:
         needed = context_needed(job.sampling, job.prompt_tokens, len(stream.tokens), at_least=True)
         if needed > workers.shortest:
             unfit.update(endpoint.launch for endpoint in workers.endpoints if endpoint.context_length < needed)
+        if route := job.relayed_route:
+            unfit.update(endpoint.launch for endpoint in workers.endpoints if route not in endpoint.routes)
         if workers.mixed and stream.tokens:
             variant = stream.placement.revision, stream.placement.tokenizer_digest
             unfit.update(endpoint.launch for endpoint in workers.endpoints if endpoint.variant != variant)

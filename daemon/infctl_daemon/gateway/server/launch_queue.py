@@ -24,9 +24,8 @@ from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.shedding import Excess, choose_to_shed
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
-from infctl_daemon.gateway.delivery.respond import UNBUFFERED
 from infctl_daemon.gateway.delivery.response_writer import BLANK
-from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
+from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, UNBUFFERED, SseResponse
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.context import BODY, REQUEST_ID, context_of

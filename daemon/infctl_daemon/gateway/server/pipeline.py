@@ -26,10 +26,10 @@ from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, Respon
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, RequestContext, context_of
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
-from infctl_daemon.gateway.request.embedding import check_route
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
+from infctl_daemon.gateway.request.relay_job import check_route
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import msgspec
 import structlog
 
-from infctl.domain.engine.embedding import make_probe
+from infctl.domain.engine.embedding import TASK_PATHS, make_probe
 from infctl.domain.ids import stream_id
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
@@ -26,10 +26,11 @@ from infctl_daemon.gateway.errors import ClientError, GatewayTrouble
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.completions.request import read_completion
+from infctl_daemon.gateway.protocols.relay import make_batch
 from infctl_daemon.gateway.request.context import RequestContext
-from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
+from infctl_daemon.gateway.request.relayed import RelayedRequest
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
@@ -129,8 +130,8 @@ class RolloutProbes(StreamObserver):
         """Prepare a request of its task, else a chat, or a completion if no group takes chats. Raises ClientError."""
         caller = RequestContext(ROLLOUT_PROBE, pin=endpoint.group)
         if endpoint.task:
-            request = GenerationRequest(endpoint.model, [], {}, max_new=0, extra=make_probe(endpoint.task, PROMPT))
-            batch = RequestBatch([request], stream=False)
+            request = RelayedRequest(f"POST {TASK_PATHS[endpoint.task]}", make_probe(endpoint.task, PROMPT))
+            batch = make_batch(request, (), endpoint.model)
             return await prepare(self.table, JournalMode.OFF, caller, endpoint.task, self.context.now(), batch, served)
         fields = {"model": endpoint.model, "max_tokens": PROBE_TOKENS, "ignore_eos": True, "stream": True}
         body = msgspec.json.encode({**fields, "messages": [{"role": "user", "content": PROMPT}]})

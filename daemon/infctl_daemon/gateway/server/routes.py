@@ -17,21 +17,24 @@ from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.auth.rate_limit import RequestSize, rate_limiter_of
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.cors import is_preflight
 from infctl_daemon.gateway.delivery.respond import resume_options
-from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, typed_errors
+from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, not_served, typed_errors
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
+from infctl_daemon.gateway.protocols.relay import FORM, read_relayed
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from infctl_daemon.gateway.protocols.tokenize import detokenize, read_detokenize, read_tokenize, tokenize
 from infctl_daemon.gateway.request.context import BODY, context_of
-from infctl_daemon.gateway.request.embedding import check_route
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.relay_job import NOT_LISTED, check_route
+from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS, body_limits, check_json, too_large
 from infctl_daemon.gateway.resume.cancel import Canceller
 from infctl_daemon.gateway.resume.takeover import Takeover
@@ -47,7 +50,7 @@ from infctl_daemon.gateway.server.retry_loop import RetryLoop
 from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.abort import ARRIVAL, Arrival
-from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
+from infctl_daemon.gateway.telemetry.usage import IS_RELAYED, MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
 
 T = TypeVar("T")
@@ -77,11 +80,20 @@ class ClientRoutes:
     shedder: LoadShedder
 
     def app(self) -> web.Application:
-        middlewares = (typed_errors, errors_as_events, self.usage.measure, self.auth.check, self._count_open_requests)
+        middlewares = (
+            typed_errors,
+            errors_as_events,
+            self._mark_relayed,
+            self.usage.measure,
+            self.auth.check,
+            self._count_open_requests,
+            self._relay,
+        )
         app = web.Application(middlewares=middlewares)
         app[ERROR_SHAPES] = {api.path: api.error_shape for api in APIS.values() if api.error_shape}
         for name, api in APIS.items():
-            app.router.add_post(api.path, partial(self.generate, name))
+            if api.path:
+                app.router.add_post(api.path, partial(self.generate, name))
         self.responses.add_to(app.router)
         self.tools.add_to(app.router, self._parse)
         self.operator.add_to(app.router, self._parse)
@@ -95,6 +107,8 @@ class ClientRoutes:
         app.router.add_get("/v1/streams/{id}", self.resume, allow_head=False)
         app.router.add_delete("/v1/streams/{id}", self.cancel)
         app.router.add_get("/health", self.health)
+        app.router.add_get("/", self.health)  # Ollama's check
+        app.router.add_get("/ping", self.ready)  # SageMaker's
         app.router.add_get("/ready", self.ready)
         app.router.add_get("/health_generate", self.ready)  # every ready group passes its canary
         for path, reason in UNSERVED.items():
@@ -109,10 +123,35 @@ class ClientRoutes:
         finally:
             self.context.open_requests -= 1
 
+    @web.middleware
+    async def _mark_relayed(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Only a path that the gateway lacks is relayed, and only if it is spelt exactly as an engine lists it."""
+        if _is_unknown(request) and _route_of(request) in self.table.known_routes:
+            request[IS_RELAYED] = True
+        return await handler(request)
+
+    @web.middleware
+    async def _relay(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if IS_RELAYED in request:
+            return await self.generate(RELAY, request)
+        if _is_unknown(request) and not is_preflight(request):
+            if self.table.models() and not (self.table.endpoints() or self.table.known_routes):
+                raise ClientError(ErrorType.UNAVAILABLE, "no engine has listed its routes yet; try again later")
+            raise not_served(_route_of(request), NOT_LISTED)
+        return await handler(request)
+
+    async def _read(self, name: str, request: web.Request) -> ParsedRequest:
+        """Raises ClientError."""
+        if (parse := APIS[name].parse) is not None:
+            return await self._parse(request, lambda body: parse(body, self.media_hosts))
+        form_type = request.headers["content-type"] if request.content_type == FORM else ""
+        read = partial(read_relayed, _route_of(request), list(request.query.items()), form_type, hosts=self.media_hosts)
+        return await self._parse(request, read, is_json=not form_type)
+
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
         self.shedder.check()
-        parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
+        parsed = await self._read(name, request)
         target = self.names.resolve(request, parsed.model)
         request[MODEL] = target.model
         rate_limiter = rate_limiter_of(request)
@@ -181,13 +220,14 @@ class ClientRoutes:
 
         return await self.retries.serve(request, self.names.resolve(request, name or ""), respond)
 
-    async def _parse(self, request: web.Request, read: Callable[[bytes], T]) -> T:
-        """Receive a JSON body within the limits and pass it to `read`. Raises ClientError."""
+    async def _parse(self, request: web.Request, read: Callable[[bytes], T], *, is_json: bool = True) -> T:
+        """Receive a body within the limits and pass it to `read`. Raises ClientError."""
         limits = body_limits(self.max_body, self.table.longest_context, self.images.limits.max_bytes)
         body = request[BODY] = await _read_body(request, limits.size + limits.media, self.auth.bounds.body)
 
         def parse() -> T:
-            check_json(body, limits)
+            if is_json:
+                check_json(body, limits)
             if len(body) > SLICE_BYTES:
                 time.sleep(YIELD_SECONDS)
             return read(body)
@@ -222,6 +262,14 @@ class ClientRoutes:
         except ClientError:
             self.context.metrics.count(RETURNS, "refused")
             raise
+
+
+def _is_unknown(request: web.Request) -> bool:
+    return isinstance(request.match_info.http_exception, web.HTTPNotFound)
+
+
+def _route_of(request: web.Request) -> str:
+    return f"{request.method} {request.rel_url.raw_path}".encode(errors="replace").decode()
 
 
 def _size_of(parsed: ParsedRequest, body_bytes: int) -> RequestSize:

@@ -1,28 +1,19 @@
 """The routes of SGLang's server that the gateway does not serve, each with the reason and what to use instead.
 
-They get a 404, like any unknown path: client libraries would retry a 501.
+An admin route that is missing here is refused all the same, because no engine lists it for the relay.
 """
 
 from __future__ import annotations
 
 from aiohttp import web
 
-from infctl.domain.request.events import ErrorType
-from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.errors import not_served
 
 _ROUTES = {
-    "infctl serves only text generation, embeddings and reranking; use a separate SGLang server for this": """
-        /encode /classify /v1/classify /v1/score /v1/decisions /v1/systemone
-        /v1/audio/transcriptions /v1/realtime""",
-    "the gateway does not translate this API; use POST /v1/chat/completions or POST /generate": """
-        /api/chat /api/generate /invocations /vertex_generate""",
-    "the gateway does not translate Ollama's API; use GET /v1/models": "/api/tags /api/show",
-    "the gateway has its own checks; use GET /health for liveness and GET /ready for readiness": "/ /ping",
+    "the gateway relays no WebSocket; use POST /v1/audio/transcriptions": "/v1/realtime",
     "it describes a single engine; use GET /metrics or `infctl top`": "/v1/loads /get_load",
     "a session lives in one worker and would not survive it; send the whole conversation with each request": """
         /open_session /close_session""",
-    "the gateway parses chats itself; use POST /v1/chat/completions with the group's parser flags set": """
-        /parse_function_call /separate_reasoning""",
     "an adapter must be on every worker that may continue a stream; "
     "add --lora-paths to the group's engineArgs, then use `infctl apply` and `infctl restart`": """
         /load_lora_adapter /load_lora_adapter_from_tensors /unload_lora_adapter""",
@@ -48,5 +39,4 @@ UNSERVED = {path: reason for reason, paths in _ROUTES.items() for path in paths.
 
 async def refuse(reason: str, request: web.Request) -> web.Response:
     """Raise the ClientError for a path in UNSERVED."""
-    message = f"{request.path[:200]} is not served: {reason}"
-    raise ClientError(ErrorType.INVALID_REQUEST, message, code="route_not_served", status=404)
+    raise not_served(request.path, reason)

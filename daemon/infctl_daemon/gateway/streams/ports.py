@@ -120,6 +120,9 @@ class Subscriber:
     def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:
         """Take tokens that end at `position`; `crc` covers all tokens up to there."""
 
+    def on_bytes(self) -> None:
+        """Note that the response to a relayed request has grown."""
+
     def rewind(self) -> None:
         """Forget all tokens, because the stream starts again. Only for a client that has been sent none."""
 

@@ -91,6 +91,7 @@ class ClientRequest:
     def size(self) -> int:
         """The approximate size in bytes."""
         size = sum(stream.job.logprobs.size for stream in self.streams if stream.job.logprobs is not None)
+        size += sum(len(stream.job.response.body) for stream in self.streams if stream.job.response)
         size += self.batch.response.size if self.batch.response else 0
         if (request := self.streams[0].job.request).images:
             size += request.media_bytes * (2 if self.batch.stored else 1)

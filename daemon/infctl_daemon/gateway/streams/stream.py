@@ -337,6 +337,8 @@ class Stream:
         if effect.skip or effect.count != len(ids):
             ids = ids[effect.skip : effect.skip + effect.count]
         self._commit(ids)
+        if self.job.sampling.task:
+            return  # placeholders have no text
         if (logprobs := self.job.logprobs) is None:
             text = self.detok.feed(ids)
         else:

@@ -21,6 +21,7 @@ from infctl_daemon.gateway.auth.principal import principal_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.request.relayed import RELAY
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
@@ -30,6 +31,7 @@ from infctl_daemon.gateway.telemetry.access_log import AccessLog
 # What handlers note on an HTTP request, as far as it gets.
 MODEL = web.RequestKey("model", str)
 CLIENT_REQUEST = web.RequestKey("client_request", ClientRequest)
+IS_RELAYED = web.RequestKey("is_relayed", bool)
 IS_REPEAT = web.RequestKey("is_repeat", bool)
 
 MAX_LABELLED = 200  # pairs of key and model in the metrics, with up to seven series each
@@ -115,9 +117,10 @@ class UsageMeter(StreamObserver):
 
     @web.middleware
     async def measure(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.path not in _API_BY_PATH or request.method not in ("POST", "PUT"):
+        api = RELAY if IS_RELAYED in request else _API_BY_PATH.get(request.path)
+        if api is None or request.method not in ("POST", "PUT"):
             return await handler(request)
-        usage = RequestUsage(started_at=stamp.now_text(), api=_API_BY_PATH[request.path])
+        usage = RequestUsage(started_at=stamp.now_text(), api=api)
         is_authenticated = True
         try:
             return await handler(request)

@@ -63,7 +63,7 @@ class IncidentRecorder:
         groups = sorted({use.group for use in uses})
         launches = sorted({use.launch for use in uses})
         processes = []
-        secrets = []
+        secrets: list[str] = []
         for group in groups:
             loop = self._loops.get(group)
             member = self._members.get(group)

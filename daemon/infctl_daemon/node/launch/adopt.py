@@ -145,6 +145,7 @@ def _rebuild_launch(context: NodeContext, state: GroupState) -> Launch:
     launch.standby_inputs = state.standby_inputs
     launch.start_seconds = state.start_seconds
     launch.kv_identity = state.kv_identity
+    launch.routes = state.routes
     launch.capabilities = state.capabilities
     launch.plugin_problem = state.plugin_problem
     launch.checked = state.stage == "checked"

@@ -55,6 +55,7 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         kv_identity=launch.kv_identity,
         incremental_output=value_of(spec.engine_args, INCREMENTAL_OUTPUT) is not None,
         auto_truncate=value_of(spec.engine_args, AUTO_TRUNCATE) is not None,
+        routes=launch.routes,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
         rank_stopped=launch.rank_stopped,

@@ -45,7 +45,7 @@ async def learn_version(launch: Launch) -> None:
 
 
 async def learn_settings(launch: Launch, timeout: float) -> bool:
-    """Set the launch's limits and cache salt. Return False if the engine did not answer within `timeout`.
+    """Set the launch's limits, routes and cache salt. Return False if the engine did not answer within `timeout`.
 
     An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
     """
@@ -53,6 +53,8 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
     await _learn_content(launch)
     try:
         settings = await launch.engine.settings(timeout)
+        if launch.spec.engine_plugin:
+            launch.routes = await launch.engine.client_routes(timeout)
         if not settings:
             launch.engine.cache_salt = launch.name  # it may have shared storage, so let it share with nobody
         elif engine_settings.shares_kv(settings):

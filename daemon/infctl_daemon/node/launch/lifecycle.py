@@ -148,6 +148,7 @@ def _build_state(context: NodeContext, launch: Launch) -> GroupState:
         cache_salt=launch.engine.cache_salt if launch.engine else "",
         kv_events=launch.kv_feed is not None,
         kv_identity=launch.kv_identity,
+        routes=launch.routes,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
         gate_port=launch.gate_port,

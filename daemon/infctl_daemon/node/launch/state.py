@@ -69,6 +69,7 @@ class Launch:
     is_kv_usable: bool = True  # until a sweep fails
     kv_use: str = ""  # a `KvUse`
     capabilities: list[str] = field(default_factory=list)  # once they are proved
+    routes: list[str] = field(default_factory=list)  # the engine's, for clients
     plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
     container: Container | None = None
     tree: ProcessTree | None = None

@@ -17,7 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
-from infctl_daemon.engine.sim.api import embedding, frames, info, parsers, text
+from infctl_daemon.engine.sim.api import embedding, frames, info, parsers, relay, text
 from infctl_daemon.engine.sim.api.control import Control, Gate
 from infctl_daemon.engine.sim.api.engine import Engine, NullSink
 from infctl_daemon.engine.sim.api.faults import Switches
@@ -35,6 +35,7 @@ from infctl_daemon.engine.sim.ranks.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.ranks.scheduler import HEALTH_PREFIX
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary
 from infctl_engine.protocol import GENERATE_PATH, RENDER_PATH
+from infctl_engine.relay_protocol import RELAY_PATH, ROUTES_PATH
 
 _ADMIN_PATHS = (
     "/abort_request", "/flush_cache", "/pause_generation", "/continue_generation", "/update_weight_version",
@@ -184,6 +185,9 @@ class HttpApi:
             plugin = PluginRoutes(self._tokenizer, model["reasoning_parser"] or "", model["tool_call_parser"] or "")
             route.add_post(RENDER_PATH, plugin.render)
             route.add_post(GENERATE_PATH, partial(self._generation.handle, plugin=plugin))
+            if model["is_generation"]:
+                route.add_get(ROUTES_PATH, relay.list_routes)
+                route.add_post(RELAY_PATH, partial(relay.answer_relayed, self._engine, self._limits))
         self._control.routes(route)
         for prefix in ("", "/v1"):
             route.add_post(prefix + "/tokenize", self.tokenize)
