@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-import aiohttp
 from aiohttp import web
 
 from infctl.domain.errors import NotReady
@@ -28,7 +27,7 @@ _LABEL = re.compile(r'(\w+)="(?:[^"\\]|\\.)*"')
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """`fetch` returns the status and the body of the launch's `/metrics`."""
+    """`fetch` returns the status and the body of the launch's `/metrics`, or raises NotReady."""
 
     group: str
     launch: str
@@ -106,5 +105,5 @@ async def _fetch(source: Source) -> tuple[int, bytes]:
     try:
         async with asyncio.timeout(TIMEOUT):
             return await source.fetch()
-    except (aiohttp.ClientError, OSError, NotReady):
+    except (TimeoutError, NotReady):
         return 0, b""

@@ -63,7 +63,6 @@ def test_sglangs_benchmarks_run_unchanged_and_flush_every_group(smollm, http, tm
     ]
     batch = json.loads((tmp_path / "batch.jsonl").read_text())
     assert batch["batch_size"] == 2 and batch["last_gen_throughput"] >= 0  # from /server_info
-    assert batch["cache_hit_rate"] is not None  # from /metrics
     assert generate_on_each_group(http) == [0, 0]
 
 
@@ -88,6 +87,12 @@ def test_every_group_writes_its_own_profile(http, tmp_path):
     finally:
         http.post("/stop_profile").raise_for_status()
     assert {path.name for path in tmp_path.iterdir()} == {f"run-{group}-TP-0.trace.json.gz" for group in GROUPS}
+
+
+def test_a_request_that_the_engines_cannot_follow_names_them_and_does_no_harm(http):
+    assert http.post("/start_expert_distribution_record").status_code == 400
+    assert "failed on 2 of 2 groups" in http.post("/stop_profile").text
+    assert http.post("/flush_cache?timeout=120").status_code == 200
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -28,14 +29,10 @@ from infctl_daemon.runtime.engine_metrics import EngineMetrics, Source
 
 log = structlog.get_logger()
 IDLE_WAIT = 5.0  # SGLang flushes only when idle, and a canary may be running although no client's request is
-FLUSH_TIMEOUT = 30.0  # beyond the wait; a scheduler reads the request between two steps, which may be long prefills
+STEP_TIMEOUT = 30.0  # a scheduler reads the request between two steps, which may be long prefills
 TIMEOUT = 600.0  # writing a large trace takes minutes; SGLang's benchmarks wait as long
-_PLAIN_PATHS = (
-    "/stop_profile",
-    "/start_expert_distribution_record",
-    "/stop_expert_distribution_record",
-    "/dump_expert_distribution_record",
-)
+_EXPERT_PATHS = [f"/{action}_expert_distribution_record" for action in ("start", "stop", "dump")]
+_RECORDS_EXPERTS = re.compile(rb'"expert_distribution_recorder_mode": ?"')
 
 Answer = tuple[int, bytes]
 ParseBody = Callable[[web.Request, Callable[[bytes], Any]], Awaitable[Any]]
@@ -57,8 +54,9 @@ class OperatorRoutes:
             router.add_route(method, "/flush_cache", self.flush_cache)
             router.add_route(method, "/clear_hicache_storage_backend", self.clear_storage)
             router.add_route(method, "/start_profile", partial(self.start_profile, parse))
-            for path in _PLAIN_PATHS:
-                router.add_route(method, path, partial(self.forward, path))
+            router.add_route(method, "/stop_profile", self.stop_profile)
+            for path in _EXPERT_PATHS:
+                router.add_route(method, path, partial(self.record_experts, path))
 
     async def metrics(self, request: web.Request) -> web.Response:
         if self._access.closed and not self._access.public_metrics:
@@ -79,7 +77,7 @@ class OperatorRoutes:
 
         async def flush(record: EndpointRecord) -> Answer:
             began = self._table.now()
-            status, body = await self._post(f"/flush_cache?timeout={wait:f}", record, timeout=wait + FLUSH_TIMEOUT)
+            status, body = await self._post(f"/flush_cache?timeout={wait:f}", record, timeout=wait + STEP_TIMEOUT)
             if status == 200:
                 for replica in self._table.prefixes.get(record.launch, ()):
                     replica.cache.replace((), began, complete=True)
@@ -105,8 +103,21 @@ class OperatorRoutes:
 
         return await _send_to_all(request, records, start)
 
-    async def forward(self, path: str, request: web.Request) -> web.Response:
-        return await _send_to_all(request, self._select(request), partial(self._post, path))
+    async def stop_profile(self, request: web.Request) -> web.Response:
+        return await _send_to_all(request, self._select(request), partial(self._post, "/stop_profile"))
+
+    async def record_experts(self, path: str, request: web.Request) -> web.Response:
+        """Ask for the settings first: without a recorder, these routes raise in the scheduler of every group."""
+
+        async def send(record: EndpointRecord) -> Answer:
+            status, settings = await self._get("/server_info", record)
+            if status != 200:
+                return status, settings
+            if not _RECORDS_EXPERTS.search(settings):
+                return 400, b"it needs --expert-distribution-recorder-mode"
+            return await self._post(path, record)
+
+        return await _send_to_all(request, self._select(request), send)
 
     def _check_operator(self, request: web.Request, setting: str = "openOperatorRoutes") -> None:
         if not principal_of(request).operator and not self._access.open_operator_routes:
@@ -137,17 +148,23 @@ class OperatorRoutes:
         return records
 
     def _list_sources(self) -> list[Source]:
-        return [Source(record.group, record.launch, partial(self._scrape, record)) for record in self._list_running()]
+        return [
+            Source(record.group, record.launch, partial(self._get, "/metrics", record))
+            for record in self._list_running()
+        ]
 
-    async def _scrape(self, record: EndpointRecord) -> Answer:
-        async with self._http.get(f"{record.url}/metrics") as response:
-            return response.status, await response.read()
+    async def _get(self, path: str, record: EndpointRecord) -> Answer:
+        return await self._send("GET", record.url + path, self._table.api_key(record.launch), None, STEP_TIMEOUT)
 
     async def _post(self, path: str, record: EndpointRecord, body: object = None, timeout: float = TIMEOUT) -> Answer:
-        headers = {"authorization": f"Bearer {self._table.admin_key(record.launch)}"}
+        return await self._send("POST", record.url + path, self._table.admin_key(record.launch), body, timeout)
+
+    async def _send(self, method: str, url: str, key: str, body: object, timeout: float) -> Answer:
+        # SGLang closes the connection after a 500 without saying so, which would fail the next request
+        headers = {"authorization": f"Bearer {key}", "connection": "close"}
         limit = aiohttp.ClientTimeout(total=timeout, sock_connect=TLS_TIMEOUT)
         try:
-            async with self._http.post(record.url + path, json=body, headers=headers, timeout=limit) as response:
+            async with self._http.request(method, url, json=body, headers=headers, timeout=limit) as response:
                 return response.status, await response.read()
         except (aiohttp.ClientError, OSError) as error:
             return 503, f"no answer ({type(error).__name__})".encode()
