@@ -116,6 +116,8 @@ class Judge:
         lines = self._log_lines.get(exchange.request_id, [])
         losses = [line for line in lines if line["event"] in ("stream.migrating", "stream.failed")]
         exchange.lost_launches = sorted({line.get("launch", "") for line in losses})
+        suspicions = [line for line in lines if line["event"] == "stream.suspected"]
+        exchange.suspected_of = sorted({launch for line in suspicions for launch in line["launches"]})
         pause = measure_pause(exchange, self._timeline)
         report.longest_pause = max(report.longest_pause, pause)
         if pause > self._max_pause:

@@ -65,7 +65,8 @@ class Exchange(Span):
 
     `earlier` is the request whose stream, stored response or idempotency key it names. `journal` is the mode of a
     resumable stream. `pauses` are the times without an event, and `absences` those between two connections.
-    `lost_launches` are those that it had to leave, according to its gateways' logs.
+    `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it or an
+    earlier copy of it is `suspected_of` crashing some.
     """
 
     name: str = ""
@@ -88,6 +89,7 @@ class Exchange(Span):
     absences: list[Span] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     lost_launches: list[str] = field(default_factory=list)
+    suspected_of: list[str] = field(default_factory=list)
     error: str = ""
     message: str = ""
     retry_after: float = 0.0
@@ -130,3 +132,8 @@ class Timeline:
         """Count how often a fault took the launch on which the request ran."""
         launches = {launch for fault in self.find(tuple(Kind), exchange) for launch in fault.launches}
         return sum(launch in launches for launch in exchange.lost_launches)
+
+    def count_crashes(self, exchange: Exchange) -> int:
+        """Also count those while it was being moved there, and those of earlier copies, whose marks it gets."""
+        launches = {launch for fault in self.injections for launch in fault.launches}
+        return len(launches & {*exchange.lost_launches, *exchange.suspected_of})

@@ -320,7 +320,9 @@ class Components:
     def _build_crash_handling(self) -> None:
         context = self.context
         table = self.table
-        launches = self._launches = LaunchWatch(context=context, table=table, store=self.store)
+        launches = self._launches = LaunchWatch(
+            context=context, table=table, store=self.store, last_seen=self.last_seen
+        )
         lease = RotatingLease(self.store, ttl=TTL_SECONDS + LEASE_ROTATION, interval=LEASE_ROTATION)
         etcd = context, self.store, self.etcd_writer, lease.current
         requests = VerdictStore(*etcd, context.keys.poison_requests, PoisonRecord)

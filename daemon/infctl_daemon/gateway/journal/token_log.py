@@ -40,7 +40,7 @@ SEGMENT_BYTES = 8192  # bytes; log probabilities fill a segment earlier
 WRITES_PER_FENCE_CHECK = 4  # one write in this many checks ownership
 FLUSH_BATCH = 250  # streams per loop iteration: more delay frames, fewer need more transactions
 WRITES_PER_SECOND = 1000  # etcd takes about 50,000 from all gateways, and stores each until compaction
-SYNC_TIMEOUT = 30.0  # seconds that a finished sync stream waits for its last write
+SYNC_TIMEOUT = 120.0  # for the last write of a finished sync stream; as long as a client has to resume it by default
 SWEEP_BATCH = 40  # requests deleted per transaction, with three operations each
 RETRY_SECONDS = 0.5
 SETTLE_TIMEOUT = 3.0
@@ -160,7 +160,7 @@ class TokenLog(StreamObserver):
         try:
             content = await asyncio.to_thread(lambda: split(prompt(), principal))
             running_at = self._now()
-            while self._now() - running_at < 2 * SYNC_TIMEOUT:
+            while self._now() - running_at < SYNC_TIMEOUT:
                 try:
                     value = await self.blocks.put(key, PromptRecord, content, self._ttl, started=True)
                 except StoreError as error:

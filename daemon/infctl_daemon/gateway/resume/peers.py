@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import math
 import os
 import random
 from collections.abc import Awaitable, Callable, Sequence
@@ -112,6 +113,7 @@ class Peers:
         self._http = http
         self.on_response_deleted: Callable[[str], Awaitable[None]] | None = None
         self.find_in_memory: Callable[[str], Awaitable[ResponseRecord | None]] | None = None
+        self.sibling_timed_out_at = -math.inf
         self._calls = TaskSet()
         self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
 
@@ -240,7 +242,7 @@ class Peers:
         """Return the first peer that answers 200, and its body. Both are empty if none does."""
 
         async def ask(peer: str) -> tuple[str, bytes] | None:
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+            try:
                 async with self._http.request(
                     method,
                     peer + path,
@@ -251,6 +253,11 @@ class Peers:
                 ) as reply:
                     if reply.status == 200:
                         return peer, await reply.read()
+            except TimeoutError:
+                if peer in self.siblings:
+                    self.sibling_timed_out_at = self._context.now()
+            except aiohttp.ClientError:
+                pass
             return None
 
         # The other calls run on after the first answer, because cancelling them would close their connections.

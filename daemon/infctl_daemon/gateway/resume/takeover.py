@@ -97,8 +97,9 @@ class Takeover:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def is_after_outage(self) -> bool:
-        """Return whether other gateways may still be writing what a store outage held up."""
-        return asyncio.get_running_loop().time() < self._last_outage() + CATCH_UP_SECONDS
+        """Return whether other gateways may still be writing what a store outage, or their own load, held up."""
+        held_up_at = max(self._last_outage(), self._peers.sibling_timed_out_at)
+        return asyncio.get_running_loop().time() < held_up_at + CATCH_UP_SECONDS
 
     async def find_lost_binding(self, key: str) -> bytes:
         """Return the value of an idempotency key that its gateway has yet to write again after an outage, or b""."""

@@ -25,19 +25,23 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
 LISTED_POLL_SECONDS = 0.05
 FORECAST_TTL_SECONDS = 0.1
+CATCH_UP_SECONDS = 5.0  # after a pause, watches may time out (2 s) and reconnect before they deliver their backlog
+_CATCHING_UP = Forecast(Prospect.COMING, "this gateway was paused, and is catching up", math.inf, sys.maxsize)
 _FOLDERS = ("groups", "pools", "nodes")
 
 
 class LaunchWatch:
     """Implements `LaunchRecords`."""
 
-    def __init__(self, *, context: GatewayContext, table: RoutingWatcher, store: Store) -> None:
+    def __init__(self, *, context: GatewayContext, table: RoutingWatcher, store: Store, last_seen: LastSeen) -> None:
         self._context = context
         self._table = table
         self._store = store
+        self._last_seen = last_seen
         self.groups: dict[str, GroupSpec] = {}
         self.group_status: dict[str, GroupStatus] = {}
         self.generations: dict[str, Generation] = {}
@@ -82,6 +86,8 @@ class LaunchWatch:
 
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
+        if self._last_seen.awake() - self._last_seen.woke_at < CATCH_UP_SECONDS:
+            return _CATCHING_UP  # a group may have started meanwhile, and our timers fire before we hear of it
         if not self.is_enabled(model):
             return None
         if self._unlisted:  # the gateway started from its snapshot, so only its admission limits bound the queue

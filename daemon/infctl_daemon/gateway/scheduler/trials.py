@@ -6,7 +6,10 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+import structlog
+
 from infctl.domain.causes import was_killed
+from infctl.domain.ids import request_of
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.phases import Phase
@@ -34,6 +37,7 @@ from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 
+log = structlog.get_logger()
 REPORT_SECONDS = 5.0  # for which a crash stays in our record; peers read it within one
 MAX_REMEMBERED_LAUNCHES = 8  # of a suspect; a search takes five at most
 
@@ -71,6 +75,13 @@ class Trials(StreamObserver):
     def mark(self, stream: Stream, suspect: Suspect) -> None:
         self.suspects[stream] = suspect
         self._reserved.pop(stream, None)
+        if suspect.marks >= MARKS_FOR_TRIAL:
+            log.info(
+                "stream.suspected",
+                request_id=request_of(stream.id) or stream.id,
+                marks=suspect.marks,
+                launches=suspect.launches,
+            )
         if suspect.marks >= MARKS_FOR_ISOLATION:
             self._reserved[stream] = suspect.group
             self._publish()
@@ -85,9 +96,12 @@ class Trials(StreamObserver):
                 f"the same request has crashed engines, and is refused until {record.expires_at} "
                 f"(digest {record.digest})"
             )
-        if record.marks > marks and not stream.tokens:
+        stored_marks = (
+            record.marks if len(record.launches) > 1 else 1
+        )  # the others were for kills, or it passed a trial
+        if stored_marks > marks and not stream.tokens:
             tokens = min(record.output_tokens, MAX_RUN_TOKENS)
-            self.mark(stream, Suspect(record.marks, tokens, record.group, record.launches))
+            self.mark(stream, Suspect(stored_marks, tokens, record.group, record.launches))
         return None
 
     # crashes
@@ -136,6 +150,8 @@ class Trials(StreamObserver):
         peers = self._peers
         if suspect.marks < MARKS_FOR_TRIAL and not (self._reserved or peers.reserved_groups):
             return ()
+        if self._awaits_etcd(stream):
+            return [endpoint.launch for endpoint in self.table.endpoints()]
         model = stream.job.request.model
         reserved = peers.reserved_groups.union(self._reserved.values())
         engines = [
@@ -154,6 +170,10 @@ class Trials(StreamObserver):
         is_coming = self._may_wait(stream) and self.launches.is_coming(model)
         return find_barred(suspect, engines, self.count_untried(), group.role if group else "", is_coming=is_coming)
 
+    def _awaits_etcd(self, stream: Stream) -> bool:
+        """Without etcd a crash has no notice, so it proves nothing, and the engine is not restarted."""
+        return self.table.is_interrupted and self.count_marks(stream) >= MARKS_FOR_SOLO_TRIAL
+
     def find_delay(self, stream: Stream) -> float:
         """Return the seconds until it is this gateway's turn to try the stream."""
         if self.count_marks(stream) < MARKS_FOR_TRIAL:
@@ -166,7 +186,7 @@ class Trials(StreamObserver):
         model = stream.job.request.model
         if not self._may_wait(stream):
             return False
-        if marks >= MARKS_FOR_ISOLATION and self.launches.is_coming(model):
+        if self._awaits_etcd(stream) or (marks >= MARKS_FOR_ISOLATION and self.launches.is_coming(model)):
             return True
         if not self.launches.has_worker(model):
             return False

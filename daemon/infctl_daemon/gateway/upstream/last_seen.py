@@ -12,6 +12,7 @@ class LastSeen:
     def __init__(self, now: Callable[[], float]) -> None:
         self.frame_at: dict[str, float] = {}
         self.awake_until = math.inf
+        self.woke_at = -math.inf  # after the latest pause
         self.on_wake: Callable[[], None] = lambda: None
         self.probe_due_at = math.inf  # of `server.shedding`
         self._now = now
