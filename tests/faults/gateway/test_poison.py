@@ -120,6 +120,22 @@ async def test_only_replica_outlasts_two_poison_requests(tmp_path):
         await wait_until_clean(cluster)
 
 
+async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):
+    async with running(tmp_path, tp=1, sim=SIM) as cluster:
+        first_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST))
+        await until(lambda: "stream.suspected" in cluster.log("gateway"), 60, "two crashes")
+        first_try.cancel()
+        await cluster.healthy("a", "b")
+        cluster.etcd.freeze()
+        await until(lambda: "watch.interrupted" in cluster.log("gateway"), 60, "the gateway misses etcd")
+        second_try = asyncio.create_task(watch(cluster.url, BAD_REQUEST, timeout=200))
+        for group in ("a", "b", "a"):
+            seen = await watch(cluster.url, body(tokens=10), group=group)
+            assert seen.done and seen.error is None
+        cluster.etcd.thaw()
+        assert (await second_try).error["type"] == "poison"
+
+
 @pytest.mark.long
 async def test_request_that_hangs_engines_is_refused_in_the_end(tmp_path):
     sim = ("--sim-prefill-rate", "20", "--chunked-prefill-size", "-1")

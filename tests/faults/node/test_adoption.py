@@ -283,6 +283,18 @@ async def test_daemon_crash_during_start_leaves_one_launch(unstarted: Cluster, p
     )
 
 
+async def test_group_deleted_before_its_spawn_leaves_no_status(unstarted: Cluster) -> None:
+    cluster = unstarted
+    cluster.noded.start(stop_groups=False, crash_at="spawn")
+    await cluster.apply(cluster.spec())
+    await cluster.noded.ended(40.0)
+    await cluster.delete("a")
+    cluster.noded.start(stop_groups=False)
+    await cluster.apply(cluster.spec("b"))
+    await cluster.status("b", phase="ready")
+    assert await cluster.store.get(cluster.keys.group_status("a")) is None
+
+
 async def test_spawn_request_of_killed_daemon_is_removed(unstarted: Cluster, tmp_path: Path) -> None:
     cluster = unstarted
     cluster.noded.start(stop_groups=False, crash_at="spawn")

@@ -96,9 +96,9 @@ class Trials(StreamObserver):
                 f"the same request has crashed engines, and is refused until {record.expires_at} "
                 f"(digest {record.digest})"
             )
-        stored_marks = (
-            record.marks if len(record.launches) > 1 else 1
-        )  # the others were for kills, or it passed a trial
+        # Kills, a passed trial and other requests' poison speak for it.
+        unexplained = set(record.launches) - self.history.list_poisoned_launches()
+        stored_marks = record.marks if len(unexplained) >= MARKS_FOR_TRIAL else 1
         if stored_marks > marks and not stream.tokens:
             tokens = min(record.output_tokens, MAX_RUN_TOKENS)
             self.mark(stream, Suspect(stored_marks, tokens, record.group, record.launches))

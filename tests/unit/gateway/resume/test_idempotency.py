@@ -52,6 +52,16 @@ async def test_repeat_gets_the_first_response() -> None:
     assert isinstance(await gateway.send("r4", key="l"), IdempotencyBinding)
 
 
+async def test_key_waits_for_a_new_gateways_first_lease() -> None:
+    store = MemoryStore()
+    leases = iter((0, 0, (await store.grant(60)).id))
+    keys = IdempotencyKeys(context(), store, None, leases.__next__, lambda: 5.0)
+    request = MagicMock(path="/v1/completions")
+    request.__getitem__.side_effect = {BODY: b"{}"}.get
+    caller = RequestContext(Principal("ann"), RequestOptions(key="k"))
+    assert isinstance(await keys.join(request, caller, "r1", AsyncMock(), stream=True), IdempotencyBinding)
+
+
 async def test_key_with_another_body_conflicts() -> None:
     gateway = Gateway()
     await gateway.send("r1")

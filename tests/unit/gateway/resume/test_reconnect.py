@@ -51,6 +51,7 @@ def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
 
     requests = SimpleNamespace(find=lambda _: None)
     peers = SimpleNamespace(probe_owner=probe, siblings=[], others=[], find_owner=AsyncMock(return_value=""))
+    peers.sibling_timed_out_at = float("-inf")
     return Takeover(context(loopback=loopback), store, store, requests, None, None, peers, None, lambda _: None, None)
 
 
