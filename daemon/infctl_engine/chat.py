@@ -20,6 +20,7 @@ from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from sglang.srt.parser.response_template import tool_close_token_ids
 
 from infctl_engine import media
+from infctl_engine.fields import changed_fields, unknown_fields
 from infctl_engine.protocol import Delta, Rendered, RenderRequest, WireDelta
 from infctl_engine.replay import log
 from infctl_engine.token_feed import Finish
@@ -51,6 +52,8 @@ def render(serving: Any, body: RenderRequest) -> Rendered:
     input_ids = generation.input_ids or serving.tokenizer_manager.tokenizer.encode(generation.text)
     sampling = {name: value for name, value in generation.sampling_params.items() if value is not None}
     rendered = Rendered(list(input_ids), sampling, bool(generation.require_reasoning))
+    rendered.fields = changed_fields(generation)
+    rendered.ignored = unknown_fields(request, body.chat)
     parses_calls = body.parse_calls and serving._tool_call_parsing_active(request)
     if serving.reasoning_parser or parses_calls or serving._encoding_output() is not None:
         model_stops = [stop for stop in _strings(sampling.get("stop")) if stop not in client_stops]

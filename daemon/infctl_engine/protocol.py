@@ -15,6 +15,7 @@ from typing import Any, Literal
 import msgspec
 
 RENDER_PATH = "/infctl/render"
+COMPLETION_PATH = "/infctl/completion"
 GENERATE_PATH = "/infctl/generate"
 COUNT_PATH = "/infctl/count"  # takes a generate request with media, and answers with the length of its prompt
 OPTIONS_FIELD = "infctl"  # of a generate request, which is otherwise SGLang's own
@@ -92,7 +93,8 @@ class Rendered(msgspec.Struct):
     """What SGLang's chat route would ask of its scheduler.
 
     `parser_state` is opaque: it lets any worker parse the answer, and is empty if there is nothing to parse.
-    `reasoning_end` is the text that closes the model's reasoning.
+    `reasoning_end` is the text that closes the model's reasoning. `fields` are those of `/generate` besides the prompt
+    and its media. `ignored` names what SGLang does not know of the chat; None: the plugin is too old to say.
     """
 
     input_ids: list[int]
@@ -101,6 +103,18 @@ class Rendered(msgspec.Struct):
     parser_state: str = ""
     reasoning_end: str = ""
     media: RenderedMedia | None = None
+    fields: dict[str, Any] = {}
+    ignored: list[str] | None = None
+
+
+class CompletionChanges(msgspec.Struct):
+    """What some fields of a completion change in SGLang's request. `before` and `after` go around the prompt."""
+
+    sampling_params: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
+    ignored: list[str] = []
+    before: str = ""
+    after: str = ""
 
 
 class Options(msgspec.Struct, omit_defaults=True):

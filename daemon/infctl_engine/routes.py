@@ -15,7 +15,7 @@ from sglang.srt.entrypoints.api_contract import generate_contract_error
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
 
-from infctl_engine import chat, media, protocol, relay, relay_guard
+from infctl_engine import chat, fields, media, protocol, relay, relay_guard
 from infctl_engine.features import note_features
 from infctl_engine.frames import ParserFailed, error_event, frames_of
 from infctl_engine.protocol import Options, RenderRequest
@@ -29,6 +29,7 @@ _encode = msgspec.json.Encoder(enc_hook=lambda value: msgspec.Raw(dumps_json(val
 
 def add_to(app: Any) -> None:
     app.add_api_route(protocol.RENDER_PATH, render, methods=["POST"], include_in_schema=False)
+    app.add_api_route(protocol.COMPLETION_PATH, completion, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.GENERATE_PATH, generate, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.COUNT_PATH, count, methods=["POST"], include_in_schema=False)
 
@@ -55,13 +56,23 @@ async def render(request: Request) -> Response:
         body = msgspec.json.decode(await request.body(), type=RenderRequest)
         rendered = await asyncio.to_thread(chat.render, request.app.state.openai_serving_chat, body)
     except ValidationError as error:
-        problems = (f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors())
-        return _refusal("; ".join(problems))
+        return _refusal(_describe(error))
     except Exception as error:  # templates and encoders refuse a chat with exceptions of their own
         if not isinstance(error, ValueError):
             log.exception("infctl: cannot render a chat")
         return _refusal(str(error))
     return Response(_encode(rendered), media_type="application/json")
+
+
+async def completion(request: Request) -> Response:
+    serving = request.app.state.openai_serving_completion
+    try:
+        changes = await asyncio.to_thread(fields.completion_changes, serving, await request.json())
+    except ValidationError as error:
+        return _refusal(_describe(error))
+    except ValueError as error:
+        return _refusal(str(error))
+    return Response(_encode(changes), media_type="application/json")
 
 
 async def generate(generation: GenerateReqInput, request: Request) -> Response:
@@ -90,6 +101,10 @@ async def count(generation: GenerateReqInput, request: Request) -> Response:
     except Exception as error:  # decoders and processors refuse media with exceptions of their own
         return _refusal(str(error))
     return Response(_encode(tokens), media_type="application/json")
+
+
+def _describe(error: ValidationError) -> str:
+    return "; ".join(f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors())
 
 
 def _refusal(message: str) -> Response:

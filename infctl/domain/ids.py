@@ -12,7 +12,8 @@ from hashlib import blake2b
 from infctl.domain.errors import UsageError
 
 NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
-_STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2})?")
+_STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2}){0,2}")
+_REQUEST_LENGTH = 27
 _ADDRESSED = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 # digits first, as in ASCII, so that the text sorts like the number
 _BASE32 = "234567abcdefghijklmnopqrstuvwxyz"
@@ -53,9 +54,17 @@ def is_stream_id(text: str) -> bool:
     return _STREAM.fullmatch(text) is not None
 
 
+def choice_ids(request: str, count: int) -> list[str]:
+    """Return the ids of a request's streams. They have the same length, so none is a prefix of another (R3)."""
+    if count == 1:
+        return [request]
+    digits = 2 if count <= 0x100 else 4
+    return [f"{request}{number:0{digits}x}" for number in range(count)]
+
+
 def request_of(stream: str) -> str:
     """Return the request id of a stream that is one of several choices, else ""."""
-    return stream[:-2] if len(stream) == 29 and _STREAM.fullmatch(stream) else ""
+    return stream[:_REQUEST_LENGTH] if len(stream) > _REQUEST_LENGTH and _STREAM.fullmatch(stream) else ""
 
 
 def launch_id(group: str, entropy: bytes) -> str:

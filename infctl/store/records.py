@@ -373,6 +373,18 @@ class PromptAffixes(msgspec.Struct, frozen=True):
     suffix: tuple[int, ...] = ()
 
 
+class HttpOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Flags of SGLang's HTTP layer that gateways apply. `labels` are the custom labels allowed in its metrics."""
+
+    include_usage: bool = False
+    return_input_ids: bool = False
+    return_output_ids: bool = False
+    logit_processors: bool = False
+    preferred_sampling: dict[str, Any] = {}
+    labels: list[str] = []
+    labels_header: str = "x-custom-labels"
+
+
 class EndpointRecord(Record, frozen=True, kw_only=True):
     """`endpoints/<g>`, leased and written by the owner only. `read_api` is the URL of its daemon's read-only API.
 
@@ -421,6 +433,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     attention_ranks: int = 1  # likewise; not in `replicas`, or 0.2.0 would send a prefill rank to a decode worker
     kv_feed: bool = False  # `read_api` serves the launch's block hashes
     incremental_output: bool = False  # the group's spec has --incremental-streaming-output, which gateways apply
+    http_options: HttpOptions = HttpOptions()
     auto_truncate: bool = False  # the same for --allow-auto-truncate
     # what the launch's plugin was proved to serve (frames, chat) and to restore in a replay (grammar, penalties,
     # stop_regex, thinking_budget, seed)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from infctl.domain.ids import is_stream_id
+from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
@@ -40,7 +40,7 @@ async def _read_streams(store: RequestStore, keys: Keys, request: str) -> list[S
             record = decode(StreamRecord, kv.value)
         except BadRecord:
             continue
-        if record.stream == request or record.stream[:-2] == request:
+        if record.stream == request or request_of(record.stream) == request:
             records.append(record)
     return records
 

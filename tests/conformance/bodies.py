@@ -20,6 +20,11 @@ LOOK = {"name": "look", "parameters": {"type": "object", "properties": {}}}
 CALL = {"id": "c1", "type": "function", "function": {"name": "look", "arguments": "{}"}}
 USAGE = {"stream": True, "stream_options": {"include_usage": True}}
 TAG = {"type": "structural_tag", "format": {"type": "const_string", "value": "ab"}}
+_PICKLED_CLASS = b"csglang.srt.sampling.custom_logit_processor\nDisallowedTokensLogitsProcessor\n."
+WITH_PROCESSOR = {
+    "custom_logit_processor": json.dumps({"callable": _PICKLED_CLASS.hex()}),
+    "custom_params": {"token_ids": [token for token in range(512) if token != LETTER_A]},
+}
 
 
 def history(*messages):
@@ -88,10 +93,11 @@ _CHAT = [
     {"messages": [{"role": "user", "content": "the lease holds " * 2000}]},
     {"messages": []},
     {"input_ids": [300, 301, 302]},
-    {"logprobs": True, "top_logprobs": 21},
+    {"logprobs": True, "top_logprobs": 100},
     {"logprobs": True, "top_logprobs": 1, "logit_bias": {HALF_A_CHARACTER: 100}},
     {"logprobs": True, "logit_bias": {LETTER_A: 100}, **USAGE},
     {"top_logprobs": 2},
+    {"functions": [LOOK], "function_call": "auto", "modalities": ["audio"]},
     {"response_format": {"type": "json_schema", "schema": SCHEMA}},
     {"reasoning": {"effort": "low"}, "reasoning_effort": 0.0, "thinking": {"type": "disabled"}, "task": "title"},
     {"reasoning_effort": "enormous"},
@@ -125,7 +131,7 @@ _COMPLETION = [
     {"prompt": [300.0, 301], "echo": "true", **USAGE},
     {"prompt": "the lease holds " * 2000},
     {"prompt": ""},
-    {"n": 2, "best_of": 1, "suffix": ""},
+    {"n": 2, "best_of": 1, "suffix": "end"},
     {"logprobs": True, "echo": True},
     {"logprobs": 21},
     {"logprobs": 1, "logit_bias": {HALF_A_CHARACTER: 100}},

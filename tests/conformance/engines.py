@@ -46,6 +46,7 @@ _SGLANG = [
     "--device", "cpu", "--attention-backend", "torch_native", "--sampling-backend", "pytorch",
     "--dtype", "float32",  # in bfloat16 a continuation may differ from the uninterrupted run by rounding
     "--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "60", "--enable-cache-report",
+    "--enable-custom-logit-processor",
 ]  # fmt: skip
 
 

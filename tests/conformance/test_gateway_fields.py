@@ -1,4 +1,4 @@
-"""The gateway against plain SGLang, field by field: the same bodies go to both, and every field is classified."""
+"""The gateway against plain SGLang, field by field: the same bodies go to both."""
 
 import ast
 import json
@@ -8,14 +8,11 @@ import uuid
 import httpx
 import pytest
 
+from infctl.store.records import HttpOptions
 from infctl_daemon.gateway.protocols.chat.history import ROLES
-from infctl_daemon.gateway.protocols.chat.request import ChatBody
-from infctl_daemon.gateway.protocols.completions.request import CompletionBody
-from infctl_daemon.gateway.protocols.sampling import StreamOptions
-from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST
+from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST, WITH_PROCESSOR
 from tests.conformance.test_gateway_on_engine import gateway
-from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
-from tests.support.inputs.field_table import documented_fields
+from tests.support.engines.sglang_source import MODELS, PROTOCOL, fields_of, read_source
 
 pytestmark = pytest.mark.sglang
 real_engine = pytest.mark.parametrize("kind", ["sglang"], indirect=True)
@@ -27,38 +24,8 @@ ONE_CHOICE_ONLY = {"cached_tokens", "cached_tokens_details", "weight_versions", 
 CONTEXT_ERROR = "maximum context length is"
 
 
-def source(path):
-    need_sglang()
-    (file,) = SGLANG_PYTHON.parents[1].glob(f"lib/python*/site-packages/sglang/srt/{path}")
-    return ast.parse(file.read_text())
-
-
-def fields_of(path, name):
-    """Return the public fields of one of SGLang's classes. Importing it would take many seconds."""
-    classes = {node.name: node for node in source(path).body if isinstance(node, ast.ClassDef)}
-    own = {node.target.id for node in classes[name].body if isinstance(node, ast.AnnAssign)}
-    bases = [fields_of(path, base.id) for base in classes[name].bases if getattr(base, "id", "") in classes]
-    return {field for field in own.union(*bases) if not field.startswith("_")}
-
-
-PROTOCOL = "entrypoints/openai/protocol.py"
-MODELS = {
-    CHAT: (PROTOCOL, "ChatCompletionRequest"),
-    COMPLETION: (PROTOCOL, "CompletionRequest"),
-    GENERATE: ("managers/io_struct.py", "GenerateReqInput"),
-    "sampling_params": ("sampling/sampling_params.py", "SamplingParams"),
-}
-
-
-def test_every_field_of_sglang_is_classified():
-    """After an upgrade: serve, refuse or ignore each new field, and add it to the table in docs/clients/api.md."""
-    table = documented_fields()
-    for name, body in (("ChatCompletionRequest", ChatBody), ("CompletionRequest", CompletionBody)):
-        assert fields_of(PROTOCOL, name) - set(body.__struct_fields__) - table["Ignored"] == set()
-    assert fields_of(PROTOCOL, "StreamOptions") - set(StreamOptions.__struct_fields__) - table["Ignored"] == set()
-    for model in MODELS.values():
-        assert fields_of(*model) - set().union(*table.values()) == set()
-    (roles,) = re.findall(r"_GenericMessageRole = Literal\[(.*?)\]", ast.unparse(source(PROTOCOL)))
+def test_every_role_of_sglang_is_known():
+    (roles,) = re.findall(r"_GenericMessageRole = Literal\[(.*?)\]", ast.unparse(ast.parse(read_source(PROTOCOL))))
     assert set(ast.literal_eval(roles)) <= set(ROLES)
 
 
@@ -133,18 +100,21 @@ async def test_the_gateway_answers_as_sglang_does(engine, tmp_path):
         return expected
 
     async with (
-        gateway(engine, tmp_path, eos_ids=[END]) as url,
+        gateway(engine, tmp_path, eos_ids=[END], http_options=HttpOptions(logit_processors=True)) as url,
         engine.client() as direct,
         httpx.AsyncClient(base_url=url, timeout=60) as through,
     ):
         for route, bodies in BODIES.items():
             for fields in bodies:
                 await compare(route, fields)
-            nulls = dict.fromkeys(fields_of(*MODELS[route]) - SMALLEST[route].keys())
+            nulls = dict.fromkeys(fields_of(*MODELS[route]).keys() - SMALLEST[route].keys())
             if route == GENERATE:
                 sampling = dict.fromkeys(fields_of(*MODELS["sampling_params"]))
                 nulls["sampling_params"] = sampling | SMALLEST[route]["sampling_params"]
             await compare(route, nulls, lenient=True)
             cached = await compare(route, {"return_cached_tokens_details": True}, repeat=2)
             assert re.search(r"'cached_tokens': [1-9]", str(cached))
+        processed = await compare(COMPLETION, WITH_PROCESSOR)
+        assert processed["choices"][0]["text"] == "aaaa"
+        await compare(CHAT, WITH_PROCESSOR)
     assert not problems, "\n".join(problems)

@@ -3,10 +3,9 @@
 import httpx
 import pytest
 
-from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from tests.conformance.bodies import END
 from tests.conformance.engines import NAME
-from tests.conformance.test_gateway_fields import PROTOCOL, fields_of, real_engine
+from tests.conformance.test_gateway_fields import real_engine
 from tests.conformance.test_gateway_on_engine import gateway
 
 pytestmark = pytest.mark.sglang
@@ -36,13 +35,6 @@ BODIES = [
     {"input": "worker " * 20_000},
     {"input": [{"type": "unheard_of"}]},
 ]
-# Fields for OpenAI's service or for hosted tools, and those that only a router may set.
-IGNORED = {"service_tier", "max_tool_calls"}
-
-
-def test_every_field_of_sglang_is_known():
-    routing = fields_of(PROTOCOL, "PDRoutingFields") | {"data_parallel_rank"}  # 0.5.23: an alias of routed_dp_rank
-    assert fields_of(PROTOCOL, "ResponsesRequest") - routing - set(ResponsesBody.__struct_fields__) == IGNORED
 
 
 def outcome(answer):

@@ -7,6 +7,7 @@ string, and with the finish reason in the frame of the last token.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import gc
 import importlib
@@ -34,7 +35,7 @@ from sglang.srt.parser.reasoning_parser import ReasoningParser
 from sglang.srt.parser.response_template import tool_close_token_ids
 from sglang.srt.plugins import load_plugins
 from sglang.srt.sampling.sampling_params import SamplingParams
-from sglang.srt.server_args import PortArgs, prepare_server_args
+from sglang.srt.server_args import PortArgs, ServerArgs, prepare_server_args
 
 FLAGS = ["--device=cpu", "--attention-backend=torch_native", "--sampling-backend=pytorch", "--served-model-name=tiny"]
 
@@ -53,6 +54,7 @@ async def generate_request(manager, request, http_request=None):
         yield {"text": "", "output_ids": [0], "meta_info": meta | progress}
         return
     script.requests.append({**sampling, "prompt": prompt, "require_reasoning": request.require_reasoning})
+    script.fields = json.loads(json.dumps(vars(request), default=str))
     carried = len(prompt) - (script.prompt_length or len(prompt))
     if prompt[len(prompt) - carried :] != script.ids[:carried]:
         raise ValueError("the replay does not carry the beginning of the script")
@@ -135,6 +137,8 @@ async def application(scope, receive, send):
             await JSONResponse({})(scope, receive, send)
         case "/observations":
             await JSONResponse({"requests": script.requests, "has_parsed": script.has_parsed})(scope, receive, send)
+        case "/fields":
+            await JSONResponse(script.fields)(scope, receive, send)
         case "/v1/loads":
             load = {"timestamp": time.time(), "num_waiting_reqs": 0, "token_usage": 0.1}
             await JSONResponse({"loads": [load]})(scope, receive, send)
@@ -191,7 +195,10 @@ def main():
     cache_repeated_work()
     resolve_arguments(sys.argv[1:])  # imports more, which the forks then share
     gc.freeze()
+    parser = argparse.ArgumentParser()
+    ServerArgs.add_cli_args(parser)
     installed = {
+        "flags": [action.option_strings[0] for action in parser._actions],
         "version": sglang.__version__,
         "reasoning": list(ReasoningParser.DetectorMap),
         "tools": list(FunctionCallParser.ToolCallParserEnum),

@@ -19,6 +19,7 @@ import pytest
 
 from infctl.store.records import EndpointRecord
 from infctl_daemon.engine.plugin import provide
+from infctl_daemon.node.launch.endpoint import read_http_options
 from tests.parity.call_syntax import BARE_ARGUMENTS, JSON_LIST
 from tests.parity.cases import Case
 from tests.parity.clients import Chat, Json, Reply
@@ -81,6 +82,11 @@ class Engine:
         """Return what has reached the scheduler since `dictate`."""
         return (await self._observe())["requests"]
 
+    async def last_fields(self) -> Json:
+        """Return all fields of the last request that reached the scheduler."""
+        async with self.http.get(self.record.url + "/fields") as response:
+            return await response.json()
+
     async def has_parsed(self) -> bool:
         return (await self._observe())["has_parsed"]
 
@@ -106,14 +112,16 @@ class Rig:
         has_reasoning_parser = family.reasoning_parser in ("", *self.installed["reasoning"])
         return has_reasoning_parser and family.tool_parser in self.installed["tools"]
 
-    async def start(self, family: Family, capabilities: tuple[str, ...] = CAPABILITIES) -> Engine:
+    async def start(
+        self, family: Family, capabilities: tuple[str, ...] = CAPABILITIES, more_flags: tuple[str, ...] = ()
+    ) -> Engine:
         """Start an engine, and wait until the gateway routes to it."""
         if not self.has_parsers(family):
             pytest.skip(f"SGLang {self.installed['version']} lacks a parser of {family.name}")
         if family.name not in self._models:
             self._models[family.name] = Model(self.stage.cluster.folder / family.name, family)
         model = self._models[family.name]
-        flags = [f"--model-path={model.folder}", f"--tool-call-parser={family.tool_parser}"]
+        flags = [f"--model-path={model.folder}", f"--tool-call-parser={family.tool_parser}", *more_flags]
         if family.reasoning_parser:
             flags.append(f"--reasoning-parser={family.reasoning_parser}")
         self._front_end.stdin.write(json.dumps({"flags": flags, "model_type": family.model_type}).encode() + b"\n")
@@ -140,6 +148,7 @@ class Rig:
             reasoning_parser=family.reasoning_parser,
             tool_call_parser=family.tool_parser,
             capabilities=list(capabilities),
+            http_options=read_http_options(flags),
         )
         engine = Engine(model, server["pid"], record, self.stage.http)
         self._engines.append(engine)

@@ -20,7 +20,17 @@ import yaml
 
 from infctl.config.host_address import LOOPBACK, in_url
 from infctl.domain.engine.embedding import will_embed_or_rerank
-from infctl.domain.engine.flags import AUTO_TRUNCATE, INCREMENTAL_OUTPUT, count_of, refused, rewritten, spells, value_of
+from infctl.domain.engine.flags import (
+    AUTO_TRUNCATE,
+    GATEWAY_ONLY,
+    count_of,
+    no_effect_warnings,
+    refused,
+    rewritten,
+    spells,
+    value_of,
+    without,
+)
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
@@ -95,7 +105,9 @@ def _engine_args(spec: GroupSpec, warn: Callable[[str], None]) -> list[str]:
                 return str(timeout)
         return value
 
-    arguments = [argument for argument in spec.engine_args if not spells(argument, INCREMENTAL_OUTPUT)]
+    for warning in no_effect_warnings(spec.engine_args):
+        warn(warning)
+    arguments = without(spec.engine_args, GATEWAY_ONLY)
     arguments = rewritten(arguments, "--tool-call-parser", current_name)
     for flag in _FATAL_TIMEOUTS:
         arguments = rewritten(arguments, flag, partial(raise_timeout, flag))

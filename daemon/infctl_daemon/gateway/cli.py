@@ -25,6 +25,7 @@ from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.images import ImageLimits
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.request.size_limits import OutputLimits
 from infctl_daemon.gateway.resume.response_store import ResponseSettings
 from infctl_daemon.gateway.tools.space import ToolSettings
 from infctl_daemon.runtime import log
@@ -125,6 +126,7 @@ class GatewaySettings:
     limits: Limits
     admission: AdmissionLimits
     max_body: int | None
+    output_limits: OutputLimits
     media_hosts: AllowedHosts
     images: ImageLimits
     keep_alive: float
@@ -186,6 +188,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         limits=config.limits,
         admission=config.admission.to_bounds(),
         max_body=config.max_body_bytes,
+        output_limits=OutputLimits(config.max_choices, config.max_top_logprobs),
         media_hosts=media_hosts(arguments, config),
         images=ImageLimits(**config.images.model_dump(by_alias=False)),
         keep_alive=config.keep_alive_seconds,

@@ -375,7 +375,7 @@ class Components:
             context=context, requests=requests, responder=responder, journal=self.journal, key=self._peer_key,
             http=self._make_session(), limiter=limiter, tls=self._peer_tls,
         )  # fmt: skip
-        self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
+        self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle, bounds.header_bytes)
 
         self.restorer = Restorer(
             context=context, registry=registry, requests=requests, dispatcher=self.dispatcher, replays=self.replays,
@@ -392,7 +392,7 @@ class Components:
         self.pipeline = Pipeline(
             context=context, table=table, variants=self.variants, rpc=self.rpc, admission=self.admission,
             dispatcher=self.dispatcher, replays=self.replays, requests=requests, token_log=self.token_log,
-            records=self.records, idempotency=keys, responder=responder, guard=guard,
+            records=self.records, idempotency=keys, responder=responder, guard=guard, limits=settings.output_limits,
         )  # fmt: skip
         self.response_store = ResponseStore(context, self.blocks, settings.responses)
         responses = self.responses = StoredResponses(
@@ -444,7 +444,7 @@ class Components:
         )
         self.client_app = routes.app()
         allow_origins(self.client_app, settings.cors_origins)
-        self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle)
+        self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle, bounds.header_bytes)
 
         self.status = GatewayStatus(
             context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,

@@ -6,13 +6,23 @@ Invariant: no error and no note repeats a flag's value if that may be a key.
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from infctl.config.validation.yaml_source import fail, parse, read_file
-from infctl.domain.engine.flags import meanings, refusal
+from infctl.domain.engine.flags import (
+    TOKENIZER_PATH,
+    meanings,
+    no_effect_warnings,
+    refused,
+    rewritten,
+    value_of,
+    without,
+)
+from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
 _ALIASES = {
@@ -49,7 +59,7 @@ _ONLY_DEFAULT = {
     "--ssl-keyfile-password": ("", "the gateway reads only plain keys; decrypt it with openssl pkey"),
 }
 _TAKEN = {
-    *("--model-path", "--served-model-name", "--weight-version", "--tokenizer-path", "--context-length", "--config"),
+    *("--model-path", "--served-model-name", "--weight-version", "--context-length", "--config"),
     *("--host", "--port", "--api-key", "--admin-api-key", "--ssl-certfile", "--ssl-keyfile"),
     *("--tp-size", "--pp-size", "--dp-size", "--ep-size", "--base-gpu-id", "--gpu-id-step"),
     *("--max-running-requests", "--max-running-requests-cap", "--max-queued-requests"),
@@ -100,18 +110,20 @@ def read_arguments(words: Sequence[str]) -> SglangArguments:
         for flag, (default, instead) in _ONLY_DEFAULT.items()
         if taken.pop(flag, default) != default
     ]
-    if taken.pop("--tokenizer-path", None) not in (None, taken.get("--model-path")):
-        problems.append(
-            "--tokenizer-path cannot be honoured: the gateway and the engines must share one tokenizer; "
-            "copy its files into the model's folder"
-        )
-    problems += [
-        f"{reason}; remove the flag, or use SGLang without infctl" for word in rest if (reason := refusal(word))
-    ]
+    if value_of(rest, TOKENIZER_PATH) == taken.get("--model-path"):
+        rest = without(rest, [TOKENIZER_PATH])
+    rest = rewritten(rest, TOKENIZER_PATH, _resolve_tokenizer)
+    problems += [f"{reason}; remove the flag, or use SGLang without infctl" for _, reason in refused(rest)]
     if problems:
         raise UsageError("\n".join(problems), reason="FlagRefused")
     notes = tuple(f"{flag} is ignored: {reason}" for flag, reason in _NEEDLESS.items() if flag in taken)
-    return SglangArguments(taken, tuple(rest), notes)
+    return SglangArguments(taken, tuple(rest), (*notes, *no_effect_warnings(rest)))
+
+
+def _resolve_tokenizer(value: str) -> str:
+    """Return an absolute path, or a Hugging Face ID as it is."""
+    path = os.path.expanduser(value)
+    return value if repo_of(value) and not os.path.exists(path) else os.path.abspath(path)
 
 
 def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:

@@ -144,6 +144,8 @@ class GatewayConfig(Part):
     state_dir: str = "/var/lib/infctl/gateway"
     snapshot_max_age_seconds: float = Field(default=900.0, ge=0, allow_inf_nan=False)
     max_body_bytes: int | None = Field(default=None, ge=1024)
+    max_choices: int = Field(default=2048, ge=1, le=16_384)  # each streamed frame takes a pass over all choices
+    max_top_logprobs: int = Field(default=256, ge=0)  # each takes about 300 bytes a token until the request ends
     media_url_hosts: list[Annotated[str, AfterValidator(host_pattern)]] | None = None
     images: ImagesPart = Field(default_factory=ImagesPart)
     keep_alive_seconds: float = Field(default=15.0, gt=0)

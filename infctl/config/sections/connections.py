@@ -23,6 +23,7 @@ class ConnectionsPart(Part):
     slow_client_seconds: Wait = _DEFAULT.slow_client
     most: int = Field(default=_DEFAULT.most, ge=1, le=1_000_000)
     most_per_address: int = Field(default=_DEFAULT.most_per_address, ge=0)
+    max_header_bytes: int = Field(default=_DEFAULT.header_bytes, ge=1024, le=1 << 20)
 
     def bounds(self) -> ConnectionLimits:
         return ConnectionLimits(
@@ -32,4 +33,5 @@ class ConnectionsPart(Part):
             slow_client=self.slow_client_seconds,
             most=self.most,
             most_per_address=self.most_per_address,
+            header_bytes=self.max_header_bytes,
         )

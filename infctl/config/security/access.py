@@ -26,6 +26,7 @@ class ConnectionLimits:
     slow_client: float = 30.0
     most: int = 16384
     most_per_address: int = 0
+    header_bytes: int = 32 * 1024  # of one line; a default nginx passes on no more in all lines together
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,9 @@ written the spec. All other flags are passed through.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
+from typing import Any
 
 _TLS = "use engineTls in node.yaml"
 
@@ -58,16 +60,12 @@ _NO_TEXT = "it does not stream text token by token, so there is no committed pre
 BREAKS_RECOVERY = {
     # frames and requests
     "--skip-tokenizer-init": "frames would carry no text and stop strings would not work",
-    "--enable-custom-logit-processor": "it runs code that a client sends",
-    "--preferred-sampling-params": "the engine would add parameters that a gateway neither knows nor replays",
     "--enable-watermark": "the watermark depends on request history that a replay does not have",
-    "--tokenizer-path": "gateways check the digest of spec.tokenizer, and the engine would read another one",
     "--encoder-only": _NO_TEXT,
     "--dllm-algorithm": _NO_TEXT,
     # state that dies with one worker
     "--enable-streaming-session": "its state lives in one worker and cannot be replayed",
     "--enable-session-radix-cache": "its state lives in one worker and cannot be replayed",
-    "--enable-response-store": "stored responses live in one worker and are lost with it",
     # access to the engine
     "--smg-grpc-mode": _GRPC,
     "--grpc-mode": _GRPC,
@@ -96,8 +94,20 @@ BREAKS_RECOVERY = {
     "--help": "the engine would print its help and exit",
 }
 
-INCREMENTAL_OUTPUT = "--incremental-streaming-output"  # gateways apply it, and the engine never gets it
+_REALTIME = "gateways do not serve /v1/realtime"
+# Flags that are accepted with a warning.
+NO_EFFECT = {
+    "--tool-server": "gateways serve /v1/responses, and run no tools; declare tools that the client runs",
+    "--asr-max-buffer-seconds": _REALTIME,
+    "--asr-max-concurrent-sessions": _REALTIME,
+}
+
+INCREMENTAL_OUTPUT = "--incremental-streaming-output"
+PREFERRED_SAMPLING = "--preferred-sampling-params"
+# Gateways apply these, and the engine never gets them: they would also change replays and the canary.
+GATEWAY_ONLY = (INCREMENTAL_OUTPUT, PREFERRED_SAMPLING, "--enable-response-store")
 AUTO_TRUNCATE = "--allow-auto-truncate"  # likewise, except that an embedding or rerank engine applies it itself
+TOKENIZER_PATH = "--tokenizer-path"
 
 _SHORT = {"-h": "--help"}
 # The engine's flags that begin another flag that infctl reads. An exact match is never an abbreviation.
@@ -140,7 +150,38 @@ def refusal(argument: str) -> str:
 
 def refused(arguments: Sequence[str]) -> list[tuple[int, str]]:
     """Return the index and reason of each rejected argument."""
-    return [(index, why) for index, argument in enumerate(arguments) if (why := refusal(argument))]
+    problems = [(index, why) for index, argument in enumerate(arguments) if (why := refusal(argument))]
+    if not problems and preferred_sampling(arguments) is None:
+        last = max(index for index, argument in enumerate(arguments) if spells(argument, PREFERRED_SAMPLING))
+        problems.append((last, f'{PREFERRED_SAMPLING} needs sampling parameters as JSON, such as {{"top_k": 20}}'))
+    return problems
+
+
+def no_effect_warnings(arguments: Sequence[str]) -> list[str]:
+    return [f"{flag} has no effect: {why}" for flag, why in NO_EFFECT.items() if value_of(arguments, flag) is not None]
+
+
+def without(arguments: Sequence[str], flags: Sequence[str]) -> list[str]:
+    """Return the arguments without these flags and their values."""
+    kept = []
+    is_dropped = False
+    for argument in arguments:
+        if argument.startswith("--"):
+            is_dropped = any(spells(argument, flag) for flag in flags)
+        if not is_dropped:
+            kept.append(argument)
+    return kept
+
+
+def preferred_sampling(arguments: Sequence[str]) -> dict[str, Any] | None:
+    """Return the value of `--preferred-sampling-params`, or None if gateways could not use it."""
+    text = value_of(arguments, PREFERRED_SAMPLING)
+    try:
+        params = {} if text is None else json.loads(text)
+        integers = [params.get("max_new_tokens") or 0, *(params.get("stop_token_ids") or ())]
+    except (AttributeError, TypeError, ValueError):
+        return None
+    return params if all(type(number) is int for number in integers) else None
 
 
 def rewritten(arguments: Sequence[str], flag: str, change: Callable[[str], str]) -> list[str]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import TOKENIZER_PATH, value_of
 
 _NAME = r"\w(?:[\w.-]{0,94}\w)?"
 _ID = re.compile(rf"({_NAME}/{_NAME})(?:@(\w[\w./-]{{0,127}}))?", re.ASCII)
@@ -27,6 +27,7 @@ class Repo:
 
     id: str
     ref: str = "main"
+    tokenizer_only: bool = False
 
     def __str__(self) -> str:
         return f"{self.id}@{self.ref}"
@@ -42,6 +43,12 @@ def repo_of(model_path: str, engine_args: Sequence[str] = ()) -> Repo | None:
     if match is None or ".." in model_path:
         return None
     return Repo(match[1], match[2] or value_of(engine_args, "--revision") or "main")
+
+
+def tokenizer_repo_of(engine_args: Sequence[str]) -> Repo | None:
+    """Return the repository that `--tokenizer-path` names, if it names one."""
+    repo = repo_of(value_of(engine_args, TOKENIZER_PATH) or "", engine_args)
+    return replace(repo, tokenizer_only=True) if repo else None
 
 
 def weight_files(names: Collection[str], load_format: str = "") -> list[str]:

@@ -57,6 +57,7 @@ _BLOCKERS = {
     "return_indexer_topk": "indexer-topk",
     "return_sampling_mask": "sampling-mask",
     "watermark": "watermark",
+    "custom_logit_processor": "logit-processor",
 }
 GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 # features whose state a worker must restore, with the capability for that and the reason if a pool lacks it

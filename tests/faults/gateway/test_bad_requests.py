@@ -54,12 +54,12 @@ HUGE = 10**9
         ({"logit_bias": {str(HUGE): 1}}, 400, "invalid_request", "logit_bias"),
         ({"n": 0}, 400, "invalid_request", "n"),
         ({"n": 129}, 400, "invalid_request", "n"),
-        ({"prompt": ["x"] * 3, "n": 100}, 400, "invalid_request", "n"),
+        ({"prompt": ["x"] * 21, "n": 100}, 400, "invalid_request", "n"),
         ({"prompt": ["x", [1, HUGE]]}, 400, "invalid_request", "prompt"),
         ({"prompt": [[1], [HUGE]]}, 400, "invalid_request", "prompt"),
         ({"logprobs": HUGE}, 400, "invalid_request", "logprobs"),
         ({"best_of": 129}, 400, "invalid_request", "best_of"),
-        ({"suffix": "end"}, 400, "invalid_request", "suffix"),
+        ({"custom_params": {"infctl_k": 1}}, 400, "invalid_request", "custom_params"),
     ],
 )
 async def test_a_bad_field_is_named(cluster: Cluster, change, status, kind, param, stream) -> None:

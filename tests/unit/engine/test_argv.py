@@ -208,7 +208,7 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
     [
         ("--skip_tokenizer_init", "breaks recovery"),
         ("--skip-tokenizer", "breaks recovery"),
-        ("--enable-custom-logit-processor", "client sends"),
+        ("--preferred-sampling-params", "parameters as JSON"),
         ("--skip-tokenizer-init", "stop strings"),
         ("--api-key=abc", "each launch"),
         ("--admin-api", "each launch"),

@@ -25,6 +25,7 @@ class Options:
     """What the processes of one simulated engine need to know. Times are seconds."""
 
     model_path: str
+    tokenizer_path: str
     host: str = "127.0.0.1"
     port: int = 30000
     world_size: int = 1
@@ -138,6 +139,7 @@ def _parser() -> argparse.ArgumentParser:
     engine = parser.add_argument_group("SGLang flags")
     engine.add_argument("--config", type=Path, help="YAML file with flags; the command line wins")
     engine.add_argument("--model-path", "--model")
+    engine.add_argument("--tokenizer-path")
     engine.add_argument("--host", default="127.0.0.1")
     engine.add_argument("--port", type=int, default=30000)
     engine.add_argument("--tp", "--tp-size", "--tensor-parallel-size", dest="tp", type=int, default=1)
@@ -270,6 +272,7 @@ def parse(argv: Sequence[str]) -> Options:
         parser.error(problem)
     return Options(
         model_path=args.model_path,
+        tokenizer_path=args.tokenizer_path or args.model_path,
         host=args.host,
         port=args.port,
         gate_port=args.gated_launch_port,

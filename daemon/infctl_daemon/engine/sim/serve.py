@@ -65,7 +65,7 @@ class Main:
     async def _serve(self) -> None:
         options = self.options
         vocab = Vocabulary(Path(options.model_path))
-        tokenizer = Tokenizer.from_file(str(Path(options.model_path) / "tokenizer.json"))
+        tokenizer = Tokenizer.from_file(str(Path(options.tokenizer_path) / "tokenizer.json"))
         tokenizer.no_truncation()  # SGLang ignores both settings of tokenizer.json
         tokenizer.no_padding()
         loop = asyncio.get_running_loop()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 import structlog
 
 from infctl.domain.errors import StoreError
+from infctl.domain.ids import request_of
 from infctl.domain.operations.intents import CLOSED, FOR_GATEWAYS, Expire, IntentKind, Leave, State, judge
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import RUNNING, TERMINAL, Phase
@@ -110,7 +111,7 @@ class StreamIntentRunner:
     def recheck(self, stream: str) -> None:
         """Evaluate the open intents for a stream that has just become ours."""
         for name, intent in list(self._open_intents.items()):
-            if intent.target in (f"stream/{stream}", f"stream/{stream[:-2]}"):
+            if intent.target in (f"stream/{stream}", f"stream/{request_of(stream)}"):
                 self._start_intent(name, intent)
 
     def _start_intent(self, name: str, intent: Intent) -> None:

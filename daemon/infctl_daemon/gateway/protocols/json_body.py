@@ -12,7 +12,7 @@ from typing import Any, get_args
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
+from infctl_daemon.gateway.request.size_limits import MAX_FIELDS, SLICE_BYTES, YIELD_SECONDS, check_at_most
 
 raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
 any_value = msgspec.json.Decoder()
@@ -78,6 +78,13 @@ class LaxDecoder:
         self._lax = msgspec.json.Decoder(body, strict=False)
         self._types = {field.name: get_args(field.type) or (field.type,) for field in msgspec.structs.fields(body)}
         self._no_booleans = no_booleans
+
+    def other_fields(self, fields: dict[str, msgspec.Raw]) -> dict[str, Any]:
+        """Decode the fields that the body's type lacks, except those that are null. Raises ClientError."""
+        check_at_most(len(fields), MAX_FIELDS, "fields", "body")
+        return {
+            name: decode(any_value, raw) for name, raw in fields.items() if name not in self._types and raw != _NULL
+        }
 
     def decode(self, body: bytes) -> Any:
         """Raises ClientError."""

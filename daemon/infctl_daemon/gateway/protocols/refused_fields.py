@@ -1,35 +1,78 @@
-"""The request fields that the gateway refuses by name, each with its reason."""
+"""The few request fields that an engine never gets from a client. docs/operate/parity.md gives the reasons."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-import msgspec
-
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.request.size_limits import MAX_FIELDS, check_at_most
+from infctl_engine.protocol import OPTIONS_FIELD
 
+# The client could not use an answer without these, so it gets an error.
 REFUSED = {
-    "custom_logit_processor": "it runs client code in the engine",
-    "custom_params": "it is for custom_logit_processor and the engine's own use",
-    "suffix": "use the model's fill-in-the-middle format in the prompt",
-    **dict.fromkeys(("functions", "function_call"), "use tools and tool_choice"),
     "input_embeds": "the gateway needs a prompt of text or token ids",
     **dict.fromkeys(
         ("return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask"),
         "SGLang cannot stream it, and the gateway always streams from the engine; use the nested form",
     ),
-    **dict.fromkeys(
-        ("stop_strs", "stop_regex_strs", "stop_str_max_len", "stop_regex_max_len", "is_normalized"),
-        "the engine sets it itself",
-    ),
 }
+# These are left out, and named in `x-infctl-ignored`.
+GUARDED = frozenset({
+    # addresses, ranks and other requests
+    "bootstrap_host", "bootstrap_port", "bootstrap_room", "bootstrap_pair_key", "decode_tp_size", "routed_dp_rank",
+    "data_parallel_rank", "disagg_prefill_dp_rank", "encoder_urls", "encoder_handoff", "kv_hints",
+    # set by the engine or the gateway
+    "http_worker_ipc", "lora_id", "received_time", "need_wait_for_mm_inputs", "num_items_assigned", "background",
+    "stop_strs", "stop_regex_strs", "stop_str_max_len", "stop_regex_max_len", "is_normalized", OPTIONS_FIELD,
+    "ebnf_full_assistant", "external_trace_header",
+    "stream_interval",  # a long one would look like a stalled worker
+    "doc_split_options",  # SGLang splits documents outside its chat layer
+})  # fmt: skip
+# Keys of `custom_params`: the plugin's, SGLang's own, the address of a cache, and the ids of other requests.
+_RESERVED_PARAMS = ("infctl", "__", "supernode_peer", "uocr_doc_")
+_HEADER_SAFE = re.compile(r"[A-Za-z0-9_.-]{1,80}")
+MAX_NAMES = 32  # nginx's default buffer for all headers of a response is 4 kB
 
 
 def check_refused(fields: Mapping[str, Any]) -> None:
     """Raise ClientError for a refused field, unless its value is null, false or empty."""
-    for name, value in fields.items():
-        if name not in REFUSED or not value:
-            continue
-        if not isinstance(value, msgspec.Raw) or bytes(value) not in (b"null", b"false", b'""', b"[]", b"{}"):
-            raise invalid(f"{name} is not supported: {REFUSED[name]}", name)
+    for name, reason in REFUSED.items():
+        if fields.get(name):
+            raise invalid(f"{name} is not supported: {reason}", name)
+    params = fields.get("custom_params") or {}
+    if not isinstance(params, dict):
+        raise invalid("custom_params must be an object", "custom_params")
+    check_at_most(len(params), MAX_FIELDS, "fields", "custom_params")
+    for key in params:
+        if key.startswith(_RESERVED_PARAMS):
+            raise invalid(f"custom_params: {key[:40]!r} is for the engine's own use", "custom_params")
+
+
+def split_guarded(fields: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the fields that an engine may get, and the names of the others. Raises ClientError."""
+    check_refused(fields)
+    given = {name: value for name, value in fields.items() if value is not None and name not in REFUSED}
+    allowed = {name: value for name, value in given.items() if name not in GUARDED}
+    return allowed, [name for name in given if name in GUARDED]
+
+
+def drop_unread_params(sampling: dict[str, Any], *, has_processor: bool) -> list[str]:
+    """Remove the `custom_params` that no logit processor will read, and return their names.
+
+    SGLang keeps controls of its own there, and a later version may have more than `check_refused` knows.
+    """
+    params = sampling.pop("custom_params", None) or {}
+    kept = {key: value for key, value in params.items() if has_processor or key == "thinking_budget"}
+    if kept:
+        sampling["custom_params"] = kept
+    return [f"custom_params.{key}" for key in params if key not in kept]
+
+
+def ignored_header(names: Iterable[str]) -> str:
+    """Return `x-infctl-ignored`. The names are the client's text, so `*` stands for odd ones and for too many."""
+    shown = list(dict.fromkeys(name if _HEADER_SAFE.fullmatch(name) else "*" for name in names))
+    if len(shown) > MAX_NAMES:
+        shown[MAX_NAMES:] = ["*"]
+    return ", ".join(shown)

@@ -15,6 +15,7 @@ from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.chat.template import render_batch
+from infctl_daemon.gateway.protocols.completions.engine_fields import render_completion
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.protocols.completions.response import CompletionResponseEncoder
 from infctl_daemon.gateway.protocols.embeddings import EmbeddingEncoder, read_embeddings, read_rerank
@@ -108,6 +109,7 @@ APIS = {
         lambda info: CompletionResponseEncoder(
             info.batch, info.created, info.served.tokenizer, info.request_id, info.served.record.revision
         ),
+        render_completion,
     ),
     "responses": Api(
         "/v1/responses",

@@ -10,9 +10,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.generate.request import IGNORED as GUARDED
 from infctl_daemon.gateway.protocols.json_body import decode
-from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.refused_fields import GUARDED, check_refused
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts, check_body_media
 from infctl_daemon.gateway.request.relayed import RELAYED_FIELD, RelayedRequest

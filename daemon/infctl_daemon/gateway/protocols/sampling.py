@@ -1,4 +1,4 @@
-"""The request fields that completions and chats share. docs/clients/api.md classifies every field of SGLang."""
+"""The request fields that completions and chats share."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Any, Literal
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.refused_fields import check_refused, drop_unread_params
 from infctl_daemon.gateway.protocols.response_format import grammar_of
 from infctl_daemon.gateway.request.generation import for_prompt
-from infctl_daemon.gateway.request.validation import MAX_ALTERNATIVES
 
 
 class StreamOptions(msgspec.Struct):
-    include_usage: bool | None = False
+    include_usage: bool | None = None
     continuous_usage_stats: bool | None = None
+    include_internal_content: bool | None = None
 
 
 class SamplingBody(msgspec.Struct, kw_only=True):
-    """OpenAI's fields and SGLang's extensions. `Raw` ones are refused, and unknown ones ignored."""
+    """The fields that the gateway reads. SGLang itself is asked about all others."""
 
     model: str = ""
     stream: bool = False
@@ -61,25 +61,26 @@ class SamplingBody(msgspec.Struct, kw_only=True):
     return_cached_tokens_details: bool = False
     return_spec_tokens_details: bool = False
     recovery: str | None = None
-    custom_logit_processor: msgspec.Raw = msgspec.Raw(b"")
-    custom_params: msgspec.Raw = msgspec.Raw(b"")
+    user: Any = None  # SGLang does not read it either, and it is too common to ask each time
+    custom_logit_processor: str | list[str | None] | None = None
+    custom_params: dict[str, Any] | None = None
 
     @property
-    def include_usage(self) -> bool:
-        return bool(self.stream_options and self.stream_options.include_usage)
+    def include_usage(self) -> bool | None:
+        return self.stream_options.include_usage if self.stream_options else None
 
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p", "presence_penalty", "frequency_penalty", "stop",
              "repetition_penalty", "logit_bias", "stop_token_ids", "stop_regex", "json_schema", "regex",
-             "ebnf", "structural_tag", "watermark")  # fmt: skip
+             "ebnf", "structural_tag", "watermark", "custom_params")  # fmt: skip
 _TOP_LEVEL = ("session_id", "session_params", "priority")
-_PER_PROMPT = ("lora_path", "extra_key", "cache_salt")
+_PER_PROMPT = ("lora_path", "extra_key", "cache_salt", "custom_logit_processor")
 _RETURNED = ("hidden_states", "routed_experts", "cached_tokens_details", "spec_tokens_details")
 
 
-def sampling_of(body: SamplingBody) -> dict[str, Any]:
-    """Return the engine's `sampling_params`, without `max_new_tokens`. Raises ClientError."""
-    check_refused({"custom_logit_processor": body.custom_logit_processor, "custom_params": body.custom_params})
+def sampling_of(body: SamplingBody) -> tuple[dict[str, Any], list[str]]:
+    """Return the engine's `sampling_params` without `max_new_tokens`, and what was ignored. Raises ClientError."""
+    check_refused({"custom_params": body.custom_params})
     sampling: dict[str, Any] = {
         "skip_special_tokens": body.skip_special_tokens,
         "ignore_eos": body.ignore_eos,
@@ -92,7 +93,12 @@ def sampling_of(body: SamplingBody) -> dict[str, Any]:
             sampling[name] = value
     if body.seed is not None:
         sampling["sampling_seed"] = body.seed
-    return sampling | grammar_of(body.response_format) if body.response_format else sampling
+    if body.response_format:
+        sampling |= grammar_of(body.response_format)
+    ignored = drop_unread_params(sampling, has_processor=bool(body.custom_logit_processor))
+    if body.stream_options and body.stream_options.include_internal_content:
+        ignored.append("include_internal_content")
+    return sampling, ignored
 
 
 def extra_of(body: SamplingBody, number: int = 0, prompts: int = 1) -> dict[str, Any]:
@@ -118,6 +124,6 @@ def returns_of(body: SamplingBody) -> list[str]:
 
 def check_alternatives(count: int, name: str) -> int:
     """Validate a number of top log probabilities. Raises ClientError."""
-    if not 0 <= count <= MAX_ALTERNATIVES:
-        raise invalid(f"{name} must be between 0 and {MAX_ALTERNATIVES}", name)
+    if count < 0:
+        raise invalid(f"{name} must not be negative", name)
     return count

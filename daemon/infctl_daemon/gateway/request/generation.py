@@ -24,7 +24,7 @@ from infctl_daemon.gateway.request.response_options import ResponseOptions
 from infctl_engine.protocol import Delta, MediaPrompt, TokenDeltas, streamed_deltas
 
 MAX_N = 128  # as in OpenAI's API
-MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
+MAX_STREAMS = 16_384  # the highest `maxChoices`; it bounds the work of parsing a body
 
 
 class PromptImage(Struct):
@@ -139,7 +139,7 @@ class RequestBatch(Struct):
     keep: int = 1
     listed: bool = False
     token_ids: bool = False
-    include_usage: bool = False
+    include_usage: bool | None = False  # None until the group's default is known
     echo: bool = False
     top_logprobs: int | None = None
     recovery: str | None = None  # see `request.options`
@@ -151,6 +151,7 @@ class RequestBatch(Struct):
     response: ResponseOptions | None = None  # set by the Responses API
     model_stops: list[str] = []  # stop strings that the model's format adds to the client's
     incremental: bool = False  # frames of `/generate` carry only what is new
+    other: dict[str, Any] = {}  # fields of a completion that only SGLang can read, until it has
 
     @property
     def model(self) -> str:

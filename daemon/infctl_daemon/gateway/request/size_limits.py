@@ -12,7 +12,7 @@ import msgspec
 
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError, invalid
-from infctl_daemon.gateway.request.generation import GenerationRequest, for_prompt
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, for_prompt
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.request.validation import context_exceeded
 
@@ -44,7 +44,7 @@ YIELD_SECONDS = 0.005
 
 _LARGE_FIELDS = {
     **dict.fromkeys(("json_schema", "ebnf", "structural_tag", "token_ids_logprob", "token_ids_logprob_rows"), MIB),
-    **dict.fromkeys(("logit_bias", "positional_embed_overrides"), 4 * MIB),
+    **dict.fromkeys(("logit_bias", "positional_embed_overrides", "custom_logit_processor", "custom_params"), 4 * MIB),
 }
 _BOUND_BY_BODY = frozenset({*MEDIA_FIELDS, "input_embeds"})
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},:'))
@@ -64,6 +64,24 @@ class BodyLimits(NamedTuple):
     array: int
     context: int = ASSUMED_CONTEXT
     media: int = 0
+
+
+class OutputLimits(NamedTuple):
+    """The settings `maxChoices` and `maxTopLogprobs`."""
+
+    choices: int
+    top_logprobs: int
+
+    def check(self, api: str, batch: RequestBatch) -> None:
+        """Raises ClientError."""
+        if len(batch.answers) > self.choices:
+            message = f"{len(batch.answers)} choices exceed the limit of {self.choices} per request (maxChoices)"
+            raise invalid(message, "n")
+        for request in batch.answers[:: batch.per_prompt]:
+            count = request.extra.get("top_logprobs_num")
+            if isinstance(count, int) and count > self.top_logprobs:
+                name = {"generate": "top_logprobs_num", "completion": "logprobs"}.get(api, "top_logprobs")
+                raise invalid(f"{name} must be between 0 and {self.top_logprobs} (maxTopLogprobs)", name)
 
 
 def body_limits(configured: int | None, context_length: int, media_bytes: int = 0) -> BodyLimits:

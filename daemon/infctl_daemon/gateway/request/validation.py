@@ -22,12 +22,11 @@ from infctl_daemon.gateway.request.logprobs import Logprobs
 _AFFECT_REPLAY_TOP = frozenset({"input_embeds", "image_data", "video_data", "audio_data", "session_params",
                                 "return_hidden_states", "lora_path", "max_thinking_tokens",
                                 "return_routed_experts", "return_indexer_topk", "return_sampling_mask",
-                                "watermark"})  # fmt: skip
+                                "watermark", "custom_logit_processor"})  # fmt: skip
 _AFFECT_REPLAY_SAMPLING = frozenset(
-    {"json_schema", "regex", "ebnf", "structural_tag", "stop_regex", "beam_width", "watermark"}
+    {"json_schema", "regex", "ebnf", "structural_tag", "stop_regex", "beam_width", "watermark", "custom_params"}
 )
 _NUMBERS = frozenset({"temperature", "top_p", "min_p", "frequency_penalty", "presence_penalty", "repetition_penalty"})
-MAX_ALTERNATIVES = 64  # top log probabilities; each adds a tuple per token to the engine's frames
 MAX_STOP_PATTERNS = 32  # SGLang's own limit
 
 
@@ -135,10 +134,9 @@ def _check_logprobs(extra: dict[str, Any], vocab_size: int, prompt_tokens: int) 
     """Reject what crashes an engine: more alternatives than its vocabulary, a list of counts, a start below -1."""
     if type(extra.get("return_logprob", False)) is not bool:
         raise invalid("return_logprob must be true or false", "return_logprob")
-    limit = min(MAX_ALTERNATIVES, vocab_size)
     top = extra.get("top_logprobs_num")
-    if top is not None and (type(top) is not int or not 0 <= top <= limit):
-        raise invalid(f"top_logprobs_num must be between 0 and {limit}", "top_logprobs_num")
+    if top is not None and (type(top) is not int or not 0 <= top <= vocab_size):
+        raise invalid(f"top_logprobs_num must be between 0 and {vocab_size}", "top_logprobs_num")
     start = extra.get("logprob_start_len")
     if start is not None and (
         type(start) is not int or (extra.get("return_logprob") and not -1 <= start <= prompt_tokens)
@@ -181,6 +179,8 @@ def _validate_sampling(request: GenerationRequest, max_new: int, vocab_size: int
     if request.extra or not _AFFECT_REPLAY_SAMPLING.isdisjoint(params):
         extras = {name for name in _AFFECT_REPLAY_TOP & request.extra.keys() if request.extra[name]}
         extras |= {"max_thinking_tokens"} & request.extra.keys()  # 0 is a budget too
+        if "thinking_budget" in (params.get("custom_params") or ()):
+            extras.add("max_thinking_tokens")
         if request.images:
             extras -= request.select_media().keys()  # loaded by the gateway, unlike those of `/generate`
         fields["extras"] = frozenset(

@@ -12,7 +12,7 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import answering, by_variant, longest_context
 from infctl.domain.routing.selection import NoRoute, why_not
-from infctl.store.records import StreamRecord
+from infctl.store.records import HttpOptions, StreamRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -93,6 +93,7 @@ class Variants:
         record = replace(
             record,
             revision=lead.revision,
+            http_options=_shared_options([other.http_options for other in records if other]),
             eos_ids=with_affixes.eos_ids,
             prompt_affixes=with_affixes.prompt_affixes,
             context_length=longest_context(endpoints) or lead.context_length,
@@ -113,3 +114,12 @@ class Variants:
         capacity = max(1, sum(endpoint.capacity for endpoint in active))
         load = sum(self._table.cluster_load.soon.get(endpoint.launch, 0) for endpoint in active)
         return not ready, not active, load / capacity, random.expovariate(capacity)
+
+
+def _shared_options(options: Sequence[HttpOptions]) -> HttpOptions:
+    """Return the first group's options, without what another group would fail on, as during a rollout."""
+    return replace(
+        options[0],
+        logit_processors=all(other.logit_processors for other in options),
+        labels=[label for label in options[0].labels if all(label in other.labels for other in options)],
+    )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from infctl.domain.model import Endpoint, Role, Variant
@@ -80,9 +81,10 @@ class Admission:
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
         to_shed = self._choose_to_shed(key, waiter)
         ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
-        if not self._fits(key, endpoints, waiter.tenant, count + ahead + self._entering.get(key.model, 0)):
-            self._make_room_to_wait(key, endpoints, waiter)
-            await self._wait(key, waiter, min(timeout, self.bounds.wait))
+        needed = self._limit_to_capacity(endpoints, waiter) if count > 1 else waiter
+        if not self._fits(key, endpoints, waiter.tenant, needed.count + ahead + self._entering.get(key.model, 0)):
+            self._make_room_to_wait(key, endpoints, needed)
+            await self._wait(key, needed, min(timeout, self.bounds.wait))
             to_shed = self._choose_to_shed(key, waiter)
         self.slot_queue.shed(to_shed)
         self._count_admitted(count)
@@ -100,17 +102,17 @@ class Admission:
             raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
         return to_shed
 
-    def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
+    def _limit_to_capacity(self, endpoints: list[Endpoint], waiter: Waiter) -> Waiter:
+        """Let a batch that is larger than the pool ask for half of it, because a pool in use is never all free."""
         priority = _PRIORITIES[waiter.tenant.priority]
-        if waiter.count > max(
-            count_free(members, {}, priority, self.bounds) for members in self._split_by_variant(endpoints)
-        ):
-            why = f"{waiter.count} choices exceed what the groups of {key.model} can run at once"
-            raise self._refuse(QueueRejection(why, 1))
+        capacity = max(
+            count_free(members, {}, priority, self.bounds, enough=waiter.count)
+            for members in self._split_by_variant(endpoints)
+        )
+        return waiter if waiter.count <= capacity else replace(waiter, count=max(1, capacity // 2))
 
     def _make_room_to_wait(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
         """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
-        self._check_choices(key, endpoints, waiter)
         queue = self._queues.get(key) or FairQueue()
         rejection = may_wait(queue, waiter, self._measure_saturation(key.model, endpoints), self.bounds)
         if rejection is None:

@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.http import RawRequestMessage
 
 from infctl.config.host_address import in_url, only_this_host
+from infctl.config.security.access import ConnectionLimits
 from infctl.domain.errors import Conflict
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import error_body, json_response
@@ -27,6 +28,7 @@ ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration,
 HANDSHAKE_SECONDS = 10.0  # seconds for a TLS handshake
 LINGER_SECONDS = 2.0  # seconds spent reading the rest of a body that is not needed
 POLL_INTERVAL = 0.2
+_DEFAULT = ConnectionLimits()
 log = structlog.get_logger()
 
 
@@ -37,11 +39,19 @@ class Listener:
     because closing one could coincide with its client's next request.
     """
 
-    def __init__(self, app: web.Application, limiter: ConnectionLimiter, tls: ServerTls | None, idle: float) -> None:
+    def __init__(
+        self,
+        app: web.Application,
+        limiter: ConnectionLimiter,
+        tls: ServerTls | None,
+        idle: float,
+        header_bytes: int = _DEFAULT.header_bytes,
+    ) -> None:
         self._runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=1.0)
         self._limiter = limiter
         self._tls = tls
         self._idle = idle
+        self._header_bytes = header_bytes
         self._servers: list[asyncio.Server] = []
         self.descriptors: list[int] = []  # of the listening sockets
         self.keep_alive = True
@@ -69,6 +79,7 @@ class Listener:
             self._runner.server or await self._set_up(),
             loop=loop,
             keepalive_timeout=self._idle,
+            max_field_size=self._header_bytes,
             lingering_time=LINGER_SECONDS,
             access_log=None,  # type: ignore[arg-type]  # aiohttp's own way to turn it off
             tcp_keepalive=False,  # inherited from the listening socket

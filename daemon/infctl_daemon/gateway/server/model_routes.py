@@ -98,6 +98,9 @@ class ModelRoutes:
         try:
             response = await self.rpc.post(like, path, None)
             # msgspec refuses some numbers that SGLang writes
-            info.body = msgspec.json.encode(make_public(json.loads(response.body)))
+            fields = make_public(json.loads(response.body))
+            if preferred := like.http_options.preferred_sampling:  # the engine never gets that flag
+                fields["preferred_sampling_params"] = preferred
+            info.body = msgspec.json.encode(fields)
         except (NoWorkerResponse, ValueError) as error:
             info.problem = str(error)

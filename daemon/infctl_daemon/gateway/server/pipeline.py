@@ -10,8 +10,8 @@ from functools import partial
 
 import structlog
 from aiohttp import web
-from msgspec.structs import replace
 
+from infctl.domain.ids import choice_ids
 from infctl.domain.model import Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
@@ -22,14 +22,17 @@ from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.prompt_record import estimate_size, prompt_record_of
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.protocols.refused_fields import ignored_header
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, ResponseInfo
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, RequestContext, context_of
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.http_options import apply_http_options
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
 from infctl_daemon.gateway.request.relay_job import check_route
+from infctl_daemon.gateway.request.size_limits import OutputLimits
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
@@ -67,6 +70,7 @@ class Pipeline:
     idempotency: IdempotencyKeys
     responder: Responder
     guard: RewindGuard
+    limits: OutputLimits
 
     async def serve(
         self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
@@ -104,8 +108,8 @@ class Pipeline:
                     raise ClientError(ErrorType.DEADLINE, message) from None
             assert isinstance(batch, RequestBatch)
             target.apply(batch)
-            if APIS[api].native and served.record.incremental_output:
-                batch = replace(batch, incremental=True)
+            batch = apply_http_options(api, batch, served.record, request.headers)
+            self.limits.check(api, batch)
             return await prepare(self.table, self.token_log.settings.mode, caller, api, arrived_at, batch, served)
 
         return PreparedVariants(
@@ -160,7 +164,7 @@ class Pipeline:
         try:
             headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
             if prepared.batch.ignored:
-                headers["x-infctl-ignored"] = ", ".join(prepared.batch.ignored)
+                headers["x-infctl-ignored"] = ignored_header(prepared.batch.ignored)
             if resume and blocker:
                 headers["x-infctl-recovery"] += f"; no-takeover={blocker}"
             retained = resume or bool(caller.options.key) or mode is not JournalMode.OFF
@@ -208,13 +212,11 @@ class Pipeline:
         self, request_id: str, created: int, prepared: PreparedRequest, caller: RequestContext, mode: JournalMode
     ) -> list[Stream]:
         """Create a stream for each job and dispatch it."""
-        has_several = len(prepared.jobs) > 1
+        names = choice_ids(request_id, len(prepared.jobs))
         sync = mode is JournalMode.SYNC
         streams = [
-            self.dispatcher.admit(
-                f"{request_id}{number:02x}" if has_several else request_id, job, contract, caller, prepared
-            )
-            for number, (job, contract) in enumerate(zip(prepared.jobs, prepared.contracts, strict=True))
+            self.dispatcher.admit(name, job, contract, caller, prepared)
+            for name, job, contract in zip(names, prepared.jobs, prepared.contracts, strict=True)
         ]
 
         def open_journal() -> None:

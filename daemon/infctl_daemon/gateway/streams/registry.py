@@ -7,7 +7,6 @@ from collections.abc import Collection, Hashable
 
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request import events as ev
-from infctl_daemon.gateway.request.generation import MAX_STREAMS
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import LiveAttempt
@@ -54,8 +53,7 @@ class StreamRegistry:
             return [stream]
         if not is_stream_id(request_id) or request_of(request_id):
             return []
-        choices = (self.streams.get(f"{request_id}{index:02x}") for index in range(MAX_STREAMS))
-        return [stream for stream in choices if stream is not None]
+        return [stream for name, stream in self.streams.items() if name.startswith(request_id)]
 
     def attempts_on(self, launch: str) -> Collection[Attempt]:
         """Return the attempts that depend on the launch, for their prefill or their tokens."""

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from infctl.domain.ids import request_of
 from infctl.domain.request.machine import TERMINAL
 from infctl.store.stamp import text_of
 from infctl_daemon.gateway.journal.token_log import TokenLog
@@ -36,7 +37,7 @@ class StreamInfoCache(StreamObserver):
         """Return the details of one stream, or of all streams of a request."""
         if (details := self._ended.get(target_id)) is not None:
             return [details]
-        return [info for stream_id, info in sorted(self._ended.items()) if stream_id[:-2] == target_id]
+        return [info for stream_id, info in sorted(self._ended.items()) if request_of(stream_id) == target_id]
 
 
 def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:

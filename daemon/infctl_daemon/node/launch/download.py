@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from infctl.domain.engine.flags import value_of
-from infctl.domain.engine.hub import Repo, repo_of
+from infctl.domain.engine.hub import Repo, repo_of, tokenizer_repo_of
 from infctl.domain.errors import StartFailed
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hosts, hub, lifecycle
@@ -35,7 +35,7 @@ async def start(
     """Start the launch and return its main pid. `extend_deadline` restarts the load timer; `show` sets the status
     message. Raises StartFailed, also when the launch was ended meanwhile."""
     repo = repo_of(launch.spec.model_path, launch.spec.engine_args)
-    if repo is None and launch.spec.image is None:
+    if repo is None and launch.spec.image is None and tokenizer_repo_of(launch.spec.engine_args) is None:
         return await lifecycle.start(context, launch, on_exit)
     final_deadline = time.monotonic() + MAX_DOWNLOAD_SECONDS
 
@@ -79,6 +79,11 @@ class _Download:
         launch = self.launch
         if launch.spec.image:
             await context.images.fetch(launch.spec)
+            self._report("")
+        if tokenizer := tokenizer_repo_of(launch.spec.engine_args):
+            self._report(f"downloading the tokenizer of {tokenizer}")
+            pinned = replace(tokenizer, ref=await hub.commit_of(context, launch.spec.pool, tokenizer))
+            launch.tokenizer_snapshot = await hub.snapshot_of(context, pinned, "", lambda *_: None)
             self._report("")
         if repo is None:
             return

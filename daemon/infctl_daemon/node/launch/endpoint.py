@@ -2,8 +2,18 @@
 
 from __future__ import annotations
 
-from infctl.domain.engine.flags import AUTO_TRUNCATE, INCREMENTAL_OUTPUT, attention_ranks, count_of, value_of
-from infctl.store.records import EndpointRecord
+from collections.abc import Sequence
+
+from infctl.domain.engine.flags import (
+    AUTO_TRUNCATE,
+    INCREMENTAL_OUTPUT,
+    attention_ranks,
+    count_of,
+    preferred_sampling,
+    value_of,
+    values_of,
+)
+from infctl.store.records import EndpointRecord, HttpOptions
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.engine_info import adapters_of
@@ -54,6 +64,7 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         kv_feed=launch.kv_feed is not None,
         kv_identity=launch.kv_identity,
         incremental_output=value_of(spec.engine_args, INCREMENTAL_OUTPUT) is not None,
+        http_options=read_http_options(spec.engine_args),
         auto_truncate=value_of(spec.engine_args, AUTO_TRUNCATE) is not None,
         routes=launch.routes,
         capabilities=launch.capabilities,
@@ -63,4 +74,16 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         template_hash=spec.template_hash,
         # a pipeline takes turns between as many batches as it has stages
         silent_steps=(count_of(spec.engine_args, "--stream-interval") - 1) * spec.pp,
+    )
+
+
+def read_http_options(arguments: Sequence[str]) -> HttpOptions:
+    return HttpOptions(
+        include_usage=value_of(arguments, "--stream-response-default-include-usage") is not None,
+        return_input_ids=value_of(arguments, "--return-input-ids") is not None,
+        return_output_ids=value_of(arguments, "--return-output-ids") is not None,
+        logit_processors=value_of(arguments, "--enable-custom-logit-processor") is not None,
+        preferred_sampling=preferred_sampling(arguments) or {},
+        labels=values_of(arguments, "--tokenizer-metrics-allowed-custom-labels"),
+        labels_header=value_of(arguments, "--tokenizer-metrics-custom-labels-header") or HttpOptions().labels_header,
     )

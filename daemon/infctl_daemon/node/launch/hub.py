@@ -40,12 +40,13 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
     if repo.pinned:
         return repo.ref
     key = context.keys.pool_commit(pool, str(repo))
+    job = HubJob(repo=repo.id, ref=repo.ref, tokenizer_only=repo.tokenizer_only)
     commit = ""
     while True:
         try:
             if (kv := await context.store.get(key)) is not None:
                 return decode(ModelCommit, kv.value).commit
-            commit = commit or Path((await _run_job(context, HubJob(repo=repo.id, ref=repo.ref))).snapshot).name
+            commit = commit or Path((await _run_job(context, job)).snapshot).name
             record = ModelCommit(repo=repo.id, ref=repo.ref, commit=commit, by=f"node/{context.node}", at=now_text())
             if (await context.store.txn([Compare.absent(key)], [Put(key, encode(record))])).succeeded:
                 context.events.emit("model.resolved", f"pool/{pool}", message=f"{repo} is commit {commit}")
@@ -56,10 +57,11 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
 
 async def snapshot_of(context: NodeContext, repo: Repo, load_format: str, progress: Callable[[int, int], None]) -> str:
     """Return the folder of the commit `repo.ref`, downloading what is missing. Raises StartFailed."""
-    receipt = context.state_dir / "hub" / quote(f"{repo}@{load_format}.json", safe="@")
+    files = "tokenizer" if repo.tokenizer_only else load_format
+    receipt = context.state_dir / "hub" / quote(f"{repo}@{files}.json", safe="@")
     if folder := await asyncio.to_thread(_find_downloaded, receipt):
         return folder
-    job = HubJob(repo=repo.id, ref=repo.ref, download=True, load_format=load_format)
+    job = HubJob(repo=repo.id, ref=repo.ref, download=True, load_format=load_format, tokenizer_only=repo.tokenizer_only)
     report = await _run_job(context, job, progress)
     if report.files:
         await asyncio.to_thread(write_durably, receipt, msgspec.json.encode(report))

@@ -37,6 +37,11 @@ class HubJob(msgspec.Struct, frozen=True, kw_only=True):
     cache_dir: str | None = None
     token: str | None = None
     shared: bool = False  # engines run as another user
+    tokenizer_only: bool = False
+
+    @property
+    def config_file(self) -> str:
+        return "tokenizer_config.json" if self.tokenizer_only else "config.json"
 
 
 class HubReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,17 +80,18 @@ def _list_files(job: HubJob) -> dict[str, int]:
     return {entry.path: size for entry in tree if (size := getattr(entry, "size", None)) is not None}
 
 
-def _looks_complete(snapshot: Path, load_format: str) -> bool:
+def _looks_complete(snapshot: Path, job: HubJob) -> bool:
     """Check a snapshot without the hub's listing: it has a tokenizer, weights, and every shard of their index."""
     names = {path.name for path in snapshot.iterdir() if path.is_file()}
-    weights = weight_files(names, load_format)
+    has_tokenizer = not names.isdisjoint(("tokenizer.json", "tekken.json", "tiktoken.model", "tokenizer.model"))
+    if job.tokenizer_only:
+        return has_tokenizer
+    weights = weight_files(names, job.load_format)
     for index in snapshot.glob("*.index.json"):
         shards = set(json.loads(index.read_bytes()).get("weight_map", {}).values())
         if shards & set(weights) and not shards <= names:
             return False
-    return bool(weights) and not names.isdisjoint(
-        ("tokenizer.json", "tekken.json", "tiktoken.model", "tokenizer.model")
-    )
+    return bool(weights) and has_tokenizer
 
 
 def _bytes_in_cache(snapshot: Path, files: list[str], since: float) -> int:
@@ -102,18 +108,21 @@ def _bytes_in_cache(snapshot: Path, files: list[str], since: float) -> int:
 
 def _run(job: HubJob) -> HubReport:
     began = time.time() - 1.0  # file times are coarse
-    snapshot = _fetch(job, "config.json").parent
+    snapshot = _fetch(job, job.config_file).parent
     if not job.download:
         return HubReport(snapshot=str(snapshot))
     try:
         sizes = _list_files(job)
     except Exception:
-        if _looks_complete(snapshot, job.load_format):
+        if _looks_complete(snapshot, job):
             return HubReport(snapshot=str(snapshot))
         raise
-    if not weight_files(sizes, job.load_format):
-        raise _Unusable("it has no weights that SGLang can load")
+    weights = weight_files(sizes, job.load_format)
     files = needed_files(sizes, job.load_format)
+    if job.tokenizer_only:
+        files = [name for name in files if name not in weights]
+    elif not weights:
+        raise _Unusable("it has no weights that SGLang can load")
     total = sum(sizes[name] for name in files)
     pool = ThreadPoolExecutor(PARALLEL_FILES)  # never shut down: the process exits without waiting for it
     running = {pool.submit(_fetch, job, name) for name in files}
@@ -136,7 +145,7 @@ def _explain(error: BaseException, job: HubJob) -> HubReport:
         (errors.RepositoryNotFoundError, f"it does not exist, or it is private and {access}"),
         (errors.RevisionNotFoundError, "there is no such branch, tag or commit"),
         (errors.DisabledRepoError, "it has been disabled"),
-        (errors.RemoteEntryNotFoundError, "it has no config.json"),
+        (errors.RemoteEntryNotFoundError, f"it has no {job.config_file}"),
         ((_Unusable, errors.HFValidationError), str(error)),
     )
     for kind, why in refusals:

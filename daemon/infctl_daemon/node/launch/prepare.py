@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from infctl.domain.engine import cores
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import TOKENIZER_PATH, rewritten, value_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
 from infctl.store.codec import BadRecord, decode
@@ -33,7 +33,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import gate, kv_store
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
-from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_for
+from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_folder, tokenizer_for
 from infctl_daemon.proc import oci, ports, procfs, spawn
 from infctl_daemon.proc.engine_user import popen_as
 from infctl_daemon.proc.state_file import write_durably
@@ -71,9 +71,16 @@ def engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
     return spawn.scrubbed_env(os.environ, {**(user.env() if user else {}), **spec.env})
 
 
+def local_spec(launch: Launch) -> GroupSpec:
+    """Return the launch's spec with the downloaded folders in place of Hugging Face ids."""
+    spec = launch.spec
+    arguments = rewritten(spec.engine_args, TOKENIZER_PATH, lambda value: launch.tokenizer_snapshot or value)
+    return msgspec.structs.replace(spec, model_path=launch.snapshot or spec.model_path, engine_args=arguments)
+
+
 async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCommand:
     """Validate the launch and return its command. Raises StartFailed or ConfigError."""
-    spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
+    spec = local_spec(launch)
     if problem := why_unsupported(spec):
         raise StartFailed(problem)
 
@@ -193,10 +200,10 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     assert launch.model is not None
     if launch.spec.engine != "sglang":
         return ""
-    model_path = Path(launch.snapshot or launch.spec.model_path)
-    if not model_path.is_absolute():  # a hub id: an adopted launch does not know its snapshot
-        model_path = Path(launch.model.tokenizer).parent
-    spec = msgspec.structs.replace(launch.spec, model_path=str(model_path))
+    spec = local_spec(launch)
+    if not os.path.isabs(tokenizer_folder(spec)):  # a hub id: an adopted launch does not know its snapshot
+        arguments = [*spec.engine_args, TOKENIZER_PATH, str(Path(launch.model.tokenizer).parent)]
+        spec = msgspec.structs.replace(spec, engine_args=arguments)
     folder = context.state_dir / "special-tokens"
     try:
         version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already

@@ -9,7 +9,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import TOKENIZER_PATH, value_of
 from infctl.domain.engine.mounts import Mount
 from infctl.store.kv_store import folder_of
 from infctl_daemon.engine import kv_events, plugin
@@ -69,7 +69,10 @@ def container_request(
     if launch.kv_identity and launch.pool.kv_store is not None:
         writable.append(folder_of(launch.pool.kv_store.path, context.keys.cluster, spec.pool))
     mounts = [Mount(str(path), str(path), path in writable) for path in readable + writable]
-    return context.images.build_request(spec, image, command.argv, env, mount_model(model_path) + mounts)
+    model_mounts = mount_model(model_path)
+    if tokenizer := value_of(command.argv, TOKENIZER_PATH):
+        model_mounts += [mount for mount in mount_model(tokenizer) if mount not in model_mounts]
+    return context.images.build_request(spec, image, command.argv, env, model_mounts + mounts)
 
 
 def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) -> SpawnRequest:

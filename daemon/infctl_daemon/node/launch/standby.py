@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from infctl import __version__
 from infctl.config.host_address import LOOPBACK
+from infctl.domain.engine.flags import TOKENIZER_PATH, values_of
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.group.restart import RestartPolicy
 from infctl.domain.group.standby import expects_launch, find_conflict, may_start
@@ -364,6 +365,7 @@ async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -
         engine_version = ()  # the start itself reports why
     settings = launch_hash(spec, pool.model, pool.kv_store)
     paths = [spec.model_path, spec.tokenizer, *adapters_of(spec.engine_args).values()]
+    paths += values_of(spec.engine_args, TOKENIZER_PATH)
     inputs = (
         (settings, pool.routing, pool.canary_revision),
         (__version__, engine_version, sorted(engine_env(context, spec).items())),

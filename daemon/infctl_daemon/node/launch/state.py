@@ -54,6 +54,7 @@ class Launch:
     admin_key: str = field(default_factory=_new_key)
     commit: str = ""  # where modelPath is a Hugging Face id: the pool's commit,
     snapshot: str = ""  # and the local folder that holds it
+    tokenizer_snapshot: str = ""  # the local folder, if --tokenizer-path is a Hugging Face id
     model: ModelIdentity | None = None
     address: str = LOOPBACK
     port: int = 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from infctl.domain.engine.flags import spells, value_of
+from infctl.domain.engine.flags import TOKENIZER_PATH, spells, value_of
 from infctl.domain.engine.hub import needed_files, weight_files
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec, PromptAffixes
@@ -42,17 +43,27 @@ class SpecialTokens(msgspec.Struct, frozen=True):
     eos_ids: tuple[int, ...]
 
 
+def tokenizer_folder(spec: GroupSpec) -> str:
+    """Return where the engine loads its tokenizer from."""
+    return value_of(spec.engine_args, TOKENIZER_PATH) or spec.model_path
+
+
 async def tokenizer_for(
     spec: GroupSpec, folder: Path, env: Mapping[str, str], user: EngineUser | None, images: Images | None = None
 ) -> str:
-    """Return `spec.tokenizer`, or a converted file in `folder` if one is needed. Raises StartFailed."""
-    if spec.tokenizer or spec.engine != "sglang" or not await asyncio.to_thread(_lacks_file, Path(spec.model_path)):
-        return spec.tokenizer
+    """Return the gateways' tokenizer: "" for the model's own, a file in `folder` if converted. Raises StartFailed."""
+    source = tokenizer_folder(spec)
+    override = value_of(spec.engine_args, TOKENIZER_PATH) or ""
+    if override and not (os.path.isabs(override) and await asyncio.to_thread(os.path.isdir, override)):
+        message = f"{TOKENIZER_PATH} {override} is neither a folder's absolute path nor a Hugging Face id"
+        raise StartFailed(message, reason="ModelMissing")
+    if spec.tokenizer or spec.engine != "sglang" or not await asyncio.to_thread(_lacks_file, Path(source)):
+        return spec.tokenizer or override
     path = folder / await asyncio.to_thread(_cache_name, spec)
     try:
         await _fill_cache(path, partial(_ask_sglang, spec, env, user, images))
     except StartFailed as error:
-        message = f"{spec.model_path} has no tokenizer.json, and converting its tokenizer failed: {error.message}"
+        message = f"{source} has no tokenizer.json, and converting its tokenizer failed: {error.message}"
         raise StartFailed(f"{message}; set spec.tokenizer to a tokenizer.json") from None
     return str(path)
 
@@ -77,7 +88,8 @@ async def special_tokens(
 
 
 def _lacks_file(model: Path) -> bool:
-    return (model / "config.json").exists() and not (model / "tokenizer.json").exists()
+    has_config = (model / "config.json").exists() or (model / "tokenizer_config.json").exists()
+    return has_config and not (model / "tokenizer.json").exists()
 
 
 def _options(spec: GroupSpec) -> list[str]:
@@ -91,10 +103,11 @@ async def _ask_sglang(
     spec: GroupSpec, env: Mapping[str, str], user: EngineUser | None, images: Images | None, *flags: str
 ) -> bytes:
     """Return the output of `tokenizer_child`; with `images`, from the group's image. Raises StartFailed."""
-    argv = [python_of(spec), "-c", _SOURCE, spec.model_path, *_options(spec), *flags]
+    source = tokenizer_folder(spec)
+    argv = [python_of(spec), "-c", _SOURCE, source, *_options(spec), *flags]
     if images is None:
         return await _run_child(argv, env, user)
-    result = await images.run(spec, await asyncio.to_thread(mount_model, spec.model_path), argv, env, DEADLINE)
+    result = await images.run(spec, await asyncio.to_thread(mount_model, source), argv, env, DEADLINE)
     if result.late:
         raise StartFailed(f"it took more than {DEADLINE:g} s")
     if result.code != 0:
@@ -104,7 +117,7 @@ async def _ask_sglang(
 
 def _cache_name(spec: GroupSpec, *other_inputs: object) -> str:
     """Digest everything that an answer depends on. Blocking."""
-    model = Path(spec.model_path)
+    model = Path(tokenizer_folder(spec))
     names = [path.name for path in model.iterdir() if path.is_file()]
     sources = [
         (name, file_digest(model / name)) for name in sorted({*needed_files(names)} - {*weight_files(names, "")})

@@ -119,7 +119,7 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
         (f"{SIM} --skip-tokenizer", "would carry no text"),
         (f"{SIM} --config bad.yaml", "--skip-tokenizer-init breaks recovery"),
         (f"{SIM} --config missing.yaml", "no such file"),
-        (f"{SIM} --tokenizer-path other/model", "copy its files"),
+        (f"{SIM} --preferred-sampling-params 3", "parameters as JSON"),
         (f"{SIM} --tp two", "expected a whole number"),
         (f"{SIM} --tp", "needs a value"),
         (f"{SIM} --a=secret", "--a is ambiguous"),

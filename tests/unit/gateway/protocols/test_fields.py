@@ -11,14 +11,13 @@ from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, read_chat
 from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.completions.request import CompletionBody, read_completion
-from infctl_daemon.gateway.protocols.generate.request import IGNORED, GenerateBody, read_generate
-from infctl_daemon.gateway.protocols.refused_fields import REFUSED
+from infctl_daemon.gateway.protocols.generate.request import GenerateBody, read_generate
+from infctl_daemon.gateway.protocols.refused_fields import GUARDED, MAX_NAMES, REFUSED, ignored_header
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
 from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
-from tests.support.inputs.field_table import documented_fields
 from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, TOOL, USER, chat, forced_schema
 from tests.unit.gateway.tokenizer.test_detokenizer import FALLBACK
 
@@ -35,14 +34,6 @@ def read(body, **fields):
     return reader(json.dumps(required | fields).encode())
 
 
-def test_the_table_matches_the_code():
-    table = documented_fields()
-    assert table["Refused"] == REFUSED.keys() and table["Ignored"] >= IGNORED
-    declared = {name for body in READERS for name in body.__struct_fields__}
-    assert table["Served"] - declared == {"max_new_tokens", "min_new_tokens", "sampling_seed"}
-    assert declared - table["Served"] - table["Refused"] == {"recovery", "modalities", "add_generation_prompt"}
-
-
 @pytest.mark.parametrize("body", READERS)
 def test_null_means_left_out(body):
     for name in set(body.__struct_fields__) - READERS[body][1].keys() - {"max_tokens"}:
@@ -51,12 +42,38 @@ def test_null_means_left_out(body):
 
 @pytest.mark.parametrize("body", READERS)
 def test_refused_fields_are_named_unless_they_are_empty(body):
-    for name in REFUSED.keys() if body is GenerateBody else REFUSED.keys() & set(body.__struct_fields__):
+    for name in REFUSED:
         with pytest.raises(ClientError, match=f"^{name} is not supported") as caught:
             read(body, **{name: "x"})
         assert caught.value.param == name
-        empties = (None, "") if name == "suffix" and body is not GenerateBody else (None, False, "", [], {})
-        assert all(read(body, **{name: empty}) == read(body) for empty in empties)
+        assert all(read(body, **{name: empty}) == read(body) for empty in (None, False, "", [], {}))
+
+
+@pytest.mark.parametrize("body", READERS)
+def test_guarded_fields_are_only_named(body):
+    for name in GUARDED:
+        request = read(body, **{name: 0})
+        assert request.ignored.pop() == name and request == read(body)
+
+
+@pytest.mark.parametrize("body", READERS)
+@pytest.mark.parametrize("key", ["infctl_k", "__req__", "supernode_peer", "uocr_doc_after"])
+def test_a_logit_processor_unlocks_no_reserved_parameter(body, key):
+    params = {"custom_params": {key: 1}}
+    with pytest.raises(ClientError, match="for the engine's own use"):
+        read(body, custom_logit_processor="code", **({"sampling_params": params} if body is GenerateBody else params))
+
+
+def test_only_a_thinking_budget_needs_no_logit_processor():
+    batch = read(CompletionBody, custom_params={"thinking_budget": 0, "other": 1})
+    assert batch.answers[0].sampling["custom_params"] == {"thinking_budget": 0}
+    assert batch.ignored == ["custom_params.other"]
+    assert "max_thinking_tokens" in validate(batch.answers[0], [1], **FITS).sampling.extras
+
+
+def test_the_header_of_ignored_fields_is_short_and_plain():
+    assert ignored_header(["a", "b\r\nc: d", "漢", "a"]) == "a, *"
+    assert ignored_header(map(str, range(200))).endswith(f" {MAX_NAMES - 1}, *")
 
 
 def test_types_are_converted_as_pydantic_converts_them():

@@ -60,7 +60,8 @@ class Gateway:
     async def enter(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1, key="") -> None:
         await self.admission.enter(QUEUE_KEY, Waiter(Tenant(RANK[priority], key), count, 10), 60.0)
         self.table.load["a-1"] += count
-        assert self.table.load["a-1"] <= self.table.endpoints[0].capacity
+        capacity = self.table.endpoints[0].capacity
+        assert self.table.load["a-1"] <= capacity or count > capacity
         self.order.append(name)
 
     def end(self, count: int = 1) -> None:
@@ -151,22 +152,22 @@ async def test_multiple_choices_are_not_overtaken() -> None:
     assert gateway.order == ["running", "several", "batch"]
 
 
-async def test_choices_beyond_the_class_limit_are_refused() -> None:
-    gateway = Gateway(20, replace(BOUNDS, for_interactive=0.1))
-    with pytest.raises(ClientError, match="19 choices"):
-        await gateway.enter("many", count=19)
-    await gateway.enter("person", Priority.INTERACTIVE, count=19)
+async def test_a_batch_larger_than_the_pool_waits_for_half_of_it() -> None:
+    gateway = Gateway(20)
+    await gateway.enter("running", count=11)
+    batch = await start_task(gateway.enter("batch", count=50))
+    assert gateway.order == ["running"]
+    gateway.end()
+    await batch
 
 
 async def test_oversized_request_is_refused_at_once() -> None:
     gateway = Gateway(3)
-    with pytest.raises(ClientError, match="4 choices"):
-        await gateway.enter("many", count=4)
     with pytest.raises(ClientError, match="limit of 100 streams"):
         await gateway.enter("too many", count=101)
 
 
-@pytest.mark.parametrize(("pin", "count"), [("", 4), ("", 101), ("missing", 1)])
+@pytest.mark.parametrize(("pin", "count"), [("", 101), ("missing", 1)])
 async def test_impossible_request_sheds_no_stream(pin: str, count: int) -> None:
     gateway = Gateway(3)
     gateway.table.load["a-1"] = BOUNDS.streams

@@ -95,7 +95,7 @@ def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> 
     return {
         "model_path": options.model_path,
         "served_model_name": name,
-        "tokenizer_path": options.model_path,
+        "tokenizer_path": options.tokenizer_path,
         "is_generation": not (options.is_embedding or any(name.startswith("Bert") for name in vocab.architectures)),
         "preferred_sampling_params": None,
         "weight_version": version,
@@ -120,7 +120,7 @@ def server_info(options: Options, name: str, limits: Limits, state: dict[str, An
     running = options.running_per_rank
     return {
         "model_path": options.model_path,
-        "tokenizer_path": options.model_path,
+        "tokenizer_path": options.tokenizer_path,
         "served_model_name": name,
         "weight_version": options.weight_version,
         "host": options.host,

@@ -36,6 +36,7 @@ class PluginRoutes:
         """Raises `Malformed` or `BadRequest`."""
         body = msgspec.json.decode(await json_body(request), type=RenderRequest)
         chat = body.chat
+        chat.pop("add_generation_prompt", None)  # only `/tokenize` reads it
         ids = chat.get("input_ids") or chat_ids(chat, self._encode)
         tools = _callable_tools(chat)
         is_forced = chat.get("tool_choice") not in (None, "auto", "none")

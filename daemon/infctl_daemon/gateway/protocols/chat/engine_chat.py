@@ -8,13 +8,14 @@ from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.parsing.tool_formats import LINEAR
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.protocols.chat.request import GRAMMARS, ChatRequest, has_grammar
+from infctl_daemon.gateway.protocols.refused_fields import split_guarded
 from infctl_daemon.gateway.request.generation import RequestBatch
-from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES, MIB, check_at_most
+from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES, MIB, check_at_most, check_bytes
 from infctl_daemon.gateway.request.validation import strings_of
 from infctl_engine.protocol import Rendered, RenderRequest
 
 # The sampling parameters that the chat layer reads or changes.
-_SENT_PARAMS = ("stop", "stop_token_ids", "regex", "ebnf", "skip_special_tokens", "no_stop_trim")
+_SENT_PARAMS = ("stop", "stop_token_ids", "regex", "ebnf", "skip_special_tokens", "no_stop_trim", "custom_params")
 # It only copies these from a request, so its values are defaults. All others replace the client's.
 _COPIED_PARAMS = frozenset({"n", "max_new_tokens", "min_new_tokens", "ignore_eos", "temperature", "top_p", "top_k",
                             "min_p", "presence_penalty", "frequency_penalty", "repetition_penalty"})  # fmt: skip
@@ -23,6 +24,7 @@ _COPIED_PARAMS = frozenset({"n", "max_new_tokens", "min_new_tokens", "ignore_eos
 def render_request(chat: ChatRequest, record: EndpointRecord) -> RenderRequest:
     sampling = chat.generation.sampling
     body = {
+        **chat.other,
         **chat.rendering,
         **{name: sampling[name] for name in _SENT_PARAMS if name in sampling},
         "input_ids": chat.input_ids,
@@ -53,6 +55,12 @@ def engine_batch(chat: ChatRequest, rendered: Rendered, record: EndpointRecord) 
         check_at_most(chat.n * size, MAX_SETTINGS_BYTES, "bytes of tools and grammars across all choices", "n")
     generation.sampling |= engine_sampling
     generation.parser_state = rendered.parser_state
+    if rendered.ignored is not None:
+        fields, guarded = split_guarded(rendered.fields)
+        check_bytes(fields, MAX_SETTINGS_BYTES // chat.n, "body")
+        generation.extra = fields | generation.extra
+        unread = [name for name in chat.other if name in rendered.ignored]
+        chat = replace(chat, other={}, ignored=chat.ignored + unread + guarded)
     if rendered.require_reasoning:
         generation.extra = {**generation.extra, "require_reasoning": True}
     enforces_tools = has_grammar(engine_sampling) and not has_own_grammar

@@ -12,11 +12,11 @@ from infctl.domain.parsing.output import ParserOptions
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.history import check_messages, tools_in
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder
-from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields
+from infctl_daemon.gateway.protocols.refused_fields import split_guarded
 from infctl_daemon.gateway.protocols.response_format import for_template
 from infctl_daemon.gateway.protocols.sampling import SamplingBody, check_alternatives, extra_of, returns_of, sampling_of
-from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, check_total, multiply
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, multiply
 from infctl_daemon.gateway.request.images import RequestImages
 from infctl_daemon.gateway.request.size_limits import (
     MAX_FIELD_BYTES,
@@ -45,15 +45,11 @@ class ChatBody(SamplingBody, kw_only=True):
     parallel_tool_calls: bool | None = None
     separate_reasoning: bool = True
     stream_reasoning: bool = True
-    functions: msgspec.Raw = msgspec.Raw(b"")
-    function_call: msgspec.Raw = msgspec.Raw(b"")
-    modalities: list[str] | None = None
     reasoning_effort: str | float | None = None
     reasoning: Any = None
     thinking: Any = None
     task: str | None = None
     continue_final_message: bool = False
-    add_generation_prompt: bool | None = None  # ignored, as by SGLang
     chat_template_kwargs: dict[str, Any] | None = None
     input_ids: list[Annotated[int, msgspec.Meta(ge=0, lt=2**31)]] | None = None
     return_prompt_token_ids: bool = False
@@ -62,8 +58,6 @@ class ChatBody(SamplingBody, kw_only=True):
     return_output_ids_in_sglext: bool = False
     return_sampling_mask: bool = False
     sampling_logprobs_mode: str | None = None
-    return_flat_raw_output_top_logprobs: msgspec.Raw = msgspec.Raw(b"")
-    return_flat_raw_sampling_mask: msgspec.Raw = msgspec.Raw(b"")
 
 
 @dataclass(slots=True)
@@ -79,7 +73,7 @@ class ChatRequest:
     n: int
     top_logprobs: int | None
     stream: bool
-    include_usage: bool
+    include_usage: bool | None
     token_ids: bool
     recovery: str | None = None
     parsing: ParserOptions = ParserOptions()
@@ -88,7 +82,8 @@ class ChatRequest:
     rids: list[str] = field(default_factory=list)
     returns: list[str] = field(default_factory=list)
     images: RequestImages | None = None
-    ignored: list[str] = field(default_factory=list)  # what another API left out when it built this chat
+    ignored: list[str] = field(default_factory=list)  # fields that were left out
+    other: dict[str, Any] = field(default_factory=dict)  # fields that SGLang's chat layer has yet to read
 
     @property
     def model(self) -> str:
@@ -123,7 +118,7 @@ class ChatRequest:
             parsing=parsing,
             rids=self.rids,
             returns=self.returns,
-            ignored=ignored + self.ignored,
+            ignored=[*ignored, *self.ignored, *self.other],
         )
 
 
@@ -133,24 +128,22 @@ def has_grammar(sampling: dict[str, Any]) -> bool:
 
 _decoder = LaxDecoder(ChatBody, no_booleans=("max_tokens", "max_completion_tokens"))
 _TEMPLATE_FIELDS = ("tools", "reasoning_effort", "reasoning", "thinking", "task", "chat_template_kwargs")
-_REFUSED_FIELDS = ("functions", "function_call", "return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask")
 
 
 def read_chat(body: bytes) -> ChatRequest:
     """Parse a body. Raises ClientError naming the invalid field."""
-    return chat_request(_decoder.decode(body))
+    return chat_request(_decoder.decode(body), _decoder.other_fields(decode(raw_fields, body)))
 
 
-def chat_request(parsed: ChatBody) -> ChatRequest:
+def chat_request(parsed: ChatBody, other: dict[str, Any] | None = None) -> ChatRequest:
     """Validate a chat, which another API may have built from its own request. Raises ClientError."""
     _check_sizes(parsed)
-    _check_supported(parsed)
+    other, guarded = split_guarded(other or {})
     check_messages(parsed.messages)
     n = check_count(parsed.n)
-    check_total(1, n)
     top_logprobs = check_alternatives(parsed.top_logprobs or 0, "top_logprobs") if parsed.logprobs else None
     extra = extra_of(parsed)
-    sampling = sampling_of(parsed)
+    sampling, ignored = sampling_of(parsed)
     tools = _select_tools(parsed)
     forced = parsed.tool_choice not in (None, "auto", "none")
     if forced:
@@ -184,6 +177,8 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
         input_ids=parsed.input_ids,
         rids=checked_rids(parsed.rid, 1),
         returns=_requested_returns(parsed),
+        ignored=guarded + ignored,
+        other=other,
     )
 
 
@@ -260,9 +255,3 @@ def _check_sizes(parsed: ChatBody) -> None:
         if value := getattr(parsed, name):
             is_large = name in ("tools", "chat_template_kwargs")
             check_bytes(value, MAX_TOOL_BYTES if is_large else MAX_FIELD_BYTES, name)
-
-
-def _check_supported(parsed: ChatBody) -> None:
-    check_refused({name: getattr(parsed, name) for name in _REFUSED_FIELDS})
-    if parsed.modalities and parsed.modalities != ["text"]:
-        raise invalid("only the text modality is supported", "modalities")

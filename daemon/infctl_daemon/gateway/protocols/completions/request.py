@@ -1,7 +1,4 @@
-"""Parses `POST /v1/completions`: OpenAI's fields and SGLang's extensions.
-
-A field that affects the output is forwarded or rejected, never dropped silently.
-"""
+"""Parses `POST /v1/completions`: OpenAI's fields and SGLang's extensions."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from typing import Any, cast
 
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields, split_ids
-from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.refused_fields import split_guarded
 from infctl_daemon.gateway.protocols.sampling import SamplingBody, check_alternatives, extra_of, returns_of, sampling_of
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, check_total, multiply
 from infctl_daemon.gateway.request.size_limits import check_settings, checked_rids
@@ -22,7 +19,6 @@ class CompletionBody(SamplingBody, kw_only=True):
     max_tokens: int | None = 16
     best_of: int | None = None
     echo: bool = False
-    suffix: str | None = None
     logprobs: int | None = None
 
 
@@ -31,9 +27,10 @@ _decoder = LaxDecoder(CompletionBody)
 
 def read_completion(body: bytes) -> RequestBatch:
     """Parse a body. Raises ClientError naming the invalid field."""
-    ids, body = split_ids(body, decode(raw_fields, body), "prompt")
+    fields = decode(raw_fields, body)
+    other, guarded = split_guarded(_decoder.other_fields(fields))
+    ids, body = split_ids(body, fields, "prompt")
     parsed: CompletionBody = _decoder.decode(body)
-    check_refused({"suffix": parsed.suffix})
     keep = check_count(parsed.n)
     per_prompt = check_count(max(keep, parsed.best_of or 0), "best_of")
     if per_prompt > keep and parsed.stream:
@@ -42,7 +39,7 @@ def read_completion(body: bytes) -> RequestBatch:
         check_alternatives(parsed.logprobs, "logprobs")
     prompts = _list_prompts(parsed.prompt if ids is None else [ids])
     check_total(len(prompts), per_prompt)
-    sampling = sampling_of(parsed)
+    sampling, ignored = sampling_of(parsed)
     requests = [
         GenerationRequest(
             model=parsed.model,
@@ -67,6 +64,8 @@ def read_completion(body: bytes) -> RequestBatch:
         recovery=parsed.recovery,
         rids=checked_rids(parsed.rid, len(prompts)),
         returns=returns_of(parsed),
+        ignored=guarded + ignored,
+        other=other,
     )
 
 

@@ -1,8 +1,6 @@
 """Parses SGLang's native `POST /generate`: single requests, batches and n > 1.
 
-Fields that could reach another client's request, pin a request to one worker's memory (PD bootstrap) or name addresses
-for the worker to contact are never forwarded. Media fields are validated (`request.media`). Unless it is refused, any
-other field is forwarded unchanged.
+Media fields are validated (`request.media`). Any other field is forwarded unchanged, unless `refused_fields` has it.
 """
 
 from __future__ import annotations
@@ -12,8 +10,8 @@ from typing import Any, cast
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder, any_value, decode, raw_fields, split_ids
-from infctl_daemon.gateway.protocols.refused_fields import REFUSED, check_refused
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields, split_ids
+from infctl_daemon.gateway.protocols.refused_fields import drop_unread_params, split_guarded
 from infctl_daemon.gateway.request.generation import (
     GenerationRequest,
     RequestBatch,
@@ -25,17 +23,13 @@ from infctl_daemon.gateway.request.generation import (
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS, AllowedHosts, checked_media
 from infctl_daemon.gateway.request.size_limits import MAX_FIELDS, check_at_most, check_settings, checked_rids
 
-IGNORED = frozenset({"bootstrap_host", "bootstrap_port", "bootstrap_room", "bootstrap_pair_key", "decode_tp_size",
-                     "routed_dp_rank", "data_parallel_rank", "disagg_prefill_dp_rank", "background", "encoder_urls",
-                     "encoder_handoff", "http_worker_ipc", "kv_hints", "lora_id", "received_time",
-                     "need_wait_for_mm_inputs", "num_items_assigned"})  # fmt: skip
 _LOGPROBS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "token_ids_logprob")
 # in a batch, a list of these has one entry for each prompt
 _PER_PROMPT = (*_LOGPROBS, "lora_path", "image_data", "video_data", "audio_data", "mm_hashes", "mm_content_hashes",
                "mm_routing_labels", "session_params", "return_hidden_states", "return_sampling_mask",
                "sampling_logprobs_mode", "watermark", "extra_key", "priority", "cache_salt", "bidir_prefix_len",
                "decision_layout", "multi_item_delimiter_indices", "token_indices_to_pool",
-               "positional_embed_overrides")  # fmt: skip
+               "positional_embed_overrides", "custom_logit_processor")  # fmt: skip
 _INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k")
 DEFAULT_NEW_TOKENS = 128  # SGLang's own default on /generate
 
@@ -58,13 +52,14 @@ class GenerateBody(msgspec.Struct):
 
 
 _decoder = LaxDecoder(GenerateBody)
-_NOT_COPIED = IGNORED | REFUSED.keys() | set(GenerateBody.__struct_fields__)
 
 
 def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
     """Parse a body; the model name may be empty. Raises ClientError naming the invalid field."""
     fields = decode(raw_fields, body)
-    extra = _read_forwarded_fields(fields, media_hosts)
+    extra, ignored = split_guarded(_decoder.other_fields(fields))
+    for name in MEDIA_FIELDS.keys() & extra.keys():
+        extra[name] = checked_media(name, extra[name], media_hosts)
     ids, body = split_ids(body, fields, "input_ids")
     parsed: GenerateBody = _decoder.decode(body)
     extra |= {name: value for name in _LOGPROBS if (value := getattr(parsed, name)) is not None}
@@ -81,6 +76,7 @@ def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
             prompt,
             (sampling[number] if isinstance(sampling, list) else sampling) or {},
             _fields_for(extra, number, len(prompts)) if is_batch else extra,
+            ignored,
         )
         for number, prompt in enumerate(prompts)
     ]
@@ -100,18 +96,8 @@ def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
         recovery=parsed.recovery,
         rids=checked_rids(parsed.rid, len(prompts)),
         returns=["prompt_token_ids"] if parsed.return_prompt_token_ids else [],
+        ignored=list(dict.fromkeys(ignored)),
     )
-
-
-def _read_forwarded_fields(fields: dict[str, msgspec.Raw], media_hosts: AllowedHosts) -> dict[str, Any]:
-    """Return the fields that only the engine reads. Raises ClientError."""
-    check_at_most(len(fields), MAX_FIELDS, "fields", "body")
-    check_refused(fields)
-    decoded = ((name, decode(any_value, raw)) for name, raw in fields.items() if name not in _NOT_COPIED)
-    extra = {name: value for name, value in decoded if value is not None}
-    for name in MEDIA_FIELDS.keys() & extra.keys():
-        extra[name] = checked_media(name, extra[name], media_hosts)
-    return extra
 
 
 def _list_prompts(parsed: GenerateBody, ids: list[int] | None) -> tuple[list[str | list[int]], bool]:
@@ -147,13 +133,14 @@ def _fields_for(extra: dict[str, Any], number: int, total: int) -> dict[str, Any
 
 
 def _build_request(
-    model: str, prompt: str | list[int], sampling: dict[str, Any], extra: dict[str, Any]
+    model: str, prompt: str | list[int], sampling: dict[str, Any], extra: dict[str, Any], ignored: list[str]
 ) -> tuple[GenerationRequest, int]:
+    """Return one prompt's request and its number of choices, and add to `ignored`. Raises ClientError."""
     check_at_most(len(sampling), MAX_FIELDS, "fields", "sampling_params")
-    check_refused(sampling)
     limit_given = "max_new_tokens" in sampling  # `null` means no limit
-    sampling = {name: value for name, value in sampling.items() if value is not None and name not in REFUSED}
-    sampling.pop("stream_interval", None)  # a long interval would look like a stalled worker
+    sampling, guarded = split_guarded(sampling)
+    limit_given |= bool(sampling.pop("use_remaining_context", False))
+    ignored += guarded + drop_unread_params(sampling, has_processor=bool(extra.get("custom_logit_processor")))
     for name in _INTEGERS:
         if name in sampling:
             sampling[name] = _convert(sampling[name], int, name)

@@ -1,6 +1,6 @@
 """Parses `POST /v1/messages` and its `count_tokens` into a chat.
 
-Unknown fields are ignored, among them those that only matter to Anthropic's service, such as `cache_control`.
+Other fields are named in `x-infctl-ignored`, among them those that only matter to Anthropic's service.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.hosted_tools import forced_tool_error, ignored_names
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields
 from infctl_daemon.gateway.protocols.messages.content import Message, Text, chat_messages
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
@@ -102,6 +102,7 @@ def read_messages(body: bytes) -> ChatRequest:
     )
     request = chat_request(chat)
     request.ignored = ignored_names(str(tool.type) for tool in parsed.tools or () if tool.is_hosted)
+    request.ignored += _messages_decoder.other_fields(decode(raw_fields, body))
     return request
 
 

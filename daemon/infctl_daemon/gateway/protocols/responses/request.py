@@ -13,7 +13,7 @@ from infctl_daemon.gateway.errors import ClientError, error_body, invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
 from infctl_daemon.gateway.protocols.hosted_tools import ignored_names
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields
 from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in, with_one_system
 from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools, hosted_types
 from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
@@ -87,6 +87,7 @@ class ResponsesBody(SamplingBody, kw_only=True):
     chat_template_kwargs: dict[str, Any] | None = None
     conversation: msgspec.Raw = msgspec.Raw(b"")
     prompt: msgspec.Raw = msgspec.Raw(b"")
+    other_names: Any = ()  # set by `read_responses`
 
     @property
     def items(self) -> list[Item]:
@@ -115,6 +116,7 @@ _decoder = LaxDecoder(ResponsesBody)
 def read_responses(body: bytes) -> ResponsesBody:
     """Parse a body. Raises ClientError naming the invalid field."""
     parsed: ResponsesBody = _decoder.decode(body)
+    parsed.other_names = tuple(_decoder.other_fields(decode(raw_fields, body)))
     for name, alternative in (("conversation", "previous_response_id"), ("prompt", "instructions")):
         if bytes(getattr(parsed, name)) not in (b"", b"null"):
             raise invalid(f"{name} is not supported; use {alternative}", name, code="unsupported_parameter")
@@ -177,7 +179,7 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
         encrypted="reasoning.encrypted_content" in include,
         size=len(msgspec.json.encode((history, echo))),
     )
-    chat.ignored = ignored_names(hosted)
+    chat.ignored += [*ignored_names(hosted), *body.other_names]
     if body.request_id:
         chat.ignored.append("request_id")  # gateways find a response by the id that they gave it
     inherited = {field.name: getattr(chat, field.name) for field in fields(chat)}
