@@ -36,6 +36,8 @@ peer: "127.0.0.1:0"                 # for other gateways; with several hosts, us
 #   cert: /etc/infctl/gateway.pem   # with the DNS name gateway.infctl, which only gateways have
 #   key: /etc/infctl/gateway.key
 #   ca: /etc/infctl/cluster-ca.pem
+maxChoices: 2048                    # prompts times n of one request
+maxTopLogprobs: 256                 # alternatives for each token
 # maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
 mediaUrlHosts: []                   # hosts that media may be fetched from: cdn.example.com, "*.example.com", "*"
 # accessLog: /var/log/infctl-gateway/access.log   # one JSON line for each request; default: none
@@ -85,6 +87,7 @@ connections:                        # client connections; all of these are the d
   idleSeconds: 75                   # idle timeout; keep it longer than your proxy's
   slowClientSeconds: 30             # disconnect a client that reads nothing for this long
   most: 16384
+  maxHeaderBytes: 32768             # of one request header
   mostPerAddress: 0                 # 0: no separate limit
 
 limits:

@@ -5,7 +5,7 @@ info:
   license: {name: Apache-2.0, identifier: Apache-2.0}
   description: |
     The gateway's client API. See `docs/clients/api.md` for behaviour and `docs/clients/errors.md` for errors.
-    Unknown body fields are ignored on the OpenAI routes and forwarded to the engine on `/generate`.
+    Other body fields go to the engine, or are named in `x-infctl-ignored`.
 servers:
   - url: http://127.0.0.1:8080
 security:
@@ -540,7 +540,7 @@ components:
         x-infctl-request-id: {$ref: "#/components/headers/requestId"}
         x-infctl-recovery: {$ref: "#/components/headers/recovery"}
         x-infctl-ignored:
-          description: Request fields that were accepted but are not enforced, `tools.TYPE` for hosted tools that were left out (at most 16), and `images` if a text-only model was not shown those of a tool result.
+          description: Request fields that were left out or are not enforced, `tools.TYPE` for hosted tools that were left out (at most 16), and `images` if a text-only model was not shown those of a tool result.
           schema: {type: string}
         x-infctl-position: {$ref: "#/components/headers/position"}
       content:

@@ -94,13 +94,18 @@ def test_a_tokenizer_from_another_folder(client):
     assert_case_is_ignored(client)
 
 
-async def test_a_tokenizer_from_the_hub_comes_without_weights(tmp_path):
+async def test_a_tokenizer_from_the_hub_and_other_limits(tmp_path):
+    (tmp_path / "limits.yaml").write_text("{maxChoices: 2, maxTopLogprobs: 300, connections: {maxHeaderBytes: 50000}}")
+
     def use(home):
         with (
-            serving(home, "model", "--engine=sim", "--tokenizer-path=org/lower"),
+            serving(home, "model", "--engine=sim", "--tokenizer-path=org/lower", "--gateway-limits=limits.yaml"),
             httpx.Client(base_url=home.url, timeout=120, trust_env=False) as client,
         ):
             assert_case_is_ignored(client)
+            body = {"prompt": "The", "max_tokens": 1, "logprobs": 300}
+            assert client.post("/v1/completions", json=body, headers={"cookie": "b" * 40_000}).status_code == 200
+            assert "maxChoices" in client.post("/v1/completions", json=body | {"n": 3}).text
 
     async with hub_serving("org/lower") as hub:
         hub.push(write_lowercase_tokenizer(tmp_path), {"tokenizer_config.json": b"{}", "model.safetensors": b"x"})

@@ -50,6 +50,7 @@ BODIES: tuple[type[msgspec.Struct], ...] = (
 def schema_of(body: type[msgspec.Struct]) -> str:
     """Render a body's schema with one line per field, omitting the `Raw` fields that the gateway rejects."""
     fields = [field for field in msgspec.structs.fields(body) if field.type is not msgspec.Raw]
+    fields = [field for field in fields if field.name != "other_names"]  # the gateway sets it
     needed = ", ".join(field.encode_name for field in fields if field.required)
     lines = [f"    {body.__name__}:", "      type: object", f"      required: [{needed}]", "      properties:"]
     for field in fields:

@@ -41,8 +41,15 @@ SPECIAL_VALUES = {
     "custom_labels": [{"team": "a"}],
     "custom_params": [{"thinking_budget": 2}],
     "logit_bias": [{"5": 1}],
+    "mm_routing_labels": [[]],
+    "return_hidden_states": [True],
+    "sampling_logprobs_mode": ["support"],
+    "watermark": [{"enabled": False}],
 }
-NEEDS = {"return_flat_raw_top_logprobs_b64": {"return_flat_raw_top_logprobs": True}}
+NEEDS = {
+    "sampling_logprobs_mode": {"return_sampling_mask": True},
+    "return_flat_raw_top_logprobs_b64": {"return_flat_raw_top_logprobs": True},
+}
 # flags that the engines of these tests run with, and their values
 FLAGS = {
     "--completion-template": ["qwen_coder"],
@@ -63,8 +70,8 @@ IN_ENGINE = """--chat-template --debug-tensor-dump-input-file --enable-encoder-s
 --enable-http-worker-reuseport --enable-mis --enable-trace --gc-threshold --inkling2-tool-call-author-name-mode
 --language-model-only --language-only --log-level --log-level-http --otlp-service-name --otlp-traces-endpoint
 --reasoning-parser --revision --skip-server-warmup --tokenizer-worker-num --tool-call-parser --trace-modules
---warmups"""
-NOT_SCRIPTED = NOT_COMPARED | {"metadata", "weight_version"}
+--grammar-backend --load-format --warmups"""
+NOT_SCRIPTED = NOT_COMPARED | {"metadata", "weight_version", "reasoning_tokens"}
 
 
 class Sides:
@@ -77,7 +84,7 @@ class Sides:
 
     async def post(self, url, route, fields, headers=None):
         """Return the response, and what reached the scheduler."""
-        await self.engine.dictate("The pier" + END)
+        await self.engine.dictate("A</think>B" + END)
         body = SMALLEST[route] | fields
         if route == COMPLETION:
             body.setdefault("suffix", "")  # SGLang's templates write a missing one as "None"
@@ -116,7 +123,7 @@ async def start_with_flags(rig):
 
 async def check_field(sides, model, name, declaration):
     """Return the differences for the first value that SGLang takes."""
-    guesses = [value for kind, values in VALUES.items() if kind in declaration for value in values]
+    guesses = [value for kind, values in VALUES.items() if kind in declaration.lower() for value in values]
     for value in SPECIAL_VALUES.get(name, guesses):
         if declaration.endswith(f"= {value}"):
             continue

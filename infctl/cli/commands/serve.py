@@ -54,6 +54,9 @@ def serve(
     cors_origins: Annotated[
         str, typer.Option("--cors-origins", metavar="ORIGIN,...", help="Web origins that may call it, or '*'.")
     ] = "",
+    gateway_limits: Annotated[
+        str, typer.Option("--gateway-limits", metavar="FILE", help="Limits on requests, as in gateway.yaml.")
+    ] = "",
     warm_up: Annotated[
         bool, typer.Option("--warm-up", help="Test the GPUs and compile sampling code before serving.")
     ] = False,
@@ -71,7 +74,7 @@ def serve(
     from infctl.client.serve.arguments import read_arguments
     from infctl.client.serve.image import add_image
     from infctl.client.serve.instance import Instance
-    from infctl.client.serve.plan import add_kv_store, make_plan, port_of
+    from infctl.client.serve.plan import add_gateway_limits, add_kv_store, make_plan, port_of
 
     process.restart_in_utf8()
     process.fork_if_init()
@@ -107,6 +110,8 @@ def serve(
             add_image(plan, image, mounts or ())
         if kv_store is not None:
             add_kv_store(plan, kv_store, dry_run=dry_run)
+        if gateway_limits:
+            add_gateway_limits(plan, gateway_limits)
         for note in plan.notes:
             show_progress(f"note: {note}")
         return plan

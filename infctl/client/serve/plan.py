@@ -15,6 +15,8 @@ from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve import gpus, host
 from infctl.client.serve.arguments import SglangArguments
 from infctl.client.serve.instance import DEFAULT_PORT
+from infctl.config.daemons.gateway import GatewayConfig
+from infctl.config.daemons.load import load_config
 from infctl.config.host_address import LOOPBACK, only_this_host
 from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
@@ -33,6 +35,7 @@ _FOR_ENGINE = re.compile(
     r"|(FI|OFI|EFA|IBV|RDMAV|MLX5|TILELANG|TVM|NVCC)_.*|CC|CXX|(C|CXX|CPP|LD)FLAGS|CPATH|C(PLUS)?_INCLUDE_PATH"
     r"|LIBRARY_PATH|MAX_JOBS"
 )
+_GATEWAY_LIMITS = ("maxChoices", "maxTopLogprobs", "maxBodyBytes", "connections", "images", "admission")
 _READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
 
 
@@ -49,6 +52,7 @@ class ServePlan:
     hub_cache: str
     warm_up: bool
     notes: list[str]
+    gateway_limits: dict[str, Any] = field(default_factory=dict)
 
 
 def port_of(arguments: SglangArguments) -> int:
@@ -132,6 +136,14 @@ def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
         if not os.access(path, os.W_OK | os.X_OK):
             raise UsageError(f"--kv-store: {path} is not writable", hint=hint)
     plan.document["spec"]["kvStore"] = {"path": path}
+
+
+def add_gateway_limits(plan: ServePlan, path: str) -> None:
+    """Read limits from a file like gateway.yaml; `serve` makes all other settings. Raises ConfigError or UsageError."""
+    settings = load_config(GatewayConfig, path).model_dump(mode="json", by_alias=True, exclude_unset=True)
+    if others := sorted(settings.keys() - {*_GATEWAY_LIMITS, "apiVersion", "kind"}):
+        raise UsageError(f"--gateway-limits cannot set {', '.join(others)}", hint=f"use {', '.join(_GATEWAY_LIMITS)}")
+    plan.gateway_limits.update(settings)
 
 
 def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:

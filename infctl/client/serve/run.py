@@ -270,8 +270,9 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
     engine_args = plan.document["spec"]["template"].get("engineArgs", [])
     gateway.append(f"--media-url-hosts={','.join(media_sources(engine_args, plan.directory))}")
-    if limits := media_limits(engine_args):
-        write_json(layout.root / "gateway.json", {"images": limits})
+    images = media_limits(engine_args) | plan.gateway_limits.get("images", {})
+    if images or plan.gateway_limits:
+        write_json(layout.root / "gateway.json", plan.gateway_limits | {"images": images})
         gateway += ["--config", str(layout.root / "gateway.json")]
     node: tuple[str, ...] = ()
     mounts = plan.document["spec"]["template"].get("mounts", [])
