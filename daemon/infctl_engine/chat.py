@@ -54,7 +54,7 @@ def render(serving: Any, body: RenderRequest) -> Rendered:
     rendered = Rendered(list(input_ids), sampling, bool(generation.require_reasoning))
     rendered.fields = changed_fields(generation)
     rendered.ignored = unknown_fields(request, body.chat)
-    parses_calls = body.parse_calls and serving._tool_call_parsing_active(request)
+    parses_calls = (body.parse_calls or body.whole) and serving._tool_call_parsing_active(request)
     if serving.reasoning_parser or parses_calls or serving._encoding_output() is not None:
         model_stops = [stop for stop in _strings(sampling.get("stop")) if stop not in client_stops]
         state = _ParserState(*_fields_of(request), model_stops, body.parse_calls, body.whole)
@@ -189,10 +189,14 @@ class SglangParser:
         self._events: list[str] = []
         serving = copy.copy(serving)
         serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
+        self._serving = copy.copy(serving)  # for whole texts
         if not state.parse_calls:
             serving.tool_call_parser = None
-        self._serving = serving
-        self._whole_request = _request_of(state) if state.whole else None
+        self._state = state
+        self._calls = 0
+        self._has_arguments = False  # of the last call
+        if hasattr(serving, "_check_for_unstreamed_tool_args"):
+            serving._check_for_unstreamed_tool_args = self._close_call
         self._route = self._collect(serving._generate_chat_stream(generation, _request_of(state), None))
         self._route.send(None)
 
@@ -219,33 +223,63 @@ class SglangParser:
             self._route.send(frame)
         except StopIteration:  # only an error ends the route before its frames end
             raise ChatRouteError(*self._events[-2:-1]) from None
+        deltas = self._unread_deltas()
+        self._events.clear()
+        for kind, _ in deltas:
+            if kind in ("call", "arguments"):
+                self._calls += kind == "call"
+                self._has_arguments = kind == "arguments"
+        if finish and self._calls and not self._has_arguments and self._ends_in_broken_call():
+            deltas.append(("arguments", "{"))  # clients take empty arguments for a complete call
+        return deltas
+
+    def _unread_deltas(self) -> list[Delta]:
         deltas: list[Delta] = []
         for event in self._events:
             for choice in msgspec.json.decode(event.removeprefix("data: "))["choices"]:
                 deltas += _deltas_in(choice["delta"])
-        self._events.clear()
         return deltas
+
+    def _close_call(self, *args: Any, **kwargs: Any) -> Any:
+        """SGLang ends a stream by closing the arguments that it could read, even if the model wrote more of them."""
+        event = self._serving._check_for_unstreamed_tool_args(*args, **kwargs)
+        return None if event and self._ends_in_broken_call() else event
+
+    def _ends_in_broken_call(self) -> bool:
+        """Tell whether the stream has a call that the parser for whole texts rejects."""
+        whole = self._whole_deltas()
+        return whole is not None and _count_calls(whole) < self._calls + _count_calls(self._unread_deltas())
+
+    def _whole_deltas(self) -> list[Delta] | None:
+        """Return what the parsers for whole texts find, or None if they fail."""
+        request = _request_of(self._state)
+        frame = {**self._frame, "meta_info": copy.deepcopy(self._frame["meta_info"])}  # they change the finish reason
+        try:
+            message = self._serving._build_chat_response(request, [frame], 0).choices[0].message
+        except Exception:
+            log.exception("infctl: cannot parse a whole answer, so the client gets the streamed one")
+            return None
+        if _forces_call(request) and not message.tool_calls:  # as after reasoning that stays in the text
+            return None
+        return _deltas_in(message.model_dump())
 
     async def parse_whole(self) -> tuple[WireDelta, ...]:
         """Return the finished output as a `whole` delta, if the client waits for a whole answer."""
-        request = self._whole_request
-        if request is None:
+        if not self._state.whole or (deltas := await asyncio.to_thread(self._whole_deltas)) is None:
             return ()
         try:
-            response = await asyncio.to_thread(self._serving._build_chat_response, request, [self._frame], 0)
-            message = response.choices[0].message
-            encoded = msgspec.json.encode(_deltas_in(message.model_dump()))
-        except Exception:
-            log.exception("infctl: cannot parse a whole answer, so the client gets the streamed one")
+            encoded = msgspec.json.encode(deltas)
+        except UnicodeError:  # the model has escaped half of a surrogate pair
             return ()
-        misses_call = _forces_call(request) and not message.tool_calls  # as after reasoning that stays in the text
-        if misses_call or len(encoded) > MAX_WHOLE_BYTES:
-            return ()
-        return (("whole", encoded.decode()),)
+        return (("whole", encoded.decode()),) if len(encoded) <= MAX_WHOLE_BYTES else ()
 
     def close(self) -> None:
         with contextlib.suppress(Exception):  # StopIteration, or it has failed before
             self._route.send(None)
+
+
+def _count_calls(deltas: list[Delta]) -> int:
+    return sum(kind == "call" for kind, _ in deltas)
 
 
 def _deltas_in(message: dict[str, Any]) -> list[Delta]:

@@ -79,7 +79,7 @@ class RenderedMedia(msgspec.Struct):
 
 
 class RenderRequest(msgspec.Struct):
-    """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the text.
+    """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the streamed text.
 
     `whole`: the client does not stream.
     """

@@ -81,8 +81,9 @@ class TokenFeed:
         text = self._decode(self._parser.trim_stop(ids, finish) if ids else [], is_last=True)
         stop = finish.get("matched")
         if isinstance(stop, str):
-            _, matched_stop, after = "".join([*(piece for _, piece in steps), text]).partition(stop)
-            while len(text) < len(matched_stop + after):
+            frame_text = "".join([*(piece for _, piece in steps), text])
+            start = frame_text.find(stop)  # an empty stop string matches at once
+            while 0 <= start < len(frame_text) - len(text):
                 group, piece = steps.pop()
                 ids = group + ids
                 text = piece + text

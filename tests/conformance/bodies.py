@@ -113,7 +113,6 @@ _CHAT = [
     history(assistant(content=None, tool_calls=[CALL]), {"role": "tool", "tool_call_id": "c1", "content": None}),
     history(assistant(tool_calls=[CALL]), {"role": "tool", "content": [{"type": "text", "text": "a"}]}),
     history(assistant(tool_calls=[{"function": {"name": "look", "arguments": {"a": 1}}}]), {"role": "function"}),
-    history(assistant(content="", tool_calls=[{**CALL, "function": {"name": "look", "arguments": ""}}])),
     history(assistant(content=None), assistant(), assistant(content=[]), assistant(content=None, tool_calls=[])),
     history(assistant(content=None, reasoning_content="So."), assistant(content="a", reasoning="So.", phase=None)),
     history(assistant(content="a", refusal=None, audio=None, function_call=None, annotations=[], tool_calls=None)),

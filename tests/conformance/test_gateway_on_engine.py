@@ -218,13 +218,13 @@ async def test_several_answers_and_a_whole_batch_at_once(engine: Engine, tmp_pat
 
 
 async def test_a_chat_that_the_template_refuses_is_the_clients_error(engine: Engine, tmp_path: Path):
-    """The engine's own check: a tool call whose arguments are no object."""
-    call = {"id": "1", "type": "function", "function": {"name": "look", "arguments": "{"}}
-    messages = [{"role": "user", "content": "x"}, {"role": "assistant", "content": None, "tool_calls": [call]}]
+    """The engine's own check: a tool whose parameters are no schema."""
+    tool = {"type": "function", "function": {"name": "look", "parameters": {"type": "nonsense"}}}
+    chat = {"messages": [{"role": "user", "content": "x"}], "tools": [tool]}
     async with engine.client() as direct:
-        own = await direct.post("/tokenize", json={"messages": messages})
+        own = await direct.post("/tokenize", json=chat)
     async with gateway(engine, tmp_path) as url, httpx.AsyncClient() as http:
-        request = {"model": NAME, "messages": messages, "max_tokens": 2}
+        request = {"model": NAME, **chat, "max_tokens": 2}
         answer = await http.post(f"{url}/v1/chat/completions", json=request, timeout=30)
     if own.status_code == 200:
         assert answer.status_code == 200

@@ -185,3 +185,7 @@ FAMILIES = [
     Family("xing4_0", "xing4_0", syntax.XING),
     Family("zyphra_xml", "qwen3", syntax.ZYPHRA),
 ]
+
+
+def family_of(tool_parser: str) -> Family:
+    return next(family for family in FAMILIES if family.tool_parser == tool_parser)

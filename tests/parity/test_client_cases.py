@@ -8,7 +8,7 @@ import pytest
 
 from tests.parity.call_syntax import Call
 from tests.parity.cases import ANSWER, CALL, IN_ARGUMENTS, IN_REASONING, REASONING, SEVERAL_CALLS, SHELL, TEXT, TOOLS
-from tests.parity.clients import Answer, Chat
+from tests.parity.clients import Answer, Chat, Responses
 from tests.parity.comparison import assert_same_answer
 from tests.parity.families import END, GLM_47, MAIN_FAMILIES, QWEN_3, QWEN_CODER
 
@@ -17,6 +17,11 @@ gateway_and_engine_parsers = pytest.mark.parametrize("family", [QWEN_3, GLM_47],
 
 (MINIMAX,) = (family for family in MAIN_FAMILIES if family.tool_parser == "minimax-m2")  # closes a cut call
 CLOCK = Call("clock", {})
+# `ResponseResource` in the Open Responses schema requires both.
+REQUIRED_FIELDS = """id object created_at status model output tools tool_choice truncation parallel_tool_calls text
+    top_p presence_penalty frequency_penalty top_logprobs temperature store background service_tier metadata"""
+NULLABLE_FIELDS = """completed_at incomplete_details previous_response_id instructions error reasoning usage
+    max_output_tokens max_tool_calls safety_identifier prompt_cache_key"""
 
 
 async def check_answers(rig, reference):
@@ -30,6 +35,8 @@ async def test_unusual_requests(rig, family):
     question = ANSWER.request(family)["messages"]
     cases = [
         replace(ANSWER, fields={"stop": [IN_REASONING]}),
+        replace(ANSWER, fields={"stop": [""]}),
+        replace(ANSWER, reasoning="", fields={"stop": [""]}),
         replace(ANSWER, fields={"stop": ["pier. And then"]}),  # the text ends with its beginning
         replace(ANSWER, text='{"name": "shell"}', fields={"response_format": {"type": "json_object"}}),
         replace(CALL, calls=(CLOCK, CLOCK, SHELL)),
@@ -49,6 +56,29 @@ async def test_several_calls_in_a_single_frame(rig, family):
     if family is GLM_47 and rig.installed["version"].startswith("0."):  # it streams one call of each frame
         reference.streamed = await rig.ask(reference.request, url=engine.record.url)
     await check_answers(rig, reference)
+
+
+async def test_content_is_empty_when_the_limit_ends_the_reasoning(rig):
+    engine = await rig.start(QWEN_3)
+    reference = await rig.ask_sglang(engine, replace(ANSWER, limit_after=IN_REASONING))
+    for reply in (reference.whole, await rig.ask(reference.request, stream=False)):
+        assert reply.reasoning
+        assert (await reply.response.json())["choices"][0]["message"]["content"] == ""
+
+
+async def test_response_has_the_fields_of_open_responses(rig):
+    engine = await rig.start(QWEN_3)
+    await engine.dictate(CALL.output(QWEN_3))
+    tool = {"type": "function", "name": "shell"}
+    body = {"model": "tiny", "input": "Go.", "tools": [tool], "tool_choice": {"type": "auto"}, "text": {}}
+    async with rig.stage.http.post(rig.stage.cluster.url + Responses.path, json=body) as reply:
+        response = await reply.json()
+    assert set(NULLABLE_FIELDS.split()) <= set(response)
+    assert [name for name in REQUIRED_FIELDS.split() if response.get(name) is None] == []
+    assert response["tools"] == [tool | {"description": None, "parameters": None, "strict": None}]
+    assert (response["tool_choice"], response["text"]) == ("auto", {"format": {"type": "text"}})
+    assert response["temperature"] == (await engine.requests())[-1]["temperature"]
+    assert response["output"][-1]["name"] == "shell"
 
 
 async def test_missing_and_null_arguments(rig):

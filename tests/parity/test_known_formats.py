@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.parity.call_syntax import Call
-from tests.parity.cases import ANSWER, CALL, IN_REASONING, IN_TEXT, LIMIT_IN_ARGUMENTS, LITERAL_STRINGS, REASONING, TEXT
+from tests.parity.cases import (
+    ANSWER,
+    CALL,
+    IN_REASONING,
+    IN_TEXT,
+    LIMIT_IN_ARGUMENTS,
+    LITERAL_STRINGS,
+    NAMED,
+    REASONING,
+    TEXT,
+)
 from tests.parity.clients import APIS, Answer
-from tests.parity.families import GEMMA_4, GLM_47, GPT_OSS, KIMI_K3, LLAMA_3, QWEN_4, QWEN_CODER
+from tests.parity.families import GEMMA_4, GLM_47, GPT_OSS, KIMI_K3, LLAMA_3, QWEN_4, QWEN_CODER, family_of
 from tests.parity.rig import CAPABILITIES
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
@@ -43,6 +55,14 @@ async def test_answer_is_as_dictated(rig, family, case, capabilities):
         for stream in (True, False):
             reply = await rig.ask(case.request(family), api, stream=stream)
             assert reply.answer == Answer(case.reasoning, case.text, case.calls, "tool_calls" if case.calls else "stop")
+
+
+async def test_forced_deepseek_call_without_its_section(rig):
+    family = family_of("deepseekv31")
+    engine = await rig.start(family)
+    await engine.dictate(NAMED.output(replace(family, calls=replace(family.calls, block="$calls"))))
+    for stream in (True, False):
+        assert (await rig.ask(NAMED.request(family), stream=stream)).answer.calls == NAMED.calls
 
 
 async def test_llama_call_in_single_quotes(rig):

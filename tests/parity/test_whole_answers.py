@@ -11,7 +11,7 @@ from tests.parity.call_syntax import Call
 from tests.parity.cases import ANSWER, CALL, IN_TEXT, SEVERAL_CALLS, SHELL, TEXT
 from tests.parity.clients import APIS, Chat
 from tests.parity.comparison import assert_same_answer
-from tests.parity.families import FAMILIES, GLM_47
+from tests.parity.families import GLM_47, QWEN_3, family_of
 from tests.support.clients.stream_client import until
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
@@ -22,10 +22,6 @@ UNKNOWN_TOOL = replace(CALL, name="unknown tool", calls=(Call("sail", {"to": "no
 OTHER_PARSERS = [pytest.param(name, marks=pytest.mark.long) for name in ("qwen", "gpt-oss", "llama3", "deepseekv32")]
 
 
-def family_of(tool_parser):
-    return next(family for family in FAMILIES if family.tool_parser == tool_parser)
-
-
 @pytest.mark.parametrize("tool_parser", ["qwen3_coder", "glm47", *OTHER_PARSERS])
 async def test_odd_output_equals_sglangs_whole_answer(rig, tool_parser, subtests):
     engine = await rig.start(family_of(tool_parser))
@@ -34,6 +30,14 @@ async def test_odd_output_equals_sglangs_whole_answer(rig, tool_parser, subtests
             reference = await rig.ask_sglang(engine, case)
             for api in APIS:
                 assert_same_answer(await rig.ask(reference.request, api, stream=False), reference, stream=False)
+
+
+async def test_sglang_parses_whole_answers_of_a_format_that_the_gateway_streams(rig):
+    family = replace(QWEN_3, reasoning_parser="")
+    engine = await rig.start(family)
+    await engine.dictate('<tool_call>\n{"name":"shell","arguments":{"seconds":1}}\n</tool_call>' + family.end)
+    reply = await rig.ask(CALL.request(family), stream=False)
+    assert reply.arguments == {0: '{"seconds": 1}'}  # SGLang's spacing
 
 
 async def test_whole_answer_has_every_call_of_interns1(rig):

@@ -92,7 +92,7 @@ def finish(parser: OutputParser) -> list[Delta]:
 def read(parsing: ParserOptions, pieces: list[str]) -> dict[str, Any]:
     reader = OutputParser(parsing)
     deltas = [reader.feed(piece) for piece in pieces]
-    return {**joined([*deltas, finish(reader)]), "unread": reader.unread}
+    return {**joined([*deltas, finish(reader)]), "unread": reader.unread(is_cut=False)}
 
 
 def cut(text: str, places: list[int]) -> list[str]:
@@ -113,7 +113,7 @@ def test_chunking_changes_nothing(parsing: ParserOptions, text: str, places: lis
         slowly += [one_by_one.feed(char) for char in piece]
         assert joined(slowly) == joined(at_once[: number + 1])
     assert joined([*slowly, finish(one_by_one)]) == joined([*at_once, finish(whole)])
-    assert one_by_one.unread == whole.unread
+    assert one_by_one.unread(is_cut=False) == whole.unread(is_cut=False)
     assert (one_by_one.complete_calls, one_by_one.in_call) == (whole.complete_calls, whole.in_call)
 
 

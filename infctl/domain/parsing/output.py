@@ -1,7 +1,7 @@
 """Splits streamed output into reasoning, text and tool calls, as far as the engine has not done so (ADR 16).
 
-The result depends only on the input, not on how it was chunked. Without the engine plugin, formats that only SGLang can
-parse are buffered until the end and then sent to a worker.
+The result depends only on the input, not on how it was chunked. Text that only SGLang can parse is buffered until the
+end and then sent to a worker.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from infctl.domain.parsing.deltas import CallTracker, Delta, merge_deltas
 from infctl.domain.parsing.reasoning import FORMATS, ReasoningParser
 from infctl.domain.parsing.tool_calls import ToolCallParser
-from infctl.domain.parsing.tool_formats import FORCED, format_of
+from infctl.domain.parsing.tool_formats import FORCED, UNKNOWN, format_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class ParserOptions:
     `forced`: a grammar forces a list of tool calls. `earlier` counts the tool calls in the chat history.
     `inline` names the format of reasoning that stays in the content, and is only counted. `single`: the output
     ends with its first tool call. `engine_calls`: the engine parses the calls. `reasoning_end` closes reasoning that
-    the engine parses.
+    the engine parses. `whole_answer`: the client does not stream.
     """
 
     reasoning: str = ""
@@ -38,24 +38,27 @@ class ParserOptions:
     single: bool = False
     engine_calls: bool = False
     reasoning_end: str = ""
+    whole_answer: bool = False
 
 
 class OutputParser:
     """Parses one choice, from its text (`feed`) or from the engine's deltas (`take`).
 
     After `flush`, `unsplit` or `unread` may hold text that a worker must parse. `finish` comes last.
+    With `defers_calls`, that is all of the content.
     """
 
     __slots__ = ("_calls", "_held_reasoning", "_stream_reasoning", "_thinking", "_tracker", "unsplit", "whole")
 
-    def __init__(self, options: ParserOptions) -> None:
+    def __init__(self, options: ParserOptions, *, defers_calls: bool = False) -> None:
         self.unsplit = ""  # text in a reasoning format that only the engine can split
         self._held_reasoning = ""  # to be sent in one piece
         self._stream_reasoning = options.stream_reasoning
         self._calls: ToolCallParser | None = None
         if options.tools and (options.calls or options.forced) and not options.engine_calls:
             names = frozenset(tool["function"]["name"] for tool in options.tools)
-            self._calls = ToolCallParser(FORCED if options.forced else format_of(options.calls), names)
+            call_format = FORCED if options.forced else format_of(options.calls)
+            self._calls = ToolCallParser(UNKNOWN if defers_calls else call_format, names)
         self._tracker = CallTracker(single=options.single) if self._calls or options.engine_calls else None
         form = FORMATS.get(options.reasoning)
         self._thinking = ReasoningParser(form, opened=options.opened) if form else None
@@ -73,9 +76,18 @@ class OutputParser:
         return self._tracker.count - 1 if self.in_call else self._tracker.count
 
     @property
-    def unread(self) -> str:
-        """Tool-call text that only the engine can parse."""
-        return self._calls.deferred if self._calls is not None else ""
+    def has_broken_call(self) -> bool:
+        """Whether a call has ended with arguments that are not valid JSON."""
+        return self._tracker is not None and self._tracker.has_broken_call
+
+    def unread(self, *, is_cut: bool) -> str:
+        """Return the tool-call text that only the engine can parse."""
+        return self._calls.unread(is_cut=is_cut) if self._calls is not None else ""
+
+    def merge(self, text: str, calls: Sequence[tuple[str, str]], *, is_cut: bool) -> list[Delta]:
+        """Take what the engine found in the unread text, and return what can be emitted."""
+        assert self._calls is not None
+        return self.track(self._calls.merge(text, calls, is_cut=is_cut))
 
     def feed(self, text: str) -> list[Delta]:
         """Parse more text and return what can be emitted."""

@@ -1,7 +1,7 @@
 """Incremental JSON scanning: finds where a value ends and how much of it can be emitted.
 
 The result does not depend on chunking. Escapes are never split, so a client that parses partial output need not retract
-anything. Values are not validated.
+anything. Scanning does not validate a value.
 """
 
 from __future__ import annotations
@@ -82,99 +82,9 @@ class JsonValue:
         return True
 
 
-class CallObject:
-    """Scans `{"name": …, "arguments": {…}}` with keys in any order; `parameters` is an alias of `arguments`.
-
-    `other` is set by a key that a tool call does not have.
-    """
-
-    __slots__ = (
-        "_expected",
-        "_has_arguments",
-        "_in_arguments",
-        "_key",
-        "_literal",
-        "_new_arguments",
-        "_value",
-        "done",
-        "name",
-        "other",
-    )
-
-    def __init__(self) -> None:
-        self.done = False
-        self.name: str | None = None
-        self.other = False
-        self._new_arguments = ""  # argument text not yet returned
-        self._key = ""
-        self._expected = "{"
-        self._in_arguments = False  # from the key of the arguments to the end of their value
-        self._has_arguments = False  # whether that key has occurred
-        self._value: JsonValue | None = None
-        self._literal = ""
-
-    def take(self, text: str, at: int) -> int:
-        """Consume from `text[at]`; return the index after the last character that belongs to the object."""
-        while at < len(text) and not self.done:
-            if self._value is None:
-                at += self._take_punctuation(text[at])
-                continue
-            held = self._value.held
-            end = self._value.take(text, at)
-            if self._in_arguments and self._expected == "value":
-                piece = held + text[at:end]
-                self._new_arguments += piece[: len(piece) - len(self._value.held)]
-            else:
-                self._literal += text[at:end]
-            at = end
-            if self._value.done:
-                self._finish_value()
-        return at
-
-    def _take_punctuation(self, char: str) -> bool:
-        """Handle a character between keys and values; return whether it was consumed."""
-        if char.isspace():
-            return True
-        if self._expected in "{:" and char == self._expected:
-            self._expected = "key" if char == "{" else "value"
-            return True
-        if self._expected == "key" and char in ",}":
-            self.done = char == "}"
-            return True
-        if self._expected == "value" or (self._expected == "key" and char == '"'):
-            self._value = JsonValue()
-            self._literal = ""
-            return False
-        self.done = True
-        return False
-
-    def _finish_value(self) -> None:
-        """Finish a key or a value."""
-        if self._expected == "key":
-            self._key = _decode_string(self._literal)
-            self._expected = ":"
-            self._in_arguments = not self._has_arguments and self._key in ("arguments", "parameters")
-            self._has_arguments = self._has_arguments or self._in_arguments
-            self.other = self.other or self._key not in ("name", "arguments", "parameters", "type", "id")
-        else:
-            if self._key == "name" and self.name is None:
-                self.name = _decode_string(self._literal)
-            self._expected = "key"
-            self._in_arguments = False
-        self._value = None
-
-    def arguments(self) -> str:
-        """Return the new argument text verbatim, or `{}` at the end of a call without arguments."""
-        if self.done and not self._has_arguments:
-            return "{}"
-        new_arguments = self._new_arguments
-        self._new_arguments = ""
-        return new_arguments
-
-
-def _decode_string(literal: str) -> str:
+def is_json(text: str) -> bool:
     try:
-        value = json.loads(literal)
+        json.loads(text)
     except (ValueError, RecursionError):
-        value = literal.strip('"')
-    return value if isinstance(value, str) else ""
+        return False
+    return True

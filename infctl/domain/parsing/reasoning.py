@@ -26,6 +26,7 @@ class ReasoningFormat:
     always: bool = False
     opt_in: bool = False
     special: bool = False
+    only_prompt_opens: bool = False  # the model's own opening marker is text
     switch: str = ""  # the template argument that turns it on or off, where the prompt's end may not show that
 
 
@@ -33,13 +34,14 @@ _PLAIN = ReasoningFormat()
 _TAGGED = ReasoningFormat(broken_off_by="<tool_call>")
 _ALWAYS = ReasoningFormat(always=True)
 
+# The formats that stream without the plugin. tests/parity/test_untidy_output.py compares each with SGLang's parser.
 FORMATS = {
     "deepseek-r1": _ALWAYS,
     "step3": _ALWAYS,
     "step3p5": _ALWAYS,
     "qwen3": _TAGGED,
     "qwen3-thinking": ReasoningFormat(broken_off_by="<tool_call>", always=True),
-    "qwen4": ReasoningFormat(special=True, switch="enable_thinking"),
+    "qwen4": ReasoningFormat(special=True, only_prompt_opens=True, switch="enable_thinking"),
     "minimax": ReasoningFormat(broken_off_by="<tool_call>", always=True),
     "deepseek-v3": ReasoningFormat(broken_off_by="<tool_call>", opt_in=True),
     "dots": _TAGGED,
@@ -50,7 +52,6 @@ FORMATS = {
     "nemotron_3": _TAGGED,
     "kimi_k2": ReasoningFormat(broken_off_by="<|tool_calls_section_begin|>"),
     "kimi": ReasoningFormat("◁think▷", "◁/think▷"),
-    "mistral": ReasoningFormat("[THINK]", "[/THINK]", opt_in=True, special=True),
 }
 
 # Parsers whose output only the engine splits. These entries tell only whether the output begins with reasoning.
@@ -73,6 +74,7 @@ _ENGINE_FORMATS = {
     "k2_horizon": ReasoningFormat("<ifm|think>", "</ifm|think>"),
     "kimi_k3": ReasoningFormat("<|open|>think<|sep|>", "<|close|>think<|sep|>", switch="thinking"),
     "minimax-m3": ReasoningFormat("<mm:think>", "</mm:think>", opt_in=True),
+    "mistral": ReasoningFormat("[THINK]", "[/THINK]", opt_in=True),
     "muse": ReasoningFormat("to=self<|message|>", "<|eom|>"),
     "poolside_v1": ReasoningFormat(opt_in=True, switch="enable_thinking"),
 }
@@ -120,7 +122,7 @@ class ReasoningParser:
         self._form = form
         self.opened = opened
         self._text = ""
-        self.thinking: bool | None = None
+        self.thinking: bool | None = False if form.only_prompt_opens and not opened else None
 
     def feed(self, text: str) -> tuple[str, str]:
         """Return the new reasoning and the new content."""

@@ -1,27 +1,22 @@
-"""Parses tool calls from streamed output.
+"""Streams tool calls for as long as the model keeps to their exact syntax. SGLang decides about anything else.
 
-The result does not depend on chunking, so a migrated or re-read stream yields the same calls. As in SGLang, calls of
-unknown tools are dropped and truncated calls are emitted as far as they go. Whitespace before a call is dropped.
+The result does not depend on chunking, so a migrated or re-read stream yields the same calls. Arguments get their last
+brace only when their call has ended properly, because clients run a call as soon as its arguments parse.
 """
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Callable, Container
-from functools import cache
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, field
 
 from infctl.domain.parsing.deltas import Delta
-from infctl.domain.parsing.partial_json import CallObject, JsonValue
-from infctl.domain.parsing.tool_formats import ToolFormat
+from infctl.domain.parsing.partial_json import JsonValue, is_json
+from infctl.domain.parsing.tool_formats import SPACE, ToolFormat
 
-LONGEST_NAME = 200
-_NAME = re.compile(r"(?:functions\.)?(.*?)(?::\d+)?", re.DOTALL)  # Kimi appends a call counter to the name
-
-
-@cache
-def _marker_pattern(form: ToolFormat) -> re.Pattern[str] | None:
-    marks = form.openings + form.fillers
-    return re.compile("|".join(map(re.escape, marks))) if marks else None
+# Markup is matched again for each token. This is several times the longest markers with a name of 64 characters.
+LONGEST_MARKUP = 512
 
 
 def overlap(text: str, mark: str) -> int:
@@ -32,188 +27,173 @@ def overlap(text: str, mark: str) -> int:
     return 0
 
 
+@dataclass(slots=True)
+class _StreamedCall:
+    name: str
+    sent: list[str] = field(default_factory=list)
+    held: str = ""  # the last brace
+
+    def rest_of(self, name: str, arguments: str) -> str | None:
+        """Return the text that makes this the given call, or None if it is another."""
+        if name != self.name:
+            return None
+        sent = "".join(self.sent)
+        if arguments.startswith(sent):
+            return arguments[len(sent) :]
+        try:
+            is_same = json.loads(sent + self.held) == json.loads(arguments)
+        except (ValueError, RecursionError):
+            return None
+        return self.held if is_same else None
+
+
 class ToolCallParser:
     """Parses content without reasoning; `names` are the available tools.
 
-    `deferred` collects the text that only the engine can parse, from the first opening marker.
+    At the end, SGLang's parser for whole texts must read any `unread` text, and `merge` takes its result.
     """
 
-    __slots__ = (
-        "_form",
-        "_gap",
-        "_in_array",
-        "_is_emitted",
-        "_names",
-        "_object",
-        "_state",
-        "_text",
-        "_unmarked",
-        "_value",
-        "count",
-        "deferred",
-    )
+    __slots__ = ("_calls", "_form", "_gap", "_markup", "_names", "_state", "_syntaxes", "_text", "_value")
 
     def __init__(self, form: ToolFormat, names: Container[str]) -> None:
-        self.count = 0  # calls started
-        self.deferred = ""
         self._form = form
         self._names = names
+        self._syntaxes = form.syntaxes  # the first call leaves one
         self._text = ""  # not parsed yet
-        self._gap = ""  # text before a possible call, emitted if it is not one
-        self._in_array = False
-        self._unmarked = False  # a call without an opening marker
-        self._object = CallObject()
-        self._is_emitted = False  # whether the current call has been emitted
+        self._gap = ""  # whitespace before the opening
+        self._markup: list[str] = []  # all text from the opening on
+        self._calls: list[_StreamedCall] = []
         self._value = JsonValue()
-        self._state: Callable[[list[Delta]], bool] = self._at_start if form.is_local else self._in_text
-        if not form.openings and not form.is_local:
-            self._state = self._defer
+        self._state: Callable[[list[Delta]], bool] = self._at_start
 
     def feed(self, text: str, out: list[Delta]) -> None:
         self._text += text
+        if self._markup:
+            self._markup.append(text)
         while self._text and self._state(out):
             pass
 
+    def unread(self, *, is_cut: bool) -> str:
+        """Return the text from the opening on, unless all of it kept to the syntax."""
+        if self._state == self._at_call and self._calls and re.fullmatch(self._syntaxes[0].ending, self._text):
+            return ""
+        if self._state == self._in_arguments and is_cut and not self._has_marker(self._calls[-1]):
+            return ""
+        return "".join(self._markup)
+
+    def merge(self, text: str, calls: Sequence[tuple[str, str]], *, is_cut: bool) -> list[Delta]:
+        """Take the content and the calls in the unread text, and return what the client lacks."""
+        deltas: list[Delta] = []
+        delivered = 0
+        for call in self._calls:
+            rest = call.rest_of(*calls[delivered]) if delivered < len(calls) else None
+            if rest is not None:
+                delivered += 1
+                deltas.append(("arguments", rest))
+            elif not call.sent:  # clients take empty arguments for a complete call
+                deltas.append(("arguments", "{"))
+        repeats_calls = is_cut and self._calls and not calls  # some parsers give up at a cut, and return all markup
+        if text and not repeats_calls:
+            deltas.append(("text", self._gap + text))
+        for name, arguments in calls[delivered:]:
+            deltas += [("call", name), ("arguments", arguments)]
+        return deltas
+
     def finish(self, out: list[Delta]) -> None:
-        """Flush at the end: an incomplete call opening is content, unless calls preceded it."""
-        if self._state == self._in_object and self._unmarked and not self._is_emitted:
-            out.append(("text", self._gap))
-        elif self._state in (self._in_text, self._at_start) and not self.count:
+        """Flush at the end: an incomplete opening is content."""
+        if not self._markup:
             out.append(("text", self._text))
-        self._text = self._gap = ""
+            self._text = ""
+
+    def _has_marker(self, call: _StreamedCall) -> bool:
+        marker = self._syntaxes[0].marker
+        return bool(marker) and marker in "".join(call.sent)
+
+    def _consume(self, pattern: str) -> bool:
+        """Skip markup. If it is not there, wait for more text."""
+        if match := re.match(pattern, self._text[:LONGEST_MARKUP]):
+            self._text = self._text[match.end() :]
+            return True
+        return self._wait()
+
+    def _wait(self) -> bool:
+        if len(self._text) >= LONGEST_MARKUP:
+            self._state = self._defer
+        return False
+
+    def _begin_markup(self) -> None:
+        self._markup = [self._text]
+        self._state = self._at_call
 
     # states: each consumes from `_text` and returns whether parsing can continue
     def _at_start(self, out: list[Delta]) -> bool:
-        """Handle the first character: some models start a call without a marker."""
-        self._unmarked = self._form.bare and self._text[0] in "{["
-        self._state = self._at_call if self._unmarked else self._in_text
+        self._state = self._in_text
+        if self._text.startswith(self._form.bare_openings):
+            self._begin_markup()
         return True
 
     def _in_text(self, out: list[Delta]) -> bool:
         text = self._text
-        marks = _marker_pattern(self._form)
-        match = marks.search(text) if marks else None
-        if match is None:
-            keep = max((overlap(text, mark) for mark in self._form.openings + self._form.fillers), default=0)
-            content = text[: len(text) - keep].rstrip()
-            out.append(("text", content))
+        opening = self._form.opening
+        start = text.find(opening) if opening else -1
+        end = start if start >= 0 else len(text) - overlap(text, opening)
+        content = text[:end].rstrip()
+        out.append(("text", content))
+        if start < 0:
             self._text = text[len(content) :]
             return False
-        content = text[: match.start()].rstrip()
-        out.append(("text", content))
-        if match[0] in self._form.openings:
-            self._gap = text[len(content) : match.end()]
-            self._unmarked = False
-            self._state = self._at_call if self._form.is_local else self._defer
-            if not self._form.is_local:
-                self._text = text[match.start() :]
-                return True
-        self._text = text[match.end() :]
+        self._gap = text[len(content) : start]
+        self._text = text[start:]
+        self._begin_markup()
         return True
 
     def _defer(self, out: list[Delta]) -> bool:
-        self.deferred += self._text
         self._text = ""
         return False
 
     def _at_call(self, out: list[Delta]) -> bool:
-        """Parse the start of a call."""
-        text = self._text.lstrip()
-        form = self._form
-        if not text:
-            return False
-        if form.separator == "," and text[0] in "[]":
-            self._in_array = text[0] == "["
-            self._gap += self._text[: len(self._text) - len(text) + 1]
-            self._text = text[1:]
-            if not self._in_array:
-                self._state = self._in_text
-            return True
-        if text[0] == "{":
-            self._gap += self._text[: len(self._text) - len(text)]
-            self._text = text
-            self._object = CallObject()
-            self._is_emitted = False
-            self._state = self._in_object
-            return True
-        end = text.find(form.after_name) if form.after_name else -1
-        if 0 <= end <= LONGEST_NAME:
-            self._start_named_call(text[:end].rpartition(form.before_name or "\0")[2].strip(), out)
-            self._text = text[end + len(form.after_name) :]
-            return True
-        if form.after_name and end < 0 and len(text) < LONGEST_NAME + len(form.after_name):
-            return False
-        return self._abandon_call(out)
+        for syntax in self._syntaxes:
+            before = syntax.separator if self._calls else syntax.beginning
+            match = re.match(before + syntax.name, self._text[:LONGEST_MARKUP])
+            if match and match[1] in self._names:
+                out.append(("call", match[1]))
+                self._calls.append(_StreamedCall(match[1]))
+                self._syntaxes = (syntax,)
+                self._text = self._text[match.end() :]
+                self._state = self._before_arguments
+                return True
+        return self._wait()
 
-    def _abandon_call(self, out: list[Delta]) -> bool:
-        out.append(("text", self._gap))
-        self._gap = ""
-        self._state = self._in_text
-        return True
-
-    def _start_named_call(self, raw_name: str, out: list[Delta]) -> None:
-        """Handle a name that precedes its arguments."""
-        match = _NAME.fullmatch(raw_name)
-        name = raw_name if raw_name in self._names or match is None else match[1]
-        self._is_emitted = self._form.any_name or name in self._names
-        if self._is_emitted:
-            self._emit_call(name, out)
+    def _before_arguments(self, out: list[Delta]) -> bool:
+        if not self._consume(self._syntaxes[0].before_arguments + SPACE + r"(?=\{)"):
+            return False
         self._value = JsonValue()
-        self._state = self._before_value
-
-    def _emit_call(self, name: str, out: list[Delta]) -> None:
-        out.append(("call", name))
-        self.count += 1
-
-    def _before_value(self, out: list[Delta]) -> bool:
-        self._text = self._text.lstrip()
-        if self._text:
-            self._state = self._in_value
+        self._state = self._in_arguments
         return True
 
-    def _in_value(self, out: list[Delta]) -> bool:
+    def _in_arguments(self, out: list[Delta]) -> bool:
         value = self._value
-        held = self._value.held
+        call = self._calls[-1]
+        escape = value.held
         end = value.take(self._text, 0)
-        arguments = held + self._text[:end]
-        if self._is_emitted:
-            out.append(("arguments", arguments[: len(arguments) - len(value.held)]))
+        piece = (escape + self._text[:end]).removesuffix(value.held)
         self._text = self._text[end:]
-        return value.done and self._end_call()
-
-    def _in_object(self, out: list[Delta]) -> bool:
-        call = self._object
-        end = call.take(self._text, 0)
-        if self._unmarked and not self._is_emitted:
-            self._gap += self._text[:end]
-        self._text = self._text[end:]
-        if not self._is_emitted and call.name in self._names and not (self._unmarked and call.other):
-            self._is_emitted = True
-            self._emit_call(str(call.name), out)
-        if self._is_emitted:
-            if arguments := call.arguments():
-                out.append(("arguments", arguments))
-        elif self._unmarked and (call.done or call.other or call.name is not None):
-            return self._abandon_call(out)
-        return call.done and self._end_call()
-
-    def _end_call(self) -> bool:
-        self._gap = ""
-        self._state = self._at_separator if self._in_array or self._form.separator == ";" else self._in_text
-        return True
-
-    def _at_separator(self, out: list[Delta]) -> bool:
-        """Parse the separator between calls in a list."""
-        text = self._text.lstrip()
-        if not text:
+        if value.done and is_json("".join(call.sent) + piece):
+            call.held = piece[-1]
+            piece = piece[:-1]
+        call.sent.append(piece)
+        out.append(("arguments", piece))
+        if not value.done:
             return False
-        if text[0] == self._form.separator:
-            self._text = text[1:]
-            self._state = self._at_call
-        elif text[0] == "]" and self._in_array:
-            self._text = text[1:]
-            self._state = self._in_text
-            self._in_array = False
-        else:
-            self._state = self._in_text
+        self._state = self._after_arguments if call.held and not self._has_marker(call) else self._defer
+        return self._state(out)  # even without more text: some calls end with their arguments
+
+    def _after_arguments(self, out: list[Delta]) -> bool:
+        if not self._consume(self._syntaxes[0].after_arguments):
+            return False
+        call = self._calls[-1]
+        out.append(("arguments", call.held))
+        call.sent.append(call.held)
+        call.held = ""
+        self._state = self._at_call
         return True

@@ -1,7 +1,8 @@
-"""Builds the JSON schema that forces a tool call (`tool_choice`), as SGLang does."""
+"""Builds the JSON schema that forces a tool call (`tool_choice`), as SGLang does, and reads such calls."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,6 +29,16 @@ def schema_of_calls(tools: Sequence[dict[str, Any]], *, several: bool) -> dict[s
             if definitions.setdefault(name, definition) != definition:
                 raise ValueError(f"two tools define {name!r} differently")
     return {**schema, "$defs": definitions} if definitions else schema
+
+
+def read_forced_calls(text: str) -> tuple[str, list[tuple[str, str]]]:
+    """Return the content and the calls in the output of that schema. SGLang has no route for this."""
+    try:
+        value = json.loads(text)
+        calls = value if isinstance(value, list) else [value]
+        return "", [(str(call["name"]), json.dumps(call.get("parameters", {}), ensure_ascii=False)) for call in calls]
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return text, []
 
 
 def _call_schema(name: str, parameters: dict[str, Any]) -> dict[str, Any]:

@@ -1,66 +1,112 @@
 """Tool-call formats, named as in SGLang's `--tool-call-parser`.
 
-A call is a JSON object with name and arguments, a name followed by arguments, or something that only the engine can
-parse. For the last kind the table may give the opening marker, so that preceding text can still be streamed.
+A format has a syntax here only if tests/parity/test_untidy_output.py shows that its streams agree with SGLang's parser
+for whole texts. For the others the table may give the opening marker, so that preceding text can still be streamed.
 """
 
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from infctl.domain.tools.key import ToolKey
+
+SPACE = r"[ \t\r\n]*"  # JSON allows no other
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExactSyntax:
+    """Regular expressions for the markup of well-formed calls, in its order. More text must not change a match.
+
+    `name` has the tool's name as its group. SGLang takes the text `marker` for markup even inside a string.
+    """
+
+    beginning: str = ""
+    name: str
+    before_arguments: str = ""
+    after_arguments: str = ""
+    separator: str = SPACE
+    ending: str = SPACE
+    marker: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ToolFormat:
-    """`openings` start a call; `fillers` surround calls and are dropped; `separator` is between objects.
+    """Calls can follow `opening`, or one of `bare_openings` at the very start. Those in one of `syntaxes` stream."""
 
-    `before_name` and `after_name` delimit a name that precedes its arguments. `bare`: output that starts with an object
-    may be a call. `any_name`: emit calls of unknown tools too, as SGLang does for this format. If not `is_local`, the
-    engine must parse everything after an opening, or the whole text if there are no openings.
-    """
-
-    openings: tuple[str, ...] = ()
-    fillers: tuple[str, ...] = ()
-    after_name: str = ""
-    before_name: str = ""
-    separator: str = ""
-    bare: bool = False
-    any_name: bool = False
-    is_local: bool = True
+    opening: str = ""
+    syntaxes: tuple[ExactSyntax, ...] = ()
+    bare_openings: tuple[str, ...] = ()
 
 
-FORCED = ToolFormat(separator=",", bare=True)
+_NAME = r"([\w.-]+)"
+
+
+def _json_object(opening: str = "", closing: str = "") -> ExactSyntax:
+    return ExactSyntax(
+        name=SPACE.join((opening, r"\{", '"name"', ":", r'"([^"\\]+)"')),
+        before_arguments=SPACE.join(("", ",", '"(?:arguments|parameters)"', ":")),
+        after_arguments=SPACE + r"\}" + (SPACE + closing if closing else ""),
+        marker=closing,
+    )
+
+
+def _tagged(opening: str, closing: str) -> ToolFormat:
+    return ToolFormat(opening, (_json_object(opening, closing),))
+
+
+def _deepseek(name: str, after_arguments: str) -> ToolFormat:
+    opening = "<｜tool▁calls▁begin｜>"
+    syntax = ExactSyntax(
+        beginning=opening + SPACE,
+        name="<｜tool▁call▁begin｜>" + name,
+        after_arguments=f"{SPACE}{after_arguments}<｜tool▁call▁end｜>",
+        separator=f"{SPACE}(?:<｜tool▁calls▁end｜>{SPACE}{opening})?",  # a grammar gives each call its own section
+        ending=f"{SPACE}(?:<｜tool▁calls▁end｜>{SPACE})?",
+        marker="<｜tool▁",
+    )
+    return ToolFormat(syntax.marker, (syntax,))  # SGLang also reads calls that precede their section
+
+
+_LIST = replace(
+    _json_object(), beginning=r"\[", after_arguments=rf"{SPACE}\}}{SPACE}(?=[,\]])", separator=",", ending=r"\]" + SPACE
+)
+_MISTRAL_LIST = replace(_LIST, beginning=r"\[TOOL_CALLS\] \[")
+_MISTRAL = ExactSyntax(name=rf"\[TOOL_CALLS\]{SPACE}{_NAME}\[ARGS\]", marker="[TOOL_CALLS")
+_LLAMA = replace(
+    _json_object(),
+    beginning=r"(?:<\|python_tag\|>)?",
+    name=rf'\{{"name": ?"{_NAME}"',
+    separator="; ?",
+    marker="<|python_tag|>",
+)
+_KIMI = ExactSyntax(
+    beginning=r"<\|tool_calls_section_begin\|>" + SPACE,
+    name=SPACE.join((r"<\|tool_call_begin\|>", rf"functions\.{_NAME}:\d+", r"<\|tool_call_argument_begin\|>")),
+    after_arguments=SPACE + r"<\|tool_call_end\|>",
+    ending=rf"{SPACE}(?:<\|tool_calls_section_end\|>{SPACE})?",
+    marker="<|tool_call",
+)
+
+FORCED = ToolFormat(syntaxes=(_LIST,), bare_openings=("[", "{"))
 """A bare list of calls, as the `tool_choice` grammar produces it."""
 
-_TAGGED = ToolFormat(("<tool_call>",), ("</tool_call>",))
-_DEEPSEEK = ("<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>", "<｜tool▁call▁end｜>")
+UNKNOWN = ToolFormat(bare_openings=("",))
+"""Any text may be a call."""
 
-_LOCAL_FORMATS = {
-    "qwen": _TAGGED,
-    "qwen25": _TAGGED,
-    "hermes": _TAGGED,
-    "llama3": ToolFormat(("<|python_tag|>",), separator=";", bare=True),
-    "mistral": ToolFormat(("[TOOL_CALLS]",), after_name="[ARGS]", separator=","),
-    "deepseekv3": ToolFormat(
-        ("<｜tool▁call▁begin｜>",),
-        ("```<｜tool▁call▁end｜>", *_DEEPSEEK),
-        after_name="\n```json\n",
-        before_name="<｜tool▁sep｜>",
-    ),
-    "deepseekv31": ToolFormat(("<｜tool▁call▁begin｜>",), _DEEPSEEK, after_name="<｜tool▁sep｜>"),
-    "kimi_k2": ToolFormat(
-        ("<|tool_call_begin|>",),
-        ("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>", "<|tool_call_end|>"),
-        after_name="<|tool_call_argument_begin|>",
-        any_name=True,
-    ),
+STREAMED_FORMATS = {
+    "qwen": _tagged("<tool_call>\n", "\n</tool_call>"),
+    "hermes": _tagged("<tool_call>", "</tool_call>"),
+    "llama3": ToolFormat("<|python_tag|>", (_LLAMA,), bare_openings=("{",)),
+    "mistral": ToolFormat("[TOOL_CALLS", (_MISTRAL, _MISTRAL_LIST)),
+    "deepseekv3": _deepseek(f"function<｜tool▁sep｜>{_NAME}\n```json\n", "\n```"),
+    "deepseekv31": _deepseek(f"{_NAME}<｜tool▁sep｜>", ""),
+    "kimi_k2": ToolFormat(_KIMI.marker, (_KIMI,)),
 }
 LINEAR = frozenset({"qwen", "qwen25", "hermes", "mistral", "deepseekv3", "deepseekv31"})
-"""The formats that gateways parse even with the engine plugin: SGLang's parser reads a call again for each token.
+"""The formats that gateways stream even with the engine plugin: SGLang's parser reads a call again for each token.
 
-So does that of `llama3`, but it also reads calls in single quotes, which ours does not.
+So does that of `llama3`, but it also streams calls in single quotes, which ours does not.
 """
 
 GLM_PARSERS = ("glm47", "flint")
@@ -71,9 +117,7 @@ _OPENINGS = {
     "<｜tool_calls_begin｜>": ("step3",),
     "<|tool_call_start|>": ("lfm2",),
 }
-_ENGINE_FORMATS = {
-    name: ToolFormat((opening,), is_local=False) for opening, names in _OPENINGS.items() for name in names
-}
+_ENGINE_FORMATS = {name: ToolFormat(opening) for opening, names in _OPENINGS.items() for name in names}
 
 
 def current_name(parser: str) -> str:
@@ -88,7 +132,7 @@ def remote_name(parser: str) -> str:
 
 def format_of(parser: str) -> ToolFormat:
     """Return the format of an SGLang parser."""
-    return _LOCAL_FORMATS.get(parser) or _ENGINE_FORMATS.get(parser) or ToolFormat(is_local=False)
+    return STREAMED_FORMATS.get(current_name(parser)) or _ENGINE_FORMATS.get(parser, UNKNOWN)
 
 
 def call_id(parser: str, stream: str, number: int, name: str, earlier: int) -> str:

@@ -11,7 +11,7 @@ from infctl.domain.engine.embedding import EMBEDDINGS, RERANK, TASK_PATHS
 from infctl_daemon.gateway.errors import ClientError, ErrorShape
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
-from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall
+from infctl_daemon.gateway.protocols.chat.remote_parse import PARSER_RAISED, WorkerCall
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.chat.template import render_batch
@@ -63,7 +63,7 @@ class ResponseInfo:
 
     @property
     def call_worker(self) -> WorkerCall:
-        return partial(self.rpc.post, self.served.record, once=True)
+        return partial(self.rpc.post, self.served.record, once=True, refusals=(PARSER_RAISED,))
 
     def parser(self, stream: str, job: GenerationJob) -> ChoiceParser | None:
         """Return a parser for the reasoning and tool calls of one stream, or None if its output is plain text."""

@@ -40,9 +40,17 @@ def test_call_without_arguments_is_complete_unless_cut(is_cut, arguments):
 
 @pytest.mark.parametrize("is_cut", [False, True])
 @pytest.mark.parametrize("arguments", ["null", "print(1)", "{'a': 1}"])
-def test_invalid_arguments_are_complete_unless_cut(arguments, is_cut):
+def test_invalid_arguments_are_passed_on(arguments, is_cut):
     deltas = [CALL, ("arguments", arguments)]
     assert track([deltas], is_cut=is_cut) == (deltas, is_cut)
+
+
+@pytest.mark.parametrize("arguments", ['{"a": "\n"}', '{"a": 1}, "b": 2}', '{"a": '])
+def test_broken_call_is_noted_even_before_a_good_one(arguments):
+    tracker = CallTracker(single=False)
+    deltas = [CALL, ("arguments", arguments), CALL, ("arguments", "{}")]
+    assert tracker.take(deltas) + tracker.finish(is_cut=False) == deltas
+    assert tracker.has_broken_call
 
 
 def test_every_call_without_arguments_gets_an_empty_object():

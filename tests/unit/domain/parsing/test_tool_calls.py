@@ -3,12 +3,13 @@
 import pytest
 
 from infctl.domain.parsing.output import OutputParser, ParserOptions
-from infctl.domain.parsing.tool_choice import schema_of_calls
+from infctl.domain.parsing.tool_choice import read_forced_calls, schema_of_calls
 from infctl.domain.parsing.tool_formats import call_id
 from tests.property.test_output_parsing import finish, joined
 
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
 GOOD = '{"name": "look", "arguments": {"a": 1}}'
+TAGGED = f"<tool_call>\n{GOOD}\n</tool_call>"
 
 
 def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]:
@@ -21,24 +22,12 @@ def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]
 @pytest.mark.parametrize(
     ("parser", "text", "content", "calls"),
     [
-        ("qwen25", f"<tool_call>{GOOD}</tool_call> Done.", " Done.", [("look", '{"a": 1}')]),
-        ("qwen25", '<tool_call>{"name": "fly", "arguments": {}}</tool_call>', "", []),
-        ("qwen25", '<tool_call>{"arguments": {"a": 1}, "name": "look"}', "", [("look", '{"a": 1}')]),
-        ("qwen25", '<tool_call>{"arguments": 1, "name": "look", "arguments": 2}', "", [("look", "1")]),
-        ("qwen25", '<tool_call>{"name": "look"}</tool_call>', "", [("look", "{}")]),
-        ("qwen25", '<tool_call>{"name": "look", "arguments": {"a": [1, "x', "", [("look", '{"a": [1, "x')]),
-        ("qwen25", '<tool_call>{"name": "look", "arguments": {"a": 1}</tool_call>', "", [("look", '{"a": 1}')]),
-        ("qwen25", "Write <tool_call> and go on", "Write <tool_call> and go on", []),
-        ("qwen25", "a < b", "a < b", []),
+        ("qwen25", f"So.\n{TAGGED}\n", "So.", [("look", '{"a": 1}')]),
+        ("qwen", f"`<tool_call>{GOOD}</tool_call>`", f"`<tool_call>{GOOD}</tool_call>`", []),
+        ("qwen", "a < b <tool", "a < b <tool", []),
         ("llama3", GOOD.replace("arguments", "parameters"), "", [("look", '{"a": 1}')]),
         ("llama3", f"{GOOD}; {GOOD}", "", [("look", '{"a": 1}')] * 2),
-        ("llama3", '{"temperature": 21, "name": "look"}', '{"temperature": 21, "name": "look"}', []),
-        ("llama3", '{"name": "Ada"}', '{"name": "Ada"}', []),
-        ("llama3", '{"na', '{"na', []),
-        ("qwen25", f"<tool_call>{GOOD}</tool", "", [("look", '{"a": 1}')]),
-        ("kimi_k2", "<|tool_call_begin|>functions.fly:0<|tool_call_argument_begin|>{}", "", [("fly", "{}")]),
         ("mistral", 'So.[TOOL_CALLS]look[ARGS]{"a": 1}', "So.", [("look", '{"a": 1}')]),
-        ("mistral", 'Of [TOOL_CALLS] "x"' + "y" * 300, 'Of [TOOL_CALLS] "x"' + "y" * 300, []),
     ],
 )
 def test_content_and_calls_are_parsed(parser, text, content, calls):
@@ -46,9 +35,30 @@ def test_content_and_calls_are_parsed(parser, text, content, calls):
 
 
 @pytest.mark.parametrize(
+    ("text", "streamed"),
+    [
+        (TAGGED + " Done.", [("look", '{"a": 1}')]),
+        (TAGGED[:-3], [("look", '{"a": 1')]),
+        (TAGGED.replace("}}", "}"), [("look", '{"a": 1')]),
+        (TAGGED.replace("look", "fly") + TAGGED, []),
+        (TAGGED.replace(GOOD, f"[{GOOD}]"), []),
+    ],
+)
+def test_untidy_calls_are_left_to_sglang(text, streamed):
+    reader = OutputParser(ParserOptions(calls="qwen", tools=TOOLS))
+    assert joined([reader.feed("So. " + text)])["calls"] == streamed
+    assert reader.unread(is_cut=False) == text
+
+
+def test_forced_calls_are_read_with_keys_in_any_order():
+    assert read_forced_calls('[{"parameters": {"a": 1}, "name": "look"}]') == ("", [("look", '{"a": 1}')])
+    assert read_forced_calls("[1]") == ("[1]", [])
+
+
+@pytest.mark.parametrize(
     ("parser", "text"),
     [
-        ("qwen", f'<tool_call>{{"name": "fly"}}</tool_call>{f"<tool_call>{GOOD}</tool_call>" * 2} Both.'),
+        ("qwen", TAGGED * 2),
         ("llama3", f"{GOOD}; {GOOD}"),
         ("mistral", f"[TOOL_CALLS] [{GOOD}, {GOOD}]"),
         ("mistral", '[TOOL_CALLS]look[ARGS]{"a": 1}' * 2),
@@ -85,7 +95,7 @@ def test_engine_format_is_deferred_from_marker():
     reader = OutputParser(ParserOptions(calls="qwen3_coder", tools=TOOLS))
     assert reader.feed("Let me see.\n<tool_call>\n<function=look>") == [("text", "Let me see.")]
     assert reader.feed("</function>\n</tool_call>") == [] == finish(reader)
-    assert reader.unread == "<tool_call>\n<function=look></function>\n</tool_call>"
+    assert reader.unread(is_cut=False) == "<tool_call>\n<function=look></function>\n</tool_call>"
 
 
 def test_call_id_formats():

@@ -19,7 +19,7 @@ TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenize
 TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
 TOKENIZER.decoder = decoders.ByteLevel()
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
-CALL = '<tool_call>{"name": "look", "arguments": {"a": 1}}</tool_call>'
+CALL = '<tool_call>\n{"name": "look", "arguments": {"a": 1}}\n</tool_call>'
 
 
 def answered(
@@ -130,10 +130,9 @@ async def test_text_that_would_stall_a_worker_is_not_sent() -> None:
     assert "engine plugin" in answer.error[1]
 
 
-def test_deeply_nested_tool_name_is_skipped() -> None:
-    """The name is nested beyond the JSON decoder's recursion limit, and a valid call follows."""
-    broken = '<tool_call>{"name": ' + "[" * 2000 + "]" * 2000 + "}</tool_call>"
-    answer = answered(ParserOptions("", "qwen25", TOOLS), broken + CALL, ask=no_worker)
+async def test_cut_answer_needs_no_worker() -> None:
+    answer = answered(ParserOptions("", "qwen25", TOOLS), CALL + CALL[:-3], ask=no_worker, stop="ll>")
+    await asyncio.wait_for(answer.done.wait(), 15)
     (choice,) = answer.body()["choices"]
-    assert choice["finish_reason"] == "tool_calls"
+    assert choice["finish_reason"] == "stop"
     assert [call["function"] for call in choice["message"]["tool_calls"]] == [{"name": "look", "arguments": '{"a": 1}'}]

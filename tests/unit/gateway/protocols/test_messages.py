@@ -142,14 +142,14 @@ class NoTokenizer:
 
 def test_a_resume_at_any_point_continues_the_same_blocks():
     call = '<tool_call>\n{"name": "look", "arguments": {"up": 1}}\n</tool_call>'
-    output = f"<think>Hm.</think>First\n{call} then\n{call}\n{call} done"
+    output = f"<think>Hm.</think>First\n{call}\n{call}\n{call}"
     options = ParserOptions("qwen3", "qwen25", [{"function": {"name": "look"}}])
 
     def encoder():
         return BlockEncoder(ChoiceParser(options, NoTokenizer(), None, "r", stream_of().job), dict)
 
     calls = [{**CALL, "id": f"call_r_{number}"} for number in range(3)]
-    first, then, done = ({"type": "text", "text": content} for content in ("First", " then", " done"))
+    first = {"type": "text", "text": "First"}
     thinking = {"type": "thinking", "thinking": "Hm.", "signature": "unsigned"}
     for cut in range(1, len(output)):
         before = encoder()
@@ -159,4 +159,4 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
         sent += after.tokens([0], output[cut:], b"\n", "")
         after.close([], "", is_cut=False)
         sent += after.finish("stop", None, "")
-        assert content_of(events_of(sent)) == [thinking, first, calls[0], then, *calls[1:], done], cut
+        assert content_of(events_of(sent)) == [thinking, first, *calls], cut

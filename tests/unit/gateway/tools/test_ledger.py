@@ -280,13 +280,11 @@ async def test_with_old_roles_claims_fail_and_restarts_work(scene, monkeypatch):
 @pytest.mark.parametrize(
     ("parser", "call"),
     [
-        ("qwen", '<tool_call>\n{"name": "pay", "arguments": {"a": 1}}'),
-        ("qwen", '<tool_call>\n{"name": "pay", "arguments": {"a": 1}'),
-        ("qwen", '<tool_call>\n{"name": "pay", "id": "x"}'),
-        ("kimi_k2", '<|tool_call_begin|>functions.pay:0<|tool_call_argument_begin|>{"a": 1}'),
+        ("qwen", '<tool_call>\n{"name": "pay", "arguments": {"a": 1}}\n</tool_call>'),
+        ("mistral", '[TOOL_CALLS]pay[ARGS]{"a": 1}'),
     ],
 )
-def test_a_call_is_complete_only_with_its_arguments(parser, call):
+def test_a_call_is_complete_only_at_its_end(parser, call):
     reader = OutputParser(ParserOptions(calls=parser, tools=[{"function": {"name": "pay"}}]))
     reader.feed(call[:-3])
     assert (reader.in_call, reader.complete_calls) == (True, 0)

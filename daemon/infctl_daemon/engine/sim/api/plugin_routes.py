@@ -145,19 +145,19 @@ class _Parser:
         stop = finish.get("matched")
         keeps_stop = self._sampling.get("no_stop_trim")
         if isinstance(stop, str) and isinstance(output, str):
-            before, matched_stop, _ = output.partition(stop)
-            return before + matched_stop if keeps_stop else before
+            if (start := output.find(stop)) < 0:
+                return output
+            return output[: start + len(stop)] if keeps_stop else output[:start]
         return output[:-1] if isinstance(stop, int) and isinstance(output, list) and not keeps_stop else output
 
     def parse(self, ids: list[int], text: str, finish: Finish | None) -> list[Delta]:
         deltas = self._output.feed(text)
         if finish is None:
             return deltas
-        deltas += self._output.flush() + self._output.finish(is_cut=False)
-        if rest := self._output.unread:
+        deltas += self._output.flush()
+        if rest := self._output.unread(is_cut=False):
             body = {"text": rest, "tool_call_parser": self._options.calls, "tools": self._options.tools}
             parsed = parse_function_call(body)
-            deltas.append(("text", parsed["normal_text"]))
-            for call in parsed["calls"]:
-                deltas += [("call", call["name"]), ("arguments", call["parameters"])]
-        return deltas
+            calls = [(call["name"], call["parameters"]) for call in parsed["calls"]]
+            deltas += self._output.merge(parsed["normal_text"], calls, is_cut=False)
+        return deltas + self._output.finish(is_cut=False)

@@ -41,7 +41,7 @@ class ReasoningTokenCounter:
 
 
 class ChoiceParser:
-    """`call_worker` is for engines without the plugin. After `close`, `last` holds the remaining output.
+    """`call_worker` parses what could not be streamed. After `close`, `last` holds the remaining output.
 
     Tool call ids derive from `stream`, so they stay the same after a failover or takeover.
     """
@@ -74,26 +74,42 @@ class ChoiceParser:
         """Whether the arguments of the last tool call have not ended. After `close`, that call is cut."""
         return self._output.in_call
 
-    def feed(self, ids: Sequence[int], text: str) -> list[Delta]:
-        return self._parse(ids, text, self._position + len(ids))
+    @property
+    def has_only_complete_calls(self) -> bool:
+        """Whether there are tool calls, and none is cut or broken. Known after `close`."""
+        return self._output.complete_calls > 0 and not self.in_call and not self._output.has_broken_call
 
-    def _parse(self, ids: Sequence[int], text: str, end: int | None) -> list[Delta]:
+    def feed(self, ids: Sequence[int], text: str) -> list[Delta]:
+        deltas = self._parse(text, self._position + len(ids))
+        self._count(ids, deltas)
+        return deltas
+
+    def _parse(self, text: str, end: int | None) -> list[Delta]:
         if not self._job.request.parser_state:
-            deltas = self._output.feed(text)
-        elif end is None and not self._position:  # nothing was streamed
-            deltas = self._output.take(whole_deltas(self._job.deltas))
-        else:
-            deltas = self._output.take(self._job.deltas_between(self._position, end))
+            return self._output.feed(text)
+        if end is not None or self._position:
+            return self._output.take(self._job.deltas_between(self._position, end))
+        deltas = whole_deltas(self._job.deltas)  # nothing was streamed
+        if any(kind == "call" for kind, _ in deltas):
+            return self._output.track(deltas)
+        return self._output.take(deltas)  # after a cut, or with the plugin of 0.3.0, calls are still in the text
+
+    def _count(self, ids: Sequence[int], deltas: list[Delta]) -> None:
         self._position += len(ids)
         if not self._counter.has_ended:
             self._counter.take(ids)
             self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in deltas)
-        return deltas
 
     def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
         """Parse the remaining output. Any result must be awaited before `last` is complete, and raises ClientError."""
-        self.last = self._parse(ids, text, None) + self._output.flush()
-        if self._output.unsplit or self._output.unread:
+        self.last = self._parse(text, None) + self._output.flush()
+        has_calls = any(kind == "call" for kind, _ in self.last)
+        if has_calls and self._options.whole_answer and not self._position and self._output.unread(is_cut=is_cut):
+            # The client has none of these calls yet, so SGLang may still reject them.
+            self._output = OutputParser(self._options, defers_calls=True)
+            self.last = self._parse(text, None) + self._output.flush()
+        self._count(ids, self.last)
+        if self._output.unsplit or self._output.unread(is_cut=is_cut):
             return self._parse_remotely(is_cut=is_cut)
         self._finish(is_cut=is_cut)
         return None

@@ -32,10 +32,12 @@ def render_request(chat: ChatRequest, record: EndpointRecord) -> RenderRequest:
         "separate_reasoning": chat.separate_reasoning,
         "stream_reasoning": chat.parsing.stream_reasoning,
     }
-    return RenderRequest(body, parse_calls=_engine_parses_calls(record), whole=not chat.stream)
+    return RenderRequest(body, parse_calls=_engine_parses_calls(chat, record), whole=not chat.stream)
 
 
-def _engine_parses_calls(record: EndpointRecord) -> bool:
+def _engine_parses_calls(chat: ChatRequest, record: EndpointRecord) -> bool:
+    if chat.parsing.forced and record.tool_call_parser == "deepseekv31":
+        return True  # its grammar leaves out the opening, so only SGLang's streaming parser finds the call
     return bool(record.tool_call_parser) and record.tool_call_parser not in LINEAR
 
 
@@ -81,6 +83,6 @@ def _parser_options(chat: ChatRequest, rendered: Rendered, record: EndpointRecor
         tools=[{"function": {"name": tool["function"]["name"]}} for tool in options.tools],
         forced=options.forced and "json_schema" in rendered.sampling_params,
         opened=rendered.require_reasoning and not chat.separate_reasoning,
-        engine_calls=has_calls and _engine_parses_calls(record),
+        engine_calls=has_calls and _engine_parses_calls(chat, record),
         reasoning_end=rendered.reasoning_end,
     )

@@ -5,7 +5,11 @@ Content that tokenisation would lose (such as files) is rejected, never dropped 
 
 from __future__ import annotations
 
+import contextlib
+import json
 from typing import Any
+
+import msgspec
 
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.image_parts import PART_KINDS, MediaPart, read_part
@@ -22,7 +26,7 @@ _TEXT_KEYS = {
 
 
 def check_messages(messages: list[dict[str, Any]]) -> None:
-    """Validate the messages, and normalise their roles and content parts in place. Raises ClientError."""
+    """Validate the messages, and normalise their roles, calls and content parts in place. Raises ClientError."""
     if not messages:
         raise invalid("messages must not be empty", "messages")
     for number, message in enumerate(messages):
@@ -31,6 +35,8 @@ def check_messages(messages: list[dict[str, Any]]) -> None:
         if not isinstance(role, str) or role.lower() not in ROLES:
             raise invalid(f"{path}: role must be one of {', '.join(ROLES)}, not {str(role)[:40]!r}", f"{path}.role")
         message["role"] = role = role.lower()
+        if isinstance(calls := message.get("tool_calls"), list):
+            _normalise_calls(calls)
         content = message.get("content")
         if isinstance(content, list):
             message["content"] = [_normalise_part(part, path) for part in content]
@@ -53,6 +59,24 @@ def _normalise_part(part: Any, path: str) -> dict[str, Any]:
     if not texts:
         raise invalid(f"{path}: only parts with text or media are supported, not {kind[:40]!r}", f"{path}.content")
     return {"type": kind, **texts}
+
+
+def _normalise_calls(calls: list[Any]) -> None:
+    for call in calls:
+        match call:
+            case {"function": {"arguments": str(arguments)}}:
+                call["function"]["arguments"] = _as_json_object(arguments)
+
+
+def _as_json_object(arguments: str) -> str:
+    """SGLang refuses any other arguments, so one cut or broken call would fail every later turn of its chat."""
+    with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
+        msgspec.json.decode(arguments, type=dict)
+        return arguments
+    with contextlib.suppress(ValueError, RecursionError):
+        if isinstance(value := json.loads(arguments, strict=False), dict):  # such as a raw line break in a string
+            return msgspec.json.encode(value).decode()
+    return "{}"
 
 
 def tools_in(messages: list[dict[str, Any]]) -> list[Any]:

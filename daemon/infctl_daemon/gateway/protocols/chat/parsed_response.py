@@ -16,7 +16,6 @@ from infctl.domain.parsing.deltas import Delta
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall
 from infctl_daemon.gateway.protocols.chat.response import (
-    NO_TEXT,
     ChatChoiceEncoder,
     ChatLogprobsEncoder,
     ChatResponseEncoder,
@@ -87,17 +86,18 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
         fields = self._build_fields(self._parser.last)
-        if self._parser.in_call:  # as in SGLang, which also refuses a cut call in a chat's history
+        if self._parser.in_call:  # as in SGLang
             fields["tool_calls"].pop()
             if not fields["tool_calls"]:
                 del fields["tool_calls"]
         choice = super().choice(ids, "", self._finish_reason(reason), matched)
-        if fields != NO_TEXT:
-            choice["message"] = {"role": "assistant", "content": None, **fields}
+        if "tool_calls" in fields:
+            choice["message"]["content"] = None
+        choice["message"] |= fields
         return choice
 
     def _finish_reason(self, reason: str) -> str:
-        return "tool_calls" if reason == "stop" and self._calls and not self._parser.in_call else reason
+        return "tool_calls" if reason == "stop" and self._parser.has_only_complete_calls else reason
 
     def _build_fields(self, deltas: list[Delta]) -> dict[str, Any]:
         fields: dict[str, Any] = {"reasoning_content": None}

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from infctl.domain.parsing.deltas import Delta
+from infctl.domain.parsing.partial_json import is_json
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.sse import tail
 
@@ -75,6 +76,13 @@ class PartsEncoder(ABC):
     def in_call(self) -> bool:
         """Whether the last part is a tool call whose arguments have not ended."""
         return self._parser is not None and self._parser.in_call
+
+    def is_unfinished_call(self, part: Part) -> bool:
+        """Tell whether a part that has ended is a cut or broken tool call."""
+        if part.kind != "call":
+            return False
+        is_cut = self.finished is not None and part is self.parts[-1] and self.in_call
+        return is_cut or not is_json(part.text)
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         events = b"" if self._begun else self._begin()

@@ -1,4 +1,4 @@
-"""Has a worker without the engine plugin parse finished output whose format only SGLang understands.
+"""Has a worker parse the finished output that neither the engine plugin nor the gateway could stream.
 
 SGLang's routes for that know neither the prompt nor how the output ended. Output that cannot be parsed is an error.
 """
@@ -16,13 +16,15 @@ import msgspec
 from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import reasoning_format
-from infctl.domain.parsing.tool_formats import GLM_PARSERS, remote_name
+from infctl.domain.parsing.tool_choice import read_forced_calls
+from infctl.domain.parsing.tool_formats import GLM_PARSERS, format_of, remote_name
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
 
 T = TypeVar("T")
 
+PARSER_RAISED = 500  # the status of a worker's answer; any other worker would give the same
 PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
 # SGLang 0.5.23 parses tool calls on its HTTP event loop, with regular expressions that are exponential in the number of
 # arguments (pythonic) or rescan the text for each unclosed tag. Input beyond these limits would stall the worker.
@@ -32,6 +34,10 @@ _ARGUMENT = re.compile(r"[a-zA-Z]\w*=")
 _GLM_ARGUMENT = re.compile(r"<arg_key>([^<]*)</arg_key>\s*<arg_value>(.*)", re.DOTALL)
 WorkerCall = Callable[[str, dict[str, Any]], Awaitable[WorkerResponse]]
 """POSTs a body to a path on any worker of the request's model."""
+
+
+class _ParserRaised(ClientError):
+    """The worker answered with `PARSER_RAISED`."""
 
 
 class _ReasoningReply(msgspec.Struct):
@@ -68,25 +74,36 @@ async def parse_remotely(
         if needs_opening and parts.text == text:  # this parser finds reasoning only if the request announced it
             parts.reasoning_text, _, parts.text = output.unsplit.partition(delimiters.closing)
         deltas += output.take([("reasoning", parts.reasoning_text or ""), ("text", parts.text or "")])
-    if text := output.unread:
-        deltas += output.track(await _parse_calls(text, options, call_worker, is_cut=is_cut))
+    if text := output.unread(is_cut=is_cut):
+        content, calls = await _parse_calls(text, options, call_worker, is_cut=is_cut)
+        deltas += output.merge(content, calls, is_cut=is_cut)
     return deltas
 
 
-async def _parse_calls(text: str, options: ParserOptions, call_worker: WorkerCall, *, is_cut: bool) -> list[Delta]:
-    if not _is_safe_to_parse(text, options.calls):
+async def _parse_calls(
+    text: str, options: ParserOptions, call_worker: WorkerCall, *, is_cut: bool
+) -> tuple[str, list[tuple[str, str]]]:
+    """Return the content, and the name and arguments of each call."""
+    if options.forced:
+        return read_forced_calls(text)
+    # Their parsers never close a cut call, and cost a worker no more than a whole answer on its own chat route.
+    is_json_format = bool(format_of(options.calls).syntaxes)
+    if not is_json_format and not _is_safe_to_parse(text, options.calls):
         raise ClientError(ErrorType.INTERNAL, "these tool calls need the engine plugin; run infctl doctor")
     body = {"text": text, "tool_call_parser": remote_name(options.calls), "tools": options.tools}
-    parsed = await _call(call_worker, "/parse_function_call", body, _calls_decoder)
+    try:
+        parsed = await _call(call_worker, "/parse_function_call", body, _calls_decoder)
+    except ClientError as error:
+        # SGLang's chat route returns the text when its parser raises. A cut answer does not claim to be whole, and
+        # must stay readable when the loss of the last worker is what cut it.
+        if is_json_format and (is_cut or isinstance(error, _ParserRaised)):
+            return text, []
+        raise
     if options.calls in GLM_PARSERS:
         _restore_glm_strings(parsed.calls, text)
-    if is_cut and parsed.calls:
+    if is_cut and parsed.calls and not is_json_format:
         parsed.calls[-1].parameters = ""  # the parser may have closed them
-    deltas: list[Delta] = [("text", parsed.normal_text or "")]
-    for call in parsed.calls:
-        if call.name:
-            deltas += [("call", call.name), ("arguments", call.parameters)]
-    return deltas
+    return parsed.normal_text or "", [(call.name, call.parameters) for call in parsed.calls if call.name]
 
 
 def _restore_glm_strings(calls: list[_Call], text: str) -> None:
@@ -111,7 +128,10 @@ def _is_safe_to_parse(text: str, parser: str) -> bool:
 async def _call(call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T]) -> T:
     try:
         async with asyncio.timeout(PARSE_TIMEOUT):
-            return decoder.decode((await call_worker(path, body)).body)
+            response = await call_worker(path, body)
+        if response.status == PARSER_RAISED:
+            raise _ParserRaised(ErrorType.UNAVAILABLE, f"the parser of {response.group} failed on the model's output")
+        return decoder.decode(response.body)
     except TimeoutError:
         message = f"no worker parsed the model's output within {PARSE_TIMEOUT:g} s"
         raise ClientError(ErrorType.UNAVAILABLE, message) from None

@@ -172,6 +172,7 @@ def chat_request(parsed: ChatBody, other: dict[str, Any] | None = None) -> ChatR
             stream_reasoning=parsed.stream_reasoning,
             earlier=_count_calls(parsed.messages),
             single=parsed.parallel_tool_calls is False,
+            whole_answer=not parsed.stream,
         ),
         separate_reasoning=parsed.separate_reasoning,
         input_ids=parsed.input_ids,

@@ -59,7 +59,7 @@ Readable = Text | Image | Document | SearchResult | ToolReference
 class ToolUse(Struct, tag="tool_use"):
     id: str
     name: str
-    input: dict[str, Any] | None = None
+    input: Any = None  # an object, unless the model broke the call
 
 
 class ToolResult(Struct, tag="tool_result"):
@@ -143,7 +143,8 @@ def _assistant_turn(blocks: Sequence[Block], path: str) -> dict[str, Any]:
     calls = []
     for block in blocks:
         if isinstance(block, ToolUse):
-            function = {"name": block.name, "arguments": json.dumps(block.input or {})}
+            arguments = block.input if isinstance(block.input, str) else json.dumps(block.input or {})
+            function = {"name": block.name, "arguments": arguments}
             calls.append({"id": block.id, "type": "function", "function": function})
         elif isinstance(block, Thinking):
             thoughts.append(block.thinking)

@@ -33,7 +33,7 @@ _ERROR_TYPES = {
     504: "timeout_error",
 }
 
-_object_decoder = msgspec.json.Decoder(dict[str, Any])
+_object_decoder: msgspec.json.Decoder[dict[str, Any] | None] = msgspec.json.Decoder(dict[str, Any] | None)
 
 
 def anthropic_error_event(error: ClientError) -> bytes:
@@ -82,9 +82,13 @@ class MessagesResponseEncoder(ResponseEncoder):
         return anthropic_error_event(error)
 
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
-        parts = self._blocks.parts[:-1] if self._blocks.in_call else self._blocks.parts  # `input` cannot show a cut
+        parts = [part for part in self._blocks.parts if not self._lacks_input(part)]
         content = [_block(part, part.text, SIGNATURE) for part in parts]
         return {**self._base, "content": content, **self._stop_fields(), "usage": _usage(usage)}
+
+    def _lacks_input(self, part: Part) -> bool:
+        """Tell whether a part is a call that `input` cannot show: an empty one would look complete."""
+        return part.kind == "call" and (self._blocks.is_unfinished_call(part) or _input_of(part.text) is None)
 
     def _stop_fields(self) -> dict[str, str | None]:
         assert self._blocks.finished is not None
@@ -94,8 +98,8 @@ class MessagesResponseEncoder(ResponseEncoder):
         elif matched in self._job.stops and matched not in self._model_stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": str(matched)}
         else:
-            has_call = any(part.kind == "call" for part in self._blocks.parts)
-            reason = "tool_use" if has_call and not self._blocks.in_call else "end_turn"
+            calls = [part for part in self._blocks.parts if part.kind == "call"]
+            reason = "tool_use" if calls and not any(map(self._lacks_input, calls)) else "end_turn"
         return {"stop_reason": reason, "stop_sequence": None}
 
 
@@ -133,11 +137,14 @@ def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
         return {"type": "text", "text": text}
     if part.kind == "reasoning":
         return {"type": "thinking", "thinking": text, "signature": signature}
+    return {"type": "tool_use", "id": part.call_id, **part.key_field, "name": part.name, "input": _input_of(text) or {}}
+
+
+def _input_of(arguments: str) -> dict[str, Any] | None:
     try:
-        arguments = _object_decoder.decode(text)
+        return _object_decoder.decode(arguments) or {}
     except (msgspec.MsgspecError, RecursionError):
-        arguments = {}  # the call has just begun, or the model did not write an object
-    return {"type": "tool_use", "id": part.call_id, **part.key_field, "name": part.name, "input": arguments}
+        return None
 
 
 def _usage(usage: Usage) -> dict[str, Any]:

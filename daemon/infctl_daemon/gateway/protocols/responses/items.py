@@ -135,12 +135,7 @@ def _read_text(part: dict[str, Any], path: str) -> str:
 
 
 def _call_message(item: Item, name: str, arguments: Any, path: str) -> Message:
-    """Templates parse the arguments, so those that are no object, such as a call that was cut short, become `{}`."""
     text = arguments if isinstance(arguments, str) else msgspec.json.encode(arguments).decode()
-    try:
-        msgspec.json.decode(text, type=dict)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        text = "{}"
     call = {"id": _call_id(item, path), "type": "function", "function": {"name": name, "arguments": text}}
     return {"role": "assistant", "content": "", "tool_calls": [call]}
 

@@ -14,6 +14,7 @@ from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, 
 from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
 from infctl_daemon.gateway.protocols.hosted_tools import ignored_names
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields
+from infctl_daemon.gateway.protocols.responses.echo import echo_of, sampling_echo
 from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in, with_one_system
 from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools, hosted_types
 from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
@@ -33,19 +34,6 @@ from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 
 TEMPERATURE = 0.7  # SGLang's default in this API, if the model has none
 _LOGPROBS = "message.output_text.logprobs"
-# The fields that a response repeats, with their defaults.
-_ECHOED: dict[str, Any] = {
-    **dict.fromkeys(("instructions", "max_output_tokens", "previous_response_id", "temperature", "top_p", "user")),
-    "background": False,
-    "metadata": {},
-    "parallel_tool_calls": True,
-    "reasoning": {"effort": None, "summary": None},
-    "store": True,
-    "text": {"format": {"type": "text"}},
-    "tool_choice": "auto",
-    "tools": [],
-    "truncation": "disabled",
-}
 _CHAT_PARAMS = {
     "messages": "input",
     "prompt": "input",
@@ -83,6 +71,9 @@ class ResponsesBody(SamplingBody, kw_only=True):
     truncation: Literal["auto", "disabled"] | None = None
     metadata: dict[str, Any] | None = None
     user: str | None = None
+    max_tool_calls: int | None = None
+    prompt_cache_key: str | None = None
+    safety_identifier: str | None = None
     request_id: str | None = None
     chat_template_kwargs: dict[str, Any] | None = None
     conversation: msgspec.Raw = msgspec.Raw(b"")
@@ -104,6 +95,7 @@ class ResponsesRequest(ChatRequest):
         batch = ChatRequest.batch(self, generation, parsing, enforces_tools=enforces_tools)
         batch.response = self.options
         generation.sampling.setdefault("temperature", TEMPERATURE)
+        self.options.echo |= sampling_echo(generation.sampling)
         loaded = self.images.loaded if self.images else {}
         if fetched := {source: item.url for (_, source), item in loaded.items() if is_remote(source)}:
             inline_images(self.options.history, fetched)
@@ -128,7 +120,7 @@ def read_responses(body: bytes) -> ResponsesBody:
         raise invalid("background: true requires store: true", "store")
     if parsed.stream and _LOGPROBS in (parsed.include or ()):
         raise invalid("log probabilities cannot be streamed in this API; use /v1/chat/completions", "include")
-    for name in ("metadata", "user", "reasoning", "tool_choice"):
+    for name in ("metadata", "user", "reasoning", "tool_choice", "prompt_cache_key", "safety_identifier"):
         check_bytes(getattr(parsed, name), MAX_FIELD_BYTES, name)
     for name in ("tools", "text"):
         check_bytes(getattr(parsed, name), MAX_TOOL_BYTES, name)
@@ -168,7 +160,7 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
         )
     )
     chat.generation.limit_given = False  # as in SGLang, `max_output_tokens` is cut to what the context leaves
-    echo = {name: default if (value := getattr(body, name)) is None else value for name, default in _ECHOED.items()}
+    echo = echo_of(body)
     options = ResponseOptions(
         store=echo["store"],
         background=echo["background"],

@@ -55,6 +55,7 @@ class ResponsesEncoder(ResponseEncoder):
             "id": response_id(request),
             "object": "response",
             "created_at": created,
+            "completed_at": None,  # no journal has that time, and every gateway must encode the same events
             "model": batch.response_model,
             "status": "in_progress",
             "output": [],
@@ -163,13 +164,11 @@ class ItemsEncoder(PartsEncoder):
     def cut_short(self) -> bool:
         return self.finished is None or self.finished[0] != "stop"
 
-    @property
-    def _last_status(self) -> str:
-        return "incomplete" if self.cut_short or self.in_call else "completed"
+    def _status(self, part: Part, *, is_last: bool) -> str:
+        return "incomplete" if (is_last and self.cut_short) or self.is_unfinished_call(part) else "completed"
 
     def output(self) -> list[Item]:
-        last = self._last_status
-        return [self._build_item(part, last if part is self.parts[-1] else "completed") for part in self.parts]
+        return [self._build_item(part, self._status(part, is_last=part is self.parts[-1])) for part in self.parts]
 
     def event(self, name: str, /, **fields: Any) -> bytes:
         self.sequence_number += 1
@@ -221,7 +220,7 @@ class ItemsEncoder(PartsEncoder):
         return self._delta_format % (encode(text), number) if number > self._after else b""
 
     def on_close(self, part: Part) -> bytes:
-        item = self._build_item(part, self._last_status if self.finished else "completed")
+        item = self._build_item(part, self._status(part, is_last=self.finished is not None))
         location: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
         if (content := self._content(item)) is not None:
             part_event, text_event, index_field = _PART_EVENTS[content["type"]]

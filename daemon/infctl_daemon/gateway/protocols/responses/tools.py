@@ -15,6 +15,7 @@ from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.hosted_tools import forced_tool_error
 
 Tool = dict[str, Any]
+_MODES = ("auto", "none", "required")
 _CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call"}
 _CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 
@@ -82,6 +83,13 @@ def _definition(tool: Tool) -> dict[str, Any]:
     return {"description": description.strip(), "parameters": _CUSTOM_PARAMETERS}
 
 
+def plain_choice(choice: str | dict[str, Any]) -> str | dict[str, Any]:
+    """Return a mode that a client wrote as an object, such as `{"type": "auto"}`, as a string."""
+    if isinstance(choice, dict) and choice.get("type") in _MODES:
+        return str(choice["type"])
+    return choice
+
+
 def chat_choice(
     choice: str | dict[str, Any], tools: list[Tool], hosted: list[str]
 ) -> tuple[str | dict[str, Any], list[Tool]]:
@@ -89,6 +97,7 @@ def chat_choice(
 
     `hosted` are the types of the tools that were left out.
     """
+    choice = plain_choice(choice)
     if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
         path = "tool_choice.tools"
         allowed = objects(choice.get("tools"), path)
@@ -98,7 +107,7 @@ def chat_choice(
         choice = "required" if choice.get("mode") == "required" else "auto"
     if choice == "required" and hosted and not tools:
         raise forced_tool_error(hosted[0])
-    if choice in ("auto", "none", "required"):
+    if choice in _MODES:
         return choice, tools
     if isinstance(choice, dict) and choice.get("type") in ("function", "custom"):
         function = choice["function"] if isinstance(choice.get("function"), dict) else choice  # as in a chat
