@@ -58,7 +58,7 @@ def encode_relayed(
         content_type=relayed.content_type,
         body=msgspec.json.encode(fields) if relayed.raw is None else relayed.raw,
         vocab_size=worker.vocab_size,
-        max_batch=max(1, worker.max_queued // 2),  # the other half is for other requests
+        max_batch=max(1, min(worker.max_running, worker.max_queued // 2)),  # others, and the canary, get their turn
         max_choices=MAX_N,
         deterministic=worker.deterministic,
         cache_salt=worker.cache_salt,
