@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from tests.soak.pauses import find_obstacles
 from tests.soak.schedule import ETCD_OUTAGES, GATEWAY_FAULTS, GATEWAY_KILLS, VALKEY_LOSSES, Kind
-from tests.soak.settings import PLAIN_POOL
+from tests.soak.settings import NODES, PLAIN_POOL
 from tests.soak.timeline import AFTERMATH_SECONDS, Action, Exchange, Injection, Span, Timeline
 
 # The clients' own codes.
@@ -23,6 +23,7 @@ EVENTS_GONE = "events_gone"  # a 400 for streaming a stored response that has no
 MIGRATION_LIMIT = 3
 DETACH_GRACE_SECONDS = 15.0
 CATCH_UP_SECONDS = 10.0
+UNKNOWN_LAUNCH_SECONDS = 30.0
 WRITE_SECONDS = 1.0  # a background write takes up to 0.25 s on an idle machine
 
 MIN_LIMIT = 16  # one fault may hit every client at once, however short the run
@@ -77,9 +78,21 @@ def _lost_too_many_workers(exchange: Exchange, timeline: Timeline) -> bool:
     return "migration limit" in exchange.message and timeline.count_lost_workers(exchange) > MIGRATION_LIMIT
 
 
-def _had_no_group(exchange: Exchange, timeline: Timeline) -> bool:
+def _ended_in_outage(exchange: Exchange, timeline: Timeline) -> bool:
     end = Span(exchange.end - WRITE_SECONDS, exchange.end + WRITE_SECONDS)  # outages are sampled
-    return exchange.pool == PLAIN_POOL and any(outage.overlaps(end) for outage in timeline.outages[PLAIN_POOL])
+    return any(outage.overlaps(end) for outage in timeline.outages[exchange.pool])
+
+
+def _had_no_group(exchange: Exchange, timeline: Timeline) -> bool:
+    return exchange.pool == PLAIN_POOL and _ended_in_outage(exchange, timeline)
+
+
+def _had_no_node(exchange: Exchange, timeline: Timeline) -> object:
+    """Two nodes were dead while the third was drained, so no launch could be on its way."""
+    losses = timeline.find([Kind.KILL_NODES], exchange)
+    drains = timeline.find([Kind.DRAIN_NODE], exchange, [f"node/{NODES[0]}"])
+    has_waited = exchange.end - exchange.start >= UNKNOWN_LAUNCH_SECONDS
+    return losses and drains and has_waited and _ended_in_outage(exchange, timeline)
 
 
 def _met_overload(exchange: Exchange, timeline: Timeline) -> object:
@@ -196,6 +209,13 @@ ALLOWANCES = (
         "Without it, streams fail after 30 s and new requests get 503.",
         _had_no_group,
         share=0.1,
+    ),
+    Allowance(
+        "no node to launch on",
+        ("unavailable",),
+        "operate/one-replica.md",
+        "Wait up to 30 s for that to change",
+        _had_no_node,
     ),
     Allowance(
         "pool full",
