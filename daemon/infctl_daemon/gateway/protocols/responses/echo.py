@@ -12,13 +12,10 @@ _DEFAULTS: dict[str, Any] = {
     "background": False,
     "instructions": None,
     "max_output_tokens": None,
-    "max_tool_calls": None,
     "metadata": {},
     "parallel_tool_calls": True,
     "previous_response_id": None,
-    "prompt_cache_key": None,
     "reasoning": {"effort": None, "summary": None},
-    "safety_identifier": None,
     "store": True,
     "text": None,
     "tool_choice": "auto",
@@ -27,6 +24,12 @@ _DEFAULTS: dict[str, Any] = {
     "truncation": "disabled",
     "user": None,
 }
+_WITHOUT_EFFECT = {
+    "max_tool_calls": None,
+    "prompt_cache_key": None,
+    "safety_identifier": None,
+    "service_tier": "default",
+}
 _SAMPLING_DEFAULTS = {"temperature": 1.0, "top_p": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
 
 
@@ -34,7 +37,7 @@ def echo_of(body: msgspec.Struct) -> dict[str, Any]:
     """Return the fields of a validated body, except those of `sampling_echo`."""
     echo = {name: default if (value := getattr(body, name)) is None else value for name, default in _DEFAULTS.items()}
     return echo | {
-        "service_tier": "default",
+        **_WITHOUT_EFFECT,
         "text": {"format": _text_format(echo["text"].format if echo["text"] else None)},
         "tool_choice": _tool_choice(echo["tool_choice"] or "auto"),
         "tools": [_tool(tool) for tool in echo["tools"]],

@@ -71,9 +71,6 @@ class ResponsesBody(SamplingBody, kw_only=True):
     truncation: Literal["auto", "disabled"] | None = None
     metadata: dict[str, Any] | None = None
     user: str | None = None
-    max_tool_calls: int | None = None
-    prompt_cache_key: str | None = None
-    safety_identifier: str | None = None
     request_id: str | None = None
     chat_template_kwargs: dict[str, Any] | None = None
     conversation: msgspec.Raw = msgspec.Raw(b"")
@@ -120,7 +117,7 @@ def read_responses(body: bytes) -> ResponsesBody:
         raise invalid("background: true requires store: true", "store")
     if parsed.stream and _LOGPROBS in (parsed.include or ()):
         raise invalid("log probabilities cannot be streamed in this API; use /v1/chat/completions", "include")
-    for name in ("metadata", "user", "reasoning", "tool_choice", "prompt_cache_key", "safety_identifier"):
+    for name in ("metadata", "user", "reasoning", "tool_choice"):
         check_bytes(getattr(parsed, name), MAX_FIELD_BYTES, name)
     for name in ("tools", "text"):
         check_bytes(getattr(parsed, name), MAX_TOOL_BYTES, name)
