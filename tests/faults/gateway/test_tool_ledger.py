@@ -131,7 +131,7 @@ async def test_a_kill_neither_repeats_nor_loses_a_payment(cluster, http, databas
             (await http.post(cluster.fault_url, json=fault)).raise_for_status()
 
     # From the token that the agent waits for, the rest of the response would take minutes.
-    needed = FIRST.partition(' "arguments"')[0] if step == "streaming" else FIRST
+    needed = FIRST.partition(' "arguments"')[0] if step == "streaming" else FIRST + ","
     await set_pace(20, tokens=token_count(cluster, needed) + 2, call=True)
     try:
         agent = await start_agent(step)
@@ -293,11 +293,11 @@ async def test_a_refused_rerun_supersedes_the_old_call_and_can_be_retried(cluste
     assert len(sql(database, "select * from payments")) == 1
 
 
-async def test_a_takeover_continues_from_the_end_of_claimed_arguments(cluster, client, http, database):
+async def test_a_takeover_continues_from_the_end_of_a_claimed_call(cluster, client, http, database):
     request, call = await generate(http, cluster.url, **{"x-infctl-resume": "on", "x-infctl-journal": "sync"})
     kill_gateway(cluster)
-    # a client can run the call one brace before its text ends
-    delivered = token_count(cluster, FIRST.removesuffix("}"))
+    # a client can run the call before the end token
+    delivered = token_count(cluster, ONE_CALL)
     for kv in (await cluster.store.range(cluster.keys.request_tokens(request))).kvs:
         segment = decode(SegmentRecord, kv.value)
         ids = segment.ids[: max(0, delivered - segment.start)]
