@@ -1,5 +1,6 @@
 """Other people's clients against `infctl serve` with a real model. The last test kills a scheduler."""
 
+import importlib.resources
 import json
 import subprocess
 
@@ -53,6 +54,8 @@ def generate_on_each_group(http):
 def test_sglangs_benchmarks_run_unchanged_and_flush_every_group(smollm, http, tmp_path):
     generate_on_each_group(http)
     assert generate_on_each_group(http) == [8, 8]
+    # server_batch imports this, but only SGLang's `test` extra installs it
+    (tmp_path / "tabulate").symlink_to(importlib.resources.files("tabulate"))
     argv = [SGLANG_PYTHON, "-c", BENCHMARKS, "--base-url", smollm.url]
     env = smollm.env | {"HF_HUB_OFFLINE": "1"}
     process = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True)
