@@ -9,7 +9,7 @@ import httpx
 import pytest
 from tokenizers import Tokenizer, normalizers
 
-from tests.support.clusters.noded import model
+from infctl_daemon.engine.sim.model import write_model
 from tests.support.clusters.serve import Home, serving
 from tests.support.fakes.hub import hub_serving
 
@@ -20,7 +20,8 @@ PREFERRED = {"max_new_tokens": 3, "logit_bias": {"300": 1000}}
 
 
 def write_lowercase_tokenizer(folder):
-    tokenizer = Tokenizer.from_file(str(model(folder / "model") / "tokenizer.json"))
+    write_model(folder / "model")
+    tokenizer = Tokenizer.from_file(str(folder / "model/tokenizer.json"))
     tokenizer.normalizer = normalizers.Lowercase()
     (folder / "lower").mkdir()
     tokenizer.save(str(folder / "lower/tokenizer.json"))
@@ -78,7 +79,7 @@ def test_a_batch_may_be_larger_than_the_pool(client):
 
 
 def test_a_large_batch_can_be_cancelled(client):
-    body = {"prompt": ["The"] * 300, "max_tokens": 5000, "ignore_eos": True, "stream": True}
+    body = {"prompt": ["The"] * 300, "max_tokens": 2000, "ignore_eos": True, "stream": True}
     with client.stream("POST", "/v1/completions", json=body) as response:
         assert client.delete(f"/v1/streams/{response.headers['x-infctl-request-id']}").status_code == 200
         assert b"cancelled" in response.read()

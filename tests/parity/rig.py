@@ -113,7 +113,11 @@ class Rig:
         return has_reasoning_parser and family.tool_parser in self.installed["tools"]
 
     async def start(
-        self, family: Family, capabilities: tuple[str, ...] = CAPABILITIES, more_flags: tuple[str, ...] = ()
+        self,
+        family: Family,
+        capabilities: tuple[str, ...] = CAPABILITIES,
+        more_flags: tuple[str, ...] = (),
+        routes: tuple[str, ...] = (),
     ) -> Engine:
         """Start an engine, and wait until the gateway routes to it."""
         if not self.has_parsers(family):
@@ -148,6 +152,7 @@ class Rig:
             reasoning_parser=family.reasoning_parser,
             tool_call_parser=family.tool_parser,
             capabilities=list(capabilities),
+            routes=list(routes),
             http_options=read_http_options(flags),
         )
         engine = Engine(model, server["pid"], record, self.stage.http)

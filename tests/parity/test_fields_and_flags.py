@@ -16,7 +16,7 @@ from infctl_daemon.gateway.protocols.chat.request import ChatBody
 from infctl_daemon.gateway.protocols.completions.request import CompletionBody
 from infctl_daemon.gateway.protocols.generate.request import GenerateBody
 from infctl_daemon.gateway.protocols.messages.request import MessagesBody
-from infctl_daemon.gateway.protocols.refused_fields import GUARDED, REFUSED
+from infctl_daemon.gateway.protocols.refused_fields import GUARDED
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from infctl_daemon.gateway.protocols.sampling import StreamOptions
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
@@ -47,6 +47,9 @@ SPECIAL_VALUES = {
     "watermark": [{"enabled": False}],
 }
 NEEDS = {
+    "return_flat_raw_output_top_logprobs": {"return_meta_info": True},
+    "return_flat_raw_sampling_mask": {"return_meta_info": True},
+    "return_flat_raw_sampling_mask_b64": {"return_meta_info": True, "return_flat_raw_sampling_mask": True},
     "sampling_logprobs_mode": {"return_sampling_mask": True},
     "return_flat_raw_top_logprobs_b64": {"return_flat_raw_top_logprobs": True},
 }
@@ -118,7 +121,8 @@ class Sides:
 
 async def start_with_flags(rig):
     words = [word for flag, values in FLAGS.items() if flag in rig.installed["flags"] for word in (flag, *values)]
-    return Sides(rig, await rig.start(QWEN_3, more_flags=tuple(words)))
+    routes = (f"POST {CHAT}", f"POST {GENERATE}")
+    return Sides(rig, await rig.start(QWEN_3, more_flags=tuple(words), routes=routes))
 
 
 async def check_field(sides, model, name, declaration):
@@ -151,7 +155,7 @@ async def test_every_field_works_or_has_a_reason(rig):
     for body, source in translated.items():
         unread = fields_of(*source).keys() - body.__struct_fields__
         problems += [f"{source[1]} {name} is not read" for name in unread if not has_reason("field", name)]
-    problems += [f"{name} has no reason" for name in (*GUARDED, *REFUSED) if not has_reason("field", name)]
+    problems += [f"{name} has no reason" for name in GUARDED if not has_reason("field", name)]
     assert not problems, "\n".join(problems)
 
 

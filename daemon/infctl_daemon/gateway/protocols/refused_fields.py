@@ -6,18 +6,13 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from infctl_daemon.gateway.errors import invalid
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.size_limits import MAX_FIELDS, check_at_most
 from infctl_engine.protocol import OPTIONS_FIELD
 
-# The client could not use an answer without these, so it gets an error.
-REFUSED = {
-    "input_embeds": "the gateway needs a prompt of text or token ids",
-    **dict.fromkeys(
-        ("return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask"),
-        "SGLang cannot stream it, and the gateway always streams from the engine; use the nested form",
-    ),
-}
+# SGLang cannot stream these, so a request with one is relayed.
+WHOLE_ONLY = ("return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask")
 # These are left out, and named in `x-infctl-ignored`.
 GUARDED = frozenset({
     # addresses, ranks and other requests
@@ -36,11 +31,18 @@ _HEADER_SAFE = re.compile(r"[A-Za-z0-9_.-]{1,80}")
 MAX_NAMES = 32  # nginx's default buffer for all headers of a response is 4 kB
 
 
+class NeedsRelay(ClientError):
+    """Only SGLang's own route can serve the request. The client sees this error if no engine offers that."""
+
+    def __init__(self, name: str) -> None:
+        message = f"{name} is not supported without a unified group that has the engine plugin; use the nested form"
+        super().__init__(ErrorType.INVALID_REQUEST, message, param=name)
+
+
 def check_refused(fields: Mapping[str, Any]) -> None:
     """Raise ClientError for a refused field, unless its value is null, false or empty."""
-    for name, reason in REFUSED.items():
-        if fields.get(name):
-            raise invalid(f"{name} is not supported: {reason}", name)
+    if fields.get("input_embeds"):
+        raise invalid("input_embeds is not supported: send text or token ids", "input_embeds")
     params = fields.get("custom_params") or {}
     if not isinstance(params, dict):
         raise invalid("custom_params must be an object", "custom_params")
@@ -53,7 +55,11 @@ def check_refused(fields: Mapping[str, Any]) -> None:
 def split_guarded(fields: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return the fields that an engine may get, and the names of the others. Raises ClientError."""
     check_refused(fields)
-    given = {name: value for name, value in fields.items() if value is not None and name not in REFUSED}
+    for name in WHOLE_ONLY:
+        if fields.get(name):
+            raise NeedsRelay(name)
+    empty = ("input_embeds", *WHOLE_ONLY)
+    given = {name: value for name, value in fields.items() if value is not None and name not in empty}
     allowed = {name: value for name, value in given.items() if name not in GUARDED}
     return allowed, [name for name in given if name in GUARDED]
 

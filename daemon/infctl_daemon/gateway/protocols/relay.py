@@ -11,7 +11,7 @@ import msgspec
 
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.json_body import decode
-from infctl_daemon.gateway.protocols.refused_fields import GUARDED, check_refused
+from infctl_daemon.gateway.protocols.refused_fields import GUARDED, check_refused, drop_unread_params
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts, check_body_media
 from infctl_daemon.gateway.request.relayed import RELAYED_FIELD, RelayedRequest
@@ -71,8 +71,11 @@ def make_batch(relayed: RelayedRequest, hosts: AllowedHosts, default_model: str 
     if isinstance(fields.get("lora_path"), str):
         generation.extra["lora_path"] = fields.pop("lora_path")
     ignored: set[str] = set()
-    for settings in _list_settings(fields):
+    all_settings = _list_settings(fields)
+    has_processor = any(settings.get("custom_logit_processor") for settings in all_settings)  # SGLang checks its flag
+    for settings in all_settings:
         ignored |= _check_settings(settings)
+        ignored.update(drop_unread_params(settings, has_processor=has_processor))
         for name in _TOKEN_LIMITS:
             if type(limit := settings.get(name)) is int and 0 <= limit < 2**31:
                 generation.max_new = limit
@@ -96,7 +99,7 @@ def _check_settings(settings: dict[str, Any]) -> set[str]:
     for name, value in settings.items():
         if isinstance(value, list) and value and not isinstance(value[0], int | float):
             check_at_most(len(value), MAX_TEXTS, "entries", name[:MAX_NAME])
-    return {name for name in settings.keys() & {*GUARDED, "rid"} if settings.pop(name) is not None}
+    return {name for name in settings.keys() & {*GUARDED, "rid", "custom_labels"} if settings.pop(name) is not None}
 
 
 def _read_form(body: bytes, boundary: str) -> list[tuple[str, str]]:

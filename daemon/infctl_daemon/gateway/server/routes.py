@@ -24,6 +24,7 @@ from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
+from infctl_daemon.gateway.protocols.refused_fields import NeedsRelay
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
 from infctl_daemon.gateway.protocols.relay import FORM, read_relayed
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
@@ -151,7 +152,13 @@ class ClientRoutes:
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
         self.shedder.check()
-        parsed = await self._read(name, request)
+        try:
+            parsed = await self._read(name, request)
+        except NeedsRelay:
+            if (route := _route_of(request)) not in self.table.known_routes:
+                raise
+            name = RELAY
+            parsed = await asyncio.to_thread(read_relayed, route, (), "", request[BODY], self.media_hosts)
         target = self.names.resolve(request, parsed.model)
         request[MODEL] = target.model
         rate_limiter = rate_limiter_of(request)

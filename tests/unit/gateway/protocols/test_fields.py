@@ -12,7 +12,7 @@ from infctl_daemon.gateway.protocols.chat.request import ChatBody, read_chat
 from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.completions.request import CompletionBody, read_completion
 from infctl_daemon.gateway.protocols.generate.request import GenerateBody, read_generate
-from infctl_daemon.gateway.protocols.refused_fields import GUARDED, MAX_NAMES, REFUSED, ignored_header
+from infctl_daemon.gateway.protocols.refused_fields import GUARDED, MAX_NAMES, WHOLE_ONLY, ignored_header
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
@@ -42,7 +42,7 @@ def test_null_means_left_out(body):
 
 @pytest.mark.parametrize("body", READERS)
 def test_refused_fields_are_named_unless_they_are_empty(body):
-    for name in REFUSED:
+    for name in ("input_embeds", *WHOLE_ONLY):
         with pytest.raises(ClientError, match=f"^{name} is not supported") as caught:
             read(body, **{name: "x"})
         assert caught.value.param == name
