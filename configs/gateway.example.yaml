@@ -39,7 +39,7 @@ peer: "127.0.0.1:0"                 # for other gateways; with several hosts, us
 maxChoices: 2048                    # prompts times n of one request
 maxTopLogprobs: 256                 # alternatives for each token
 # maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
-mediaUrlHosts: []                   # hosts that media may be fetched from: cdn.example.com, "*.example.com", "*"
+mediaUrlHosts: []                   # sources of media: cdn.example.com, "*.example.com", "@public", "file:///photos"
 # accessLog: /var/log/infctl-gateway/access.log   # one JSON line for each request; default: none
 # corsOrigins: [https://chat.example.com]   # web pages that may call the gateway; "*": all; default: none
 keepAliveSeconds: 15                # send a keep-alive after this much silence, so that proxies keep the stream open
@@ -70,8 +70,9 @@ responses:                          # stored responses of /v1/responses (docs/cl
 
 images:                             # limits for one chat request (docs/clients/images.md)
   maxCount: 100
-  maxBytes: 33554432                # of all files; data URLs also count against maxBodyBytes
-  maxPixels: 50000000               # of one image
+  maxBytes: 67108864                # of all files
+  # maxFileBytes: 8388608           # of one URL or local file
+  maxPixels: 110000000              # of one image
   maxTotalPixels: 400000000
   fetchSeconds: 10                  # for URLs of the hosts in mediaUrlHosts
 

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import re
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
-from infctl_engine.protocol import MEDIA_KINDS, PROCESSOR_FIELD, MediaItem, MediaPrompt, Rendered, RenderedMedia
+from infctl_engine.protocol import MEDIA_KINDS, MediaItem, MediaPrompt, Rendered, RenderedMedia
 from infctl_engine.replay import Hooks, Original
 
 _DATA_FIELDS = tuple(f"{kind}_data" for kind in MEDIA_KINDS)
+# These also go with the requests that count tokens or compute a prefix, unlike the other fields of a chat.
+_PROCESSOR_FIELD = re.compile(r"image|video|audio|modalities|_patch|^mm_")
 
 
 def describe(manager: Any, generation: Any, rendered: Rendered) -> None:
@@ -33,7 +36,7 @@ def describe(manager: Any, generation: Any, rendered: Rendered) -> None:
             for url, item in map(_split_item, value or ()):
                 media.urls.append(url)
                 prompt.items.setdefault(name, []).append(item)
-        elif value and PROCESSOR_FIELD.search(name):
+        elif value and _PROCESSOR_FIELD.search(name):
             prompt.fields[name] = value
     tokens = getattr(manager.mm_processor, "mm_tokens", None)
     for kind in MEDIA_KINDS:

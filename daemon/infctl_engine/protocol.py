@@ -5,7 +5,6 @@ A launch keeps its plugin through an upgrade, so fields may be added here but ne
 
 from __future__ import annotations
 
-import re
 import zlib
 from collections.abc import Sequence
 from itertools import groupby, pairwise
@@ -36,7 +35,7 @@ PROMPT_PREFIX = "input_"  # of the fields of `meta_info` that only the first fra
 MAX_JOINED_STEPS = 128
 
 MEDIA_KINDS = ("image", "video", "audio")
-PROCESSOR_FIELD = re.compile(r"image|video|audio|modalities|_patch|^mm_")  # in the name of an option for media
+
 
 Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
 """A piece of a chat's answer. `call` has the name of a new tool call, and `arguments` continues the last call."""

@@ -540,7 +540,7 @@ components:
         x-infctl-request-id: {$ref: "#/components/headers/requestId"}
         x-infctl-recovery: {$ref: "#/components/headers/recovery"}
         x-infctl-ignored:
-          description: Request fields that were left out or are not enforced, `tools.TYPE` for hosted tools that were left out (at most 16), and `images` if a text-only model was not shown those of a tool result.
+          description: Request fields that were left out or are not enforced, `tools.TYPE` for hosted tools that were left out (at most 16), and `images`, `video` or `audio` if a model was not shown those of a tool result.
           schema: {type: string}
         x-infctl-position: {$ref: "#/components/headers/position"}
       content:

@@ -1,4 +1,4 @@
-"""Image chats through a gateway on the real SGLang, with a tiny random vision model in float32."""
+"""Chats with images and video through a gateway on the real SGLang, with a tiny random vision model in float32."""
 
 import asyncio
 import contextlib
@@ -16,11 +16,11 @@ from infctl.store.records import Secret
 from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.clusters.moves import Moves
-from tests.support.engines.real_engine import fast_start, need_sglang
+from tests.support.engines.real_engine import fast_start, need_sglang, need_sglang_1
 from tests.support.engines.sglang_site.fault_hooks import hold_at
 from tests.support.engines.tiny_model import CONTEXT
 from tests.support.engines.tiny_vision_model import write_vision_model
-from tests.support.inputs.images import image, picture, text, tool_turn, user
+from tests.support.inputs.images import image, picture, text, tool_turn, user, video
 
 pytestmark = [
     pytest.mark.faults,
@@ -65,7 +65,11 @@ def chat(messages, **more):
     return {"model": "tiny", "messages": messages, "max_tokens": TOKENS, "temperature": 0, "ignore_eos": True, **more}
 
 
-@pytest.mark.parametrize("messages", [TWO_IMAGES, tool_turn(text("Here"), image(picture(3)))], ids=["user", "tool"])
+@pytest.mark.parametrize(
+    "messages",
+    [TWO_IMAGES, tool_turn(text("Here"), image(picture(3))), [user(video(1, max_frames=2), image(picture()))]],
+    ids=["user", "tool", "video"],
+)
 async def test_the_answer_and_the_count_are_those_of_sglangs_own_route(cluster, http, messages):
     body = chat(messages, logit_bias=dict.fromkeys(cluster.media.values(), -100), max_tokens=8)
     key = decode(Secret, (await cluster.store.get(cluster.keys.secret("b"))).value).api_key
@@ -77,6 +81,15 @@ async def test_the_answer_and_the_count_are_those_of_sglangs_own_route(cluster, 
     room = CONTEXT - direct["usage"]["prompt_tokens"]
     too_long = (await http.post(CHAT, json={**body, "max_tokens": room + 1})).json()["error"]  # counted before it runs
     assert too_long["code"] == "context_length_exceeded" and f"total of {CONTEXT + 1} tokens" in too_long["message"]
+
+
+async def test_the_processor_gets_its_options(http):
+    async def answer(*seeds, **more):
+        body = chat([user(*(image(picture(seed)) for seed in seeds))], max_tokens=8, **more)
+        return (await http.post(CHAT, json=body)).json()["choices"][0]["message"]
+
+    need_sglang_1()
+    assert await answer(1, 2, mm_processor_kwargs={"reverse": True}) == await answer(2, 1) != await answer(1, 2)
 
 
 async def test_placeholders_and_bad_images_hurt_no_worker(cluster, http):
@@ -112,13 +125,13 @@ async def test_a_moved_chat_finds_its_slices_in_the_cache(cluster, http):
     assert context <= await moves.prefilled("b") - prefilled < context + 128, "each token once, and perhaps a canary"
 
 
-async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
-    """The last test here, because the group stays down."""
-    body = chat([user(image(picture(5)), *TWO_IMAGES[0]["content"])], return_token_ids=True)  # `b` has not seen it
+async def test_a_chat_with_media_survives_a_killed_scheduler(cluster, http):
+    """The last test here, because the group stays down. With a video, the processor tokenises all its text again."""
+    body = chat([user(video(5), *TWO_IMAGES[0]["content"])], return_token_ids=True)  # `b` has not seen it
     whole = (await http.post(CHAT, json=body, headers={"x-infctl-group": "a"})).json()
     expected = whole["choices"][0]["token_ids"]
     prompt = whole["usage"]["prompt_tokens"]
-    other = {**body, "messages": [user(image(picture(6)), *TWO_IMAGES[0]["content"])], "max_tokens": 8}
+    other = {**body, "messages": [user(video(6), *TWO_IMAGES[0]["content"])], "max_tokens": 8}
     assert (await http.post(CHAT, json=other)).json()["choices"][0]["token_ids"] != expected[:8]
     (scheduler,) = (
         process for process in await cluster.tree("a") if "sglang::scheduler" in " ".join(process.cmdline())

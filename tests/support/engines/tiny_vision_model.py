@@ -17,12 +17,16 @@ MEDIA = {
     "image_token_id": "<|image_pad|>",
     "video_token_id": "<|video_pad|>",
 }
-CHAT_TEMPLATE = (
-    "{% for m in messages %}<|{{ m['role'] }}|>\n{% if m['content'] is string %}{{ m['content'] }}{% else %}"
-    "{% for part in m['content'] %}{% if part['type'] == 'image' %}<|vision_start|><|image_pad|><|vision_end|>"
-    "{% else %}{{ part['text'] }}{% endif %}{% endfor %}{% endif %}<|end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|assistant|>\n{% endif %}"
-)
+
+
+def chat_template(**placeholders):
+    """Return a template that shows these kinds of media."""
+    media = "".join(f"{{% elif part['type'] == '{kind}' %}}{text}" for kind, text in placeholders.items())
+    return (
+        "{% for m in messages %}<|{{ m['role'] }}|>\n{% if m['content'] is string %}{{ m['content'] }}{% else %}"
+        "{% for part in m['content'] %}{% if part['type'] == 'text' %}{{ part['text'] }}" + media + "{% endif %}"
+        "{% endfor %}{% endif %}<|end|>\n{% endfor %}{% if add_generation_prompt %}<|assistant|>\n{% endif %}"
+    )
 
 
 def write_vision_model(out):
@@ -69,12 +73,14 @@ def write_vision_model(out):
         },
         "tokenizer_config.json": {
             **json.loads((out / "tokenizer_config.json").read_text()),
-            "chat_template": CHAT_TEMPLATE,
+            "chat_template": chat_template(
+                image="<|vision_start|><|image_pad|><|vision_end|>", video="<|vision_start|><|video_pad|><|vision_end|>"
+            ),
         },
     }
     for name, content in files.items():
         (out / name).write_text(json.dumps(content))
-    _write_weights(out / "model.safetensors", _shapes(language["vocab_size"]))
+    write_weights(out / "model.safetensors", _shapes(language["vocab_size"]))
     return ids
 
 
@@ -111,7 +117,7 @@ def _shapes(vocab):
     return shapes
 
 
-def _write_weights(path, shapes):
+def write_weights(path, shapes):
     """Write a safetensors file. The scale is wide, because with a narrow one the output repeats itself."""
     draw = random.Random(0)
     header = {}

@@ -1,7 +1,8 @@
-"""Fetching an image ends at its deadline. The other cases are in tests/faults/gateway/test_images.py."""
+"""The deadline and the addresses of a fetch. The other cases are in tests/faults/gateway/test_images.py."""
 
 import asyncio
 import dataclasses
+import socket
 
 import aiohttp
 import pytest
@@ -9,8 +10,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.request import images
 from infctl_daemon.gateway.request.images import ImageLoader
 from tests.support.clusters.in_process import DEFAULTS
+from tests.support.inputs.images import picture
 
 
 async def test_image_fetch_times_out():
@@ -26,3 +29,24 @@ async def test_image_fetch_times_out():
         )
         with pytest.raises(ClientError, match=r"image 1 could not be fetched: .*images\.fetchSeconds"):
             await loader.load([("image", str(server.make_url("/")))])
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_an_unlisted_host_must_have_a_public_address(host, monkeypatch):
+    requests = []
+
+    async def serve(request):
+        requests.append(request)
+        return web.Response(body=picture())
+
+    app = web.Application()
+    app.router.add_get("/", serve)
+    connector = aiohttp.TCPConnector(family=socket.AF_INET, socket_factory=images.open_public_socket)
+    async with TestServer(app) as server, aiohttp.ClientSession(connector=connector) as public_http:
+        loader = ImageLoader(DEFAULTS.images, ["@public"], None, public_http)
+        sources = [("image", f"http://{host}:{server.port}/")]
+        with pytest.raises(ClientError, match="private address"):
+            await loader.load(sources)
+        assert not requests
+        monkeypatch.setattr(images, "is_public", lambda address: True)
+        assert (await loader.load(sources))[0].size == (112, 84)

@@ -28,7 +28,7 @@ from infctl_daemon.gateway.protocols.sse import (
     ParsingChoiceEncoder,
     ResponseEncoder,
 )
-from infctl_daemon.gateway.protocols.usage import Usage
+from infctl_daemon.gateway.protocols.usage import PromptDetails, Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.streams.abort import ABORTED
 from infctl_daemon.gateway.streams.ports import FastPathStream, Subscriber
@@ -476,7 +476,10 @@ class ResponseWriter:
         completion = sum(choice.count for choice in self.choices)
         reasoning = sum(choice.reasoning_tokens for choice in self.choices)
         recomputed = sum(choice.job.recomputed for choice in self.choices)
-        return Usage.of(prompt, completion, sum(job.cached for job in prompts), reasoning, recomputed)
+        usage = Usage.of(prompt, completion, sum(job.cached for job in prompts), reasoning, recomputed)
+        if media_tokens := prompts[0].media_tokens:  # a chat has only one prompt
+            usage.prompt_tokens_details = PromptDetails(usage.cached_tokens, **media_tokens)
+        return usage
 
     def body(self) -> Any:
         """Return the body of a non-streaming response."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 import msgspec
 
 
-class PromptDetails(msgspec.Struct):
-    """Prompt tokens that the first worker found in its prefix cache."""
+class PromptDetails(msgspec.Struct, omit_defaults=True):
+    """Prompt tokens that the first worker found in its prefix cache, and those of each kind of media."""
 
     cached_tokens: int
+    image_tokens: int = 0
+    video_tokens: int = 0
+    audio_tokens: int = 0
 
 
 class CompletionDetails(msgspec.Struct):

@@ -19,10 +19,10 @@ from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import mismatch
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
-from infctl_daemon.gateway.upstream.frames import Frame, FrameReader, IncrementalReader
+from infctl_daemon.gateway.upstream.frames import Frame, FrameMeta, FrameReader, IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import FastPath
-from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED
+from infctl_engine.protocol import MEDIA_KINDS, PARSED_DIFFERENTLY, PARSER_FAILED
 
 
 class FailureSink(Protocol):
@@ -130,14 +130,16 @@ class Attempt:
             self._held_frames.append(frame)
         return not self._unconfirmed
 
-    def _check_prompt_length(self, engine_tokens: int | None) -> bool:
+    def _check_prompt_length(self, meta: FrameMeta) -> bool:
         """Learn the length of a prompt with media from its first attempt, and fail a replay that has another.
 
         The engine expands media again in each attempt, and without the plugin it may also tokenise all the text again.
         """
         job = self.stream.job
+        engine_tokens = meta.prompt_tokens
         if not engine_tokens or not any(map(job.request.extra.get, MEDIA_FIELDS)):
             return True
+        job.media_tokens = {f"{kind}_tokens": getattr(meta, f"{kind}_tokens") or 0 for kind in MEDIA_KINDS}
         if not self.base:
             job.image_tokens = engine_tokens - len(job.prompt_ids)
         elif engine_tokens != (expected := job.prompt_tokens + self.base):
@@ -185,9 +187,7 @@ class Attempt:
             self._fail(*_classify_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
             return
         first_meta = None if frame.start else frame.meta
-        if first_meta is not None and not (
-            self.fits_transfer(frame) and self._check_prompt_length(first_meta.prompt_tokens)
-        ):
+        if first_meta is not None and not (self.fits_transfer(frame) and self._check_prompt_length(first_meta)):
             return
         if self._unconfirmed and frame.error is None and not self._confirm_replay(frame):
             return

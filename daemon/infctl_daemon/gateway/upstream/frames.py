@@ -30,6 +30,9 @@ class FrameMeta(msgspec.Struct):
     prompt_tokens: int | None = None
     cached_tokens: int | None = None
     cached_tokens_details: dict[str, Any] | None = None
+    image_tokens: int | None = None
+    video_tokens: int | None = None
+    audio_tokens: int | None = None
     weight_version: Any = None
     infctl_ack: Any = None  # the engine plugin's receipt: a list that begins with the number of restored tokens
 

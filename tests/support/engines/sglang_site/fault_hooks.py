@@ -121,8 +121,11 @@ def install():
         target = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammarBackend.apply_vocab_mask"
         HookRegistry.register(target, _mask_on_cpu, HookType.REPLACE)
     if "--enable-multimodal" in sys.argv:  # Qwen's image processor imports newer models, which look these up
+        import media_decoders
         import torch
 
+        target = "sglang.srt.managers.tokenizer_manager.TokenizerManager.__init__"
+        HookRegistry.register(target, media_decoders.after_start, HookType.AFTER)
         for name in (
             "sigmoid_mul",
             "qk_gemma_rmsnorm",

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_engine.protocol import MEDIA_KINDS, PROCESSOR_FIELD
+from infctl_engine.protocol import MEDIA_KINDS
 
 Message = dict[str, Any]
 BLANK = (  # 64 x 64 pixels
@@ -64,14 +64,6 @@ def _find_media(message: Message) -> list[Any]:
 
 def media_in(messages: list[Message]) -> list[MediaPart]:
     return [part for message in messages for part in _find_media(message)]
-
-
-def list_options(rendering: dict[str, Any], media: list[MediaPart]) -> list[str]:
-    """Return the names of the chat's options for the processor."""
-    names = [name for name, value in rendering.items() if value and PROCESSOR_FIELD.search(name)]
-    if any(part.options for part in media):
-        names.append("media_options")
-    return [name for name in names if name.isascii() and name.isidentifier()]
 
 
 def _replace_media(message: Message, change: Callable[[Any], str | dict[str, Any]]) -> Message:

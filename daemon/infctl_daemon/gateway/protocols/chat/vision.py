@@ -63,8 +63,8 @@ class MediaRenderer:
             media_prompt=rendered.media.prompt if rendered.media else None,
         )
         ignored = chat.ignored
-        if rendered.media is None:
-            ignored = [*ignored, *parts.list_options(chat.rendering, media_parts)]
+        if rendered.media is None and any(part.options for part in media_parts):
+            ignored = [*ignored, "media_options"]
         tokens = len(rendered.input_ids) + generation.image_tokens + (generation.max_new or 0)
         if len(items) > 1 and tokens > self.served.record.context_length:
             await self._count_together(rendered, data, placed)
