@@ -111,7 +111,6 @@ def test_smolvlm_describes_a_picture_also_through_a_killed_scheduler(tmp_path, t
     body = chat(image(draw_circle((1024, 256) if tiles else (512, 512))), text("Describe this picture in detail."))
     with serving(home, model, *FLAGS, "--python", str(python)):
         direct = ask(body | {"model": home.model}, *asyncio.run(find_engine(home)))
-        print(direct)
         assert "red" in direct[0]
         assert ask(body, home.url) == direct
         assert ask_through_a_kill(home, body) == direct

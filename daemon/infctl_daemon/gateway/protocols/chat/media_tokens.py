@@ -39,7 +39,7 @@ class TokenCounter:
         name = f"{item.kind}_data"
         alone = known.prompt
         if alone and prompt:
-            fields = prompt.fields | alone.fields
+            fields = prompt.fields | {"modalities": alone.fields.get("modalities")}  # it has an entry for each item
             alone = replace(alone, items={name: [prompt.items[name][index]]}, fields=fields)
         key = hash(msgspec.json.encode([item.size or item.key, alone]))
         if (tokens := known.tokens.get(key)) is None:
