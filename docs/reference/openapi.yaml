@@ -526,7 +526,7 @@ components:
     recovery:
       description: The recovery contract, which describes what happens if the worker fails.
       required: true
-      schema: {type: string, pattern: '^(exact|continuable|none)(; .*)?$'}
+      schema: {type: string, pattern: '^(exact|continuable|restart-only|none)(; .*)?$'}
     position:
       description: The number of tokens skipped by a resumed response.
       schema: {type: string}
