@@ -613,7 +613,7 @@ components:
       properties:
         model: {type: string}
         stream: {type: boolean}
-        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: false}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
+        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, include_internal_content: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
         temperature: {type: [number, 'null']}
         top_p: {type: [number, 'null']}
         top_k: {type: [integer, 'null']}
@@ -651,6 +651,9 @@ components:
         return_cached_tokens_details: {type: boolean}
         return_spec_tokens_details: {type: boolean}
         recovery: {type: [string, 'null']}
+        user: {}
+        custom_logit_processor: {type: [string, array, 'null'], items: {anyOf: [{type: string}, {type: 'null'}]}}
+        custom_params: {type: [object, 'null']}
         messages: {type: array, items: {type: object}}
         max_tokens: {type: [integer, 'null']}
         max_completion_tokens: {type: [integer, 'null']}
@@ -661,13 +664,11 @@ components:
         parallel_tool_calls: {type: [boolean, 'null']}
         separate_reasoning: {type: boolean}
         stream_reasoning: {type: boolean}
-        modalities: {type: [array, 'null'], items: {type: string}}
         reasoning_effort: {type: [string, number, 'null']}
         reasoning: {}
         thinking: {}
         task: {type: [string, 'null']}
         continue_final_message: {type: boolean}
-        add_generation_prompt: {type: [boolean, 'null']}
         chat_template_kwargs: {type: [object, 'null']}
         input_ids: {type: [array, 'null'], items: {type: integer, minimum: 0, exclusiveMaximum: 2147483648}}
         return_prompt_token_ids: {type: boolean}
@@ -682,7 +683,7 @@ components:
       properties:
         model: {type: string}
         stream: {type: boolean}
-        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: false}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
+        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, include_internal_content: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
         temperature: {type: [number, 'null']}
         top_p: {type: [number, 'null']}
         top_k: {type: [integer, 'null']}
@@ -720,11 +721,13 @@ components:
         return_cached_tokens_details: {type: boolean}
         return_spec_tokens_details: {type: boolean}
         recovery: {type: [string, 'null']}
+        user: {}
+        custom_logit_processor: {type: [string, array, 'null'], items: {anyOf: [{type: string}, {type: 'null'}]}}
+        custom_params: {type: [object, 'null']}
         prompt: {type: [string, array], items: {anyOf: [{type: integer}, {type: string}, {type: array, items: {type: integer}}]}}
         max_tokens: {type: [integer, 'null']}
         best_of: {type: [integer, 'null']}
         echo: {type: boolean}
-        suffix: {type: [string, 'null']}
         logprobs: {type: [integer, 'null']}
     GenerateBody:
       type: object
@@ -817,7 +820,7 @@ components:
       properties:
         model: {type: string}
         stream: {type: boolean}
-        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: false}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
+        stream_options: {type: [object, 'null'], properties: {include_usage: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, continuous_usage_stats: {anyOf: [{type: boolean}, {type: 'null'}], default: null}, include_internal_content: {anyOf: [{type: boolean}, {type: 'null'}], default: null}}, required: []}
         temperature: {type: [number, 'null']}
         top_p: {type: [number, 'null']}
         top_k: {type: [integer, 'null']}
@@ -855,6 +858,9 @@ components:
         return_cached_tokens_details: {type: boolean}
         return_spec_tokens_details: {type: boolean}
         recovery: {type: [string, 'null']}
+        user: {type: [string, 'null']}
+        custom_logit_processor: {type: [string, array, 'null'], items: {anyOf: [{type: string}, {type: 'null'}]}}
+        custom_params: {type: [object, 'null']}
         input: {type: [string, array, 'null'], items: {type: object}}
         instructions: {type: [string, 'null']}
         previous_response_id: {type: [string, 'null']}
@@ -870,7 +876,6 @@ components:
         background: {type: [boolean, 'null']}
         truncation: {anyOf: [{enum: [auto, disabled]}, {type: 'null'}]}
         metadata: {type: [object, 'null']}
-        user: {type: [string, 'null']}
         request_id: {type: [string, 'null']}
         chat_template_kwargs: {type: [object, 'null']}
     ToolClaimBody:

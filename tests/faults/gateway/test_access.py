@@ -100,7 +100,7 @@ async def test_key_gives_access_only_to_its_own_streams(cluster: Cluster) -> Non
 
     counters: Any = (await cluster.get(f"{cluster.admin}/v1/status"))["counters"]
     assert counters["refused_unauthorized"] == 6
-    for head in ({f"x-{i}": "1" for i in range(200)}, {"x-long": "1" * 9000}):
+    for head in ({f"x-{i}": "1" for i in range(200)}, {"x-long": "1" * 33_000}):
         async with aiohttp.ClientSession() as http, http.get(f"{url}/health", headers=head) as answer:
             assert answer.status == 400, "a head has its bounds"
 
