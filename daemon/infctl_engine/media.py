@@ -129,7 +129,7 @@ def _extend_inputs(inputs: Any, length: int, appended: list[int]) -> None:
         more = torch.arange(start, start + len(appended)).to(positions)
         inputs.mrope_positions = torch.cat([positions, more.expand(*positions.shape[:-1], -1)], -1)
     for name in ("token_type_ids", "visible_frame_counts"):
-        if torch.is_tensor(values := getattr(inputs, name, None)):
+        if isinstance(values := getattr(inputs, name, None), torch.Tensor):
             setattr(inputs, name, torch.cat([values, values[..., -1:].repeat_interleave(len(appended), -1)], -1))
 
 
