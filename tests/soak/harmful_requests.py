@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from tests.soak.client import Client, ClientContext
+from tests.soak.client import MAX_RETRY_SECONDS, Client, ClientContext
 from tests.soak.cluster import CRASH_ABOVE_RUNNING, wait_for
 from tests.soak.schedule import DAEMON_FAULTS, ETCD_OUTAGES, Kind
 from tests.soak.settings import NODES, PLAIN_POOL, WAIT_SECONDS
@@ -63,7 +63,7 @@ async def send_poison(context: ClientContext, pool: str) -> bool:
     """Send a new poison prompt again after every error, until it has been refused several times."""
     report = context.report
     number = len(report.timeline.injections)
-    client = Client(context, number, retries=True)
+    client = Client(context, number)
     refusals = 0
     max_crashes = MAX_POISON_CRASHES
     start = report.now()
@@ -74,7 +74,7 @@ async def send_poison(context: ClientContext, pool: str) -> bool:
                 refusals += exchange.error == "poison"
                 if exchange.error == DISCONNECTED:
                     max_crashes += UNSTORED_CRASHES
-                await asyncio.sleep(1)
+                await asyncio.sleep(MAX_RETRY_SECONDS if exchange.error == "unavailable" else 1)
     if sum(crashes.values()) > max_crashes:
         faults = ", ".join(map(str, report.timeline.find(tuple(Kind), Span(start))))
         report.add_problem(f"one poison prompt crashed {list(crashes)} (during {faults})")
