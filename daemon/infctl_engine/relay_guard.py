@@ -82,7 +82,7 @@ class Guard:
         if not self._manager.is_generation:  # its scheduler would die
             raise ValueError("this model does not generate text; use POST /v1/embeddings or POST /v1/rerank")
         for sampling in _as_list(inputs.sampling_params):
-            _check_sampling(sampling, request)
+            _check_sampling(sampling, request, _count_prompts(inputs))
         if isinstance(inputs.cache_salt, list):
             inputs.cache_salt = [self._mix_salt(salt) for salt in inputs.cache_salt]
         else:
@@ -95,8 +95,7 @@ class Guard:
         return "client-" + hashlib.sha256(msgspec.json.encode([self._request.cache_salt, client_salt])).hexdigest()
 
     def _needs_turns(self, inputs: Any) -> bool:
-        prompts = _as_list(inputs.text or inputs.input_ids)
-        is_large = len(prompts) > self._request.max_batch and not isinstance(prompts[0], int)
+        is_large = _count_prompts(inputs) > self._request.max_batch
         has_choices = any(sampling.get("n", 1) != 1 for sampling in _as_list(inputs.sampling_params))
         return is_large and not inputs.stream and not has_choices
 
@@ -149,6 +148,11 @@ def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
+def _count_prompts(inputs: Any) -> int:
+    prompts = _as_list(inputs.text or inputs.input_ids)
+    return len(prompts) if prompts and not isinstance(prompts[0], int) else 1
+
+
 def _check_ids(ids: Any, vocab_size: int) -> None:
     for token in ids or ():
         if isinstance(token, list):
@@ -157,13 +161,14 @@ def _check_ids(ids: Any, vocab_size: int) -> None:
             raise ValueError(f"a token id is outside the model's vocabulary of {vocab_size}")
 
 
-def _check_sampling(sampling: dict[str, Any], request: RelayRequest) -> None:
+def _check_sampling(sampling: dict[str, Any], request: RelayRequest, prompts: int) -> None:
     """Refuse what crashes a scheduler and SGLang does not check itself."""
     for name in _INTEGERS:
         if not isinstance(sampling.get(name), int | None):
             raise ValueError(f"{name} must be an integer")
-    if (sampling.get("n") or 1) > request.max_choices:
-        raise ValueError(f"n must be between 1 and {request.max_choices}")
+    max_n = max(1, request.max_choices // prompts)
+    if (sampling.get("n") or 1) > max_n:
+        raise ValueError(f"n must be between 1 and {max_n}")
     if request.deterministic and sampling.get("min_p"):
         raise ValueError("min_p is not supported in deterministic mode")
     _check_ids(sampling.get("stop_token_ids"), request.vocab_size)

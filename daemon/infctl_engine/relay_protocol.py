@@ -17,7 +17,7 @@ class RelayRequest(msgspec.Struct, kw_only=True):
     body: bytes
     vocab_size: int
     max_batch: int  # more prompts at once may overflow the engine's queue
-    max_choices: int
+    max_choices: int  # of a batch with `n` above 1, which the engine queues at once
     deterministic: bool
     cache_salt: str
     adapter: str

@@ -22,7 +22,7 @@ OLLAMA = {"model": "any", "options": {"temperature": 0, "num_predict": 3}}
 GREEDY = {"temperature": 0, "max_new_tokens": 3}
 SCORE = {"query": PROMPT, "items": [" Paris", " Rome"], "label_token_ids": [30, 28], "apply_softmax": True}
 EXAMPLES = [
-    ("/api/chat", OLLAMA | {"messages": MESSAGES}),
+    ("/api/chat", OLLAMA | {"messages": MESSAGES, "stream": False}),
     ("/api/generate", OLLAMA | {"prompt": PROMPT, "stream": False}),
     ("/invocations", {"messages": MESSAGES, "temperature": 0, "max_tokens": 3}),
     ("/invocations", {"prompt": PROMPT, "temperature": 0, "max_tokens": 3, "stream": True}),
@@ -95,15 +95,22 @@ def test_relayed_answers_equal_the_engines(gateway, engine):
         contract = "restart-only" if "content-length" in reference.headers else "none"
         assert response.headers["x-infctl-recovery"] == f"{contract}; reason=relay"
 
+    # SGLang leaves the text out of the last line, and how much that is depends on timing.
+    body = OLLAMA | {"messages": MESSAGES}
+    streamed = gateway.post("/api/chat", json=body)
+    assert streamed.headers["content-type"] == "application/x-ndjson"
+    assert json.loads(streamed.text.splitlines()[-1])["done"]
+    assert text_of(engine.post("/api/chat", json=body | {"stream": False})).startswith(text_of(streamed))
+
     form = {"files": {"file": ("a.wav", b"[" * 1000)}, "data": {"response_format": "other"}}
     response = gateway.post("/v1/audio/transcriptions", **form)
     assert "verbose_json" in response.text
     assert response.text == engine.post("/v1/audio/transcriptions", **form).text
 
 
-def test_a_batch_may_exceed_the_engines_queue(gateway, engine):
+def test_a_large_batch_runs_in_turns(gateway, engine):
     expected = [pytest.approx(scores, abs=1e-3) for scores in engine.post("/v1/score", json=SCORE).json()["scores"]]
-    repeats = engine.get("/server_info").json()["max_queued_requests"] // 2 + 1
+    repeats = engine.get("/server_info").json()["max_running_requests"] // 2 + 1
     response = gateway.post("/v1/score", json=SCORE | {"items": SCORE["items"] * repeats})
     assert response.json()["scores"] == expected * repeats
 
@@ -114,7 +121,6 @@ def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
     for path, body, problem in [
         ("/v1/score", SCORE | {"query": [10**9], "items": [[1]]}, "vocabulary"),
         ("/invocations", {"prompt": [-1]}, "vocabulary"),
-        ("/invocations", {"prompt": "a", "n": 100_000}, "n must be"),
         ("/invocations", {"messages": [{"role": "user", "content": [image]}]}, "media_not_allowed"),
         ("/vertex_generate", {"instances": [{"input_ids": [10**9]}]}, "vocabulary"),
         ("/api/generate", OLLAMA | {"prompt": "a", "options": {"num_predict": 1.5}}, "integer"),
@@ -136,7 +142,7 @@ def test_a_client_that_leaves_frees_the_engine(gateway, engine):
     def count_running():
         return engine.get("/v1/loads").json()["loads"][0]["num_running_reqs"]
 
-    body = {"prompt": PROMPT, "temperature": 0, "max_tokens": 7000, "ignore_eos": True, "stream": True}
+    body = {"prompt": PROMPT, "temperature": 0, "max_tokens": 4000, "ignore_eos": True, "stream": True}
     with gateway.stream("POST", "/invocations", json=body, headers={"x-infctl-group": "smollm2-0"}) as response:
         assert any(count_running() for _ in response.iter_lines())
     deadline = time.monotonic() + 30

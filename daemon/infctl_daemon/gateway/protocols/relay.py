@@ -22,6 +22,7 @@ FORM = "multipart/form-data"
 object_decoder = msgspec.json.Decoder(dict[str, Any])
 _NESTED_SETTINGS = ("parameters", "sampling_params", "options")
 _TOKEN_LIMITS = ("max_tokens", "max_completion_tokens", "max_new_tokens", "num_predict")
+_TOP_LOGPROBS = ("logprobs", "top_logprobs", "top_logprobs_num")
 _BOUNDARY = re.compile(r'boundary="?([\w\'()+,./:=?-]+)', re.ASCII)
 _TEXT_PART = re.compile(rb'content-disposition: *form-data; *name="?([^";\r\n]*)"?$', re.IGNORECASE | re.MULTILINE)
 
@@ -72,10 +73,13 @@ def make_batch(relayed: RelayedRequest, hosts: AllowedHosts, default_model: str 
         generation.extra["lora_path"] = fields.pop("lora_path")
     ignored: set[str] = set()
     all_settings = _list_settings(fields)
-    has_processor = any(settings.get("custom_logit_processor") for settings in all_settings)  # SGLang checks its flag
+    has_processor = any(settings.get("custom_logit_processor") for settings in all_settings)
     for settings in all_settings:
         ignored |= _check_settings(settings)
         ignored.update(drop_unread_params(settings, has_processor=has_processor))
+        for name in _TOP_LOGPROBS:
+            if type(count := settings.get(name)) is int:  # for `OutputLimits`
+                generation.extra["top_logprobs_num"] = max(count, generation.extra.get("top_logprobs_num", 0))
         for name in _TOKEN_LIMITS:
             if type(limit := settings.get(name)) is int and 0 <= limit < 2**31:
                 generation.max_new = limit

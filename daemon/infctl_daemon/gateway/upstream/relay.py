@@ -12,7 +12,7 @@ import msgspec
 from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.request.trace_context import TraceParent
 from infctl.store.records import EndpointRecord
-from infctl_daemon.gateway.request.generation import MAX_N, GenerationJob
+from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.upstream.connection import EngineConnection
 from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
 from infctl_daemon.gateway.upstream.request import http_request
@@ -59,7 +59,7 @@ def encode_relayed(
         body=msgspec.json.encode(fields) if relayed.raw is None else relayed.raw,
         vocab_size=worker.vocab_size,
         max_batch=max(1, min(worker.max_running, worker.max_queued // 2)),  # others, and the canary, get their turn
-        max_choices=MAX_N,
+        max_choices=worker.max_running + worker.max_queued,
         deterministic=worker.deterministic,
         cache_salt=worker.cache_salt,
         adapter=job.adapter,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -112,5 +113,6 @@ async def test_unreadable_settings_share_no_kv() -> None:
     launch.name = "a-1"
     launch.model = None
     launch.engine.settings = settings
+    launch.engine.client_routes = AsyncMock(return_value=[])
     assert await learn_settings(launch, 1.0)
     assert (launch.token_limit, launch.engine.cache_salt) == (0, "a-1")
