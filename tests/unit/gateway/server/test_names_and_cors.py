@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import re
-from functools import partial
 
 import pytest
 import yaml
@@ -17,9 +15,7 @@ from msgspec.structs import replace
 from infctl.config.origin import origin
 from infctl.config.security.access import Access
 from infctl.store.records import PoolSpec, Secret
-from infctl_daemon.gateway.server.unserved import UNSERVED
 from tests.support.clusters.in_process import in_process
-from tests.support.engines.real_engine import SGLANG_PYTHON
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 
@@ -125,17 +121,3 @@ def test_origins_are_spelled_as_browsers_send_them():
     for wrong in ("chat.example.com", "https://*.example.com", f"{PAGE}/app", "null"):
         with pytest.raises(ValueError, match="expected an origin"):
             origin(wrong)
-
-
-async def test_every_route_of_the_installed_sglang_is_served_or_explained():
-    sources = list(SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/entrypoints/*.py"))
-    if not sources:
-        pytest.skip("SGLang is not installed")
-    route = r'^ *@(?:app|router)\.\w+\(\s*(?:os\.environ\.get\("\w+", )?"(/[^"]*)"'
-    unnamed = partial(re.sub, r"\{.*?\}", "{}")
-    files = [path for path in sources if path.stem in ("http_server", "v1_loads", "elastic_ep")]
-    sglang_routes = {path for file in files for path in re.findall(route, file.read_text(), re.MULTILINE)}
-    async with in_process() as gateway:
-        gateway_routes = {unnamed(resource.canonical) for resource in gateway.client_app.router.resources()}
-    assert len(sglang_routes) > 60 and set(map(unnamed, sglang_routes)) - gateway_routes == set()
-    assert all(re.search("; .*(use|send) ", reason) for reason in UNSERVED.values())

@@ -92,6 +92,7 @@ async def test_deterministic_needs_engine_version(
     launch.engine.cache_salt = ""
     launch.kv_feed = None
     launch.capabilities = []
+    launch.routes = []
     launch.plugin_problem = ""
     launch.rank_stopped = False
     launch.kv_identity = ""

@@ -48,6 +48,7 @@ async def test_publish_reads_hold_before_listing(held: str, before: str, listed:
     )  # fmt: skip
     launch: Any = SimpleNamespace(
         name=claim.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
+        admin_key="a", routes=[],
         url_at=lambda address: f"http://{address}:1",
         parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
         capabilities=[], plugin_problem="", task="", kv_identity="", running_limit=0, kv_tokens=0,
