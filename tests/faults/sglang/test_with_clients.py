@@ -31,9 +31,10 @@ for backend in {BACKENDS}:
         "--flush-cache --num-prompts 3 --random-input-len 16 --random-output-len 4 --random-range-ratio 1 "
         "--output-file traffic.jsonl --backend " + backend,
     )
+model = "" if importlib.util.find_spec("sglang.benchmark.server_batch") else "--model-path None "
 run(
     ["sglang.benchmark.server_batch", "sglang.benchmark.one_batch_server"],
-    "--model-path None --batch-size 2 --input-len 16 --output-len 4 --skip-warmup --result-filename batch.jsonl",
+    model + "--batch-size 2 --input-len 16 --output-len 4 --skip-warmup --result-filename batch.jsonl",
 )
 """
 
