@@ -677,6 +677,8 @@ components:
         return_output_ids_in_sglext: {type: boolean}
         return_sampling_mask: {type: boolean}
         sampling_logprobs_mode: {type: [string, 'null']}
+        modalities: {type: [array, 'null'], items: {type: string}}
+        add_generation_prompt: {type: [boolean, 'null']}
     CompletionBody:
       type: object
       required: [prompt]
@@ -729,6 +731,7 @@ components:
         best_of: {type: [integer, 'null']}
         echo: {type: boolean}
         logprobs: {type: [integer, 'null']}
+        suffix: {type: [string, 'null']}
     GenerateBody:
       type: object
       required: []

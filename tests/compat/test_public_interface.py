@@ -15,6 +15,12 @@ IMAGE_DEFAULTS = [
     ("configuration", "GatewayConfig.images.maxBytes", "default 33554432"),
     ("configuration", "GatewayConfig.images.maxPixels", "default 50000000"),
 ]
+# It is still false, unless the group has --stream-response-default-include-usage.
+USAGE_DEFAULTS = [
+    ("request_bodies", f"/v1/{route}.stream_options.include_usage", "default false")
+    for route in ("chat/completions", "completions")
+]
+RESPONSES_USAGE_DEFAULT = ("request_bodies", "/v1/responses.stream_options.include_usage", "default false")
 # The known differences of docs/reference/compatibility.md, as (section, subject, fact).
 WITHDRAWN = {
     "0.1.0": [
@@ -27,9 +33,10 @@ WITHDRAWN = {
         # Input of the rule that ADR 12 replaced. Recordings that have it open, and it is ignored.
         ("recorded_types", "Polled", "field busy"),
         CANARY_DEFAULT,
+        *USAGE_DEFAULTS,
     ],
-    "0.2.0": [CANARY_DEFAULT, *IMAGE_DEFAULTS],
-    "0.3.0": IMAGE_DEFAULTS,
+    "0.2.0": [CANARY_DEFAULT, *IMAGE_DEFAULTS, *USAGE_DEFAULTS, RESPONSES_USAGE_DEFAULT],
+    "0.3.0": [*IMAGE_DEFAULTS, *USAGE_DEFAULTS, RESPONSES_USAGE_DEFAULT],
 }
 
 SCRIPTS = {

@@ -45,6 +45,11 @@ BODIES: tuple[type[msgspec.Struct], ...] = (
     ToolResultBody,
     Abort,
 )
+# OpenAI's and other common fields that the gateway accepts and leaves to SGLang.
+PASSED_ON = {
+    ChatBody: {"modalities": list[str] | None, "add_generation_prompt": bool | None},
+    CompletionBody: {"suffix": str | None},
+}
 
 
 def schema_of(body: type[msgspec.Struct]) -> str:
@@ -53,9 +58,10 @@ def schema_of(body: type[msgspec.Struct]) -> str:
     fields = [field for field in fields if field.name != "other_names"]  # the gateway sets it
     needed = ", ".join(field.encode_name for field in fields if field.required)
     lines = [f"    {body.__name__}:", "      type: object", f"      required: [{needed}]", "      properties:"]
-    for field in fields:
-        shape = yaml.safe_dump(shape_of(field.type), sort_keys=False, width=10_000, default_flow_style=True)
-        lines.append(f"        {field.encode_name}: {shape.strip()}")
+    types = {field.encode_name: field.type for field in fields} | PASSED_ON.get(body, {})
+    for name, kind in types.items():
+        shape = yaml.safe_dump(shape_of(kind), sort_keys=False, width=10_000, default_flow_style=True)
+        lines.append(f"        {name}: {shape.strip()}")
     return "\n".join(lines) + "\n"
 
 
