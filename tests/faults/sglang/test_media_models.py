@@ -28,7 +28,7 @@ SMOLVLM = "HuggingFaceTB/SmolVLM-256M-Instruct"
 CHAT = "/v1/chat/completions"
 FLAGS = ("--device", "cpu", "--dtype", "float32", "--enable-multimodal", "--skip-server-warmup")
 FLAGS += ("--max-total-tokens", "2048")  # filling a larger KV cache with zeros takes seconds
-TOKENS = 16
+TOKENS = 20
 HELD_AT = 5
 
 
