@@ -124,7 +124,7 @@ def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
         ("/invocations", {"messages": [{"role": "user", "content": [image]}]}, "media_not_allowed"),
         ("/vertex_generate", {"instances": [{"input_ids": [10**9]}]}, "vocabulary"),
         ("/api/generate", OLLAMA | {"prompt": "a", "options": {"num_predict": 1.5}}, "integer"),
-        ("/api/generate", OLLAMA | {"prompt": "a " * 20_000}, "longer"),
+        ("/api/generate", OLLAMA | {"prompt": "a " * 20_000}, "context length"),
     ]:
         response = gateway.post(path, json=body)
         assert (response.status_code, problem in response.text) == (400, True), response.text
