@@ -163,14 +163,14 @@ def no_effect_warnings(arguments: Sequence[str]) -> list[str]:
 
 def without(arguments: Sequence[str], flags: Sequence[str]) -> list[str]:
     """Return the arguments without these flags and their values."""
-    kept = []
+    remaining = []
     is_dropped = False
     for argument in arguments:
         if argument.startswith("--"):
             is_dropped = any(spells(argument, flag) for flag in flags)
         if not is_dropped:
-            kept.append(argument)
-    return kept
+            remaining.append(argument)
+    return remaining
 
 
 def preferred_sampling(arguments: Sequence[str]) -> dict[str, Any] | None:

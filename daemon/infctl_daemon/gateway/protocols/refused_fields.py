@@ -70,9 +70,9 @@ def drop_unread_params(sampling: dict[str, Any], *, has_processor: bool) -> list
     SGLang keeps controls of its own there, and a later version may have more than `check_refused` knows.
     """
     params = sampling.pop("custom_params", None) or {}
-    kept = {key: value for key, value in params.items() if has_processor or key == "thinking_budget"}
-    if kept:
-        sampling["custom_params"] = kept
+    readable = {key: value for key, value in params.items() if has_processor or key == "thinking_budget"}
+    if readable:
+        sampling["custom_params"] = readable
     return [f"custom_params.{key}" for key in params if key not in kept]
 
 
