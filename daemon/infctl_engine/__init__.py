@@ -18,7 +18,7 @@ import sys
 from importlib.util import find_spec
 from typing import Any
 
-from infctl_engine import kv_running, media, penalties, prefill_rate, publish_times, replay, seeds, startup
+from infctl_engine import kv_running, penalties, prefill_rate, publish_times, replay, seeds, startup
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
@@ -37,6 +37,8 @@ def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
 def install() -> None:
     """Register the hooks for this version of SGLang, which logs and skips one whose target it lacks."""
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+    from infctl_engine import media  # it needs msgspec, and this package must load with the standard library alone
 
     startup.keep_precompiled_headers()
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None

@@ -73,7 +73,7 @@ def drop_unread_params(sampling: dict[str, Any], *, has_processor: bool) -> list
     readable = {key: value for key, value in params.items() if has_processor or key == "thinking_budget"}
     if readable:
         sampling["custom_params"] = readable
-    return [f"custom_params.{key}" for key in params if key not in kept]
+    return [f"custom_params.{key}" for key in params if key not in readable]
 
 
 def ignored_header(names: Iterable[str]) -> str:

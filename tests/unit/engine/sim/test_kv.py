@@ -88,7 +88,7 @@ def test_eviction_is_lru(vocab: Vocabulary):
 
 
 def prefill(capacity: int, requests: list[Request], **options: Any) -> AttentionRank:
-    rank = AttentionRank(Options(model_path="", **options), Memory(capacity, 7, keep=True))
+    rank = AttentionRank(Options(model_path="", tokenizer_path="", **options), Memory(capacity, 7, keep=True))
     rank.waiting += requests
     while step := rank.begin_prefill():
         rank.end_prefill(*step)

@@ -6,6 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
+from infctl_daemon.gateway.request import images
 from tests.support.clusters.in_process import with_engine
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
@@ -37,7 +38,8 @@ async def test_the_only_worker_is_asked_again_up_to_the_migration_limit(closed, 
         assert (await client.post("/v1/messages/count_tokens", json=CHAT)).status == status
 
 
-async def test_no_session_reuses_a_connection_near_the_engines_idle_timeout():
+async def test_no_session_reuses_a_connection_near_the_engines_idle_timeout(monkeypatch):
+    monkeypatch.setattr(images, "is_public", lambda host: True)  # one session refuses loopback
     connections = []
     async with with_engine(engine_that_closes((), connections), endpoint("a")) as gateway:
         url = gateway.table.record(endpoint("a").launch).url

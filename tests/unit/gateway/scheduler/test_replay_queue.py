@@ -35,7 +35,12 @@ class Gateway:
             SimpleNamespace(launch=f"{group}-1", group=group, model="m", role="unified", state=EndpointState.READY)
             for group in "abc"
         ]
-        table = Mock(endpoints=lambda: endpoints, load={}, cluster_load=SimpleNamespace(peer_load=PeerLoad()))
+        table = Mock(
+            endpoints=lambda: endpoints,
+            load={},
+            is_interrupted=False,
+            cluster_load=SimpleNamespace(peer_load=PeerLoad()),
+        )
         self.trials = Trials(context(), table, Mock(groups={}, is_coming=lambda model: False), Mock())
         self.streams: dict[str, Any] = {}
         self.events: list[tuple[str, Any]] = []
