@@ -126,6 +126,8 @@ async def test_fork_of_rank_is_no_rank(tmp_path: Path) -> None:
         ("sglang::scheduler_DP1_TP0", "sglang::data_parallel_controller", True),
         ("sglang::scheduler_TP0", "sglang::scheduler_TP0", False),
         ("sglang::detokenizer", "", True),
+        ("sglang::detokenizer", "sglang::detokenizer", False),
+        ("sglang::detoken", "sglang::detokenizer", False),
         ("multiprocessing.resource_tracker", "sglang.launch_server", False),
     ],
 )
