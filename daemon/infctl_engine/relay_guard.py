@@ -81,6 +81,11 @@ class Guard:
         request = self._request
         if not self._manager.is_generation:  # its scheduler would die
             raise ValueError("this model does not generate text; use POST /v1/embeddings or POST /v1/rerank")
+        if not isinstance(inputs.token_ids_logprob, list | None):  # SGLang lets a 0 through to its scheduler
+            raise ValueError("token_ids_logprob must be a list of token ids")
+        if len({isinstance(item, int) for item in inputs.token_ids_logprob or ()}) > 1:
+            raise ValueError("token_ids_logprob must have either token ids, or a list of them for each prompt")
+        _check_ids([item for item in inputs.token_ids_logprob or () if item is not None], request.vocab_size)
         for sampling in _as_list(inputs.sampling_params):
             _check_sampling(sampling, request, _count_prompts(inputs))
         if isinstance(inputs.cache_salt, list):

@@ -20,6 +20,7 @@ class Generation:
     sampling_params: Any = None
     cache_salt: Any = None
     lora_path: Any = None
+    token_ids_logprob: Any = None
     stream: bool = False
 
     def normalize_batch_and_arguments(self):
@@ -62,6 +63,12 @@ async def test_an_embedding_model_gets_no_generation(guard):
 async def test_dangerous_sampling_is_refused(guard, sampling):
     with pytest.raises(ValueError, match=r"must be|deterministic|vocabulary"):
         await run(guard, Generation(["a", "b"], sampling_params=sampling))
+
+
+@pytest.mark.parametrize("ids", [0, [[1], 0], [[1], ""], [[1], [10]]])
+async def test_dangerous_token_ids_are_refused(guard, ids):
+    with pytest.raises(ValueError, match="token id"):
+        await run(guard, Generation(["a", "b"], token_ids_logprob=ids))
 
 
 @pytest.mark.parametrize("salt", [None, "mine"])
