@@ -368,7 +368,7 @@ class Components:
         )
         registry.observers.append(self._drain)
 
-        self._peer_key = PeerKey(store, context.keys)
+        self._peer_key = PeerKey(store, context.keys, self.table)
         self._peer_tls = PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
         peers = Peers(

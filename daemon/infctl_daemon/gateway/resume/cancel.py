@@ -27,6 +27,7 @@ class Canceller:
         try:
             return await self.remote.cancel(name, principal, after_outage=self.is_after_outage())
         except ClientError:
-            if state := await peers.cancel(peers.others, name, principal):
+            state = await peers.cancel(peers.others, name, principal)
+            if state := state or await peers.cancel(await self.remote.find_unlisted_owners(name), name, principal):
                 return {"id": name, "state": state}
             raise

@@ -38,6 +38,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.request.options import STREAM_IDS
 from infctl_daemon.gateway.resume.peer_tls import PeerTls
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.abort import Abort
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
@@ -62,23 +63,29 @@ class _ProbeReply(msgspec.Struct):
 
 
 class PeerKey:
-    """The cluster's peer key, created by the first gateway that needs it. Empty until etcd has responded."""
+    """The cluster's peer key, created by the first gateway that needs it. The table keeps it in its snapshot."""
 
-    def __init__(self, store: Store, keys: Keys) -> None:
+    def __init__(self, store: Store, keys: Keys, table: RoutingWatcher) -> None:
         self._store = store
         self._key = keys.peer_key
-        self.text = ""
+        self._table = table
+
+    @property
+    def text(self) -> str:
+        return self._table.peer_key
 
     async def run(self) -> None:
         """Fetch or create the key, retrying until that succeeds."""
-        while not self.text:
+        while True:
             new_key = os.urandom(32).hex().encode()
             try:
                 reply = await self._store.txn([Compare.absent(self._key)], [Put(self._key, new_key)], [Get(self._key)])
             except StoreError:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self.text = (new_key if reply.succeeded else reply.gets[0][0].value).decode()
+            self._table.peer_key = (new_key if reply.succeeded else reply.gets[0][0].value).decode()
+            self._table.changed.set()
+            return
 
     def matches(self, authorization: str) -> bool:
         raw = authorization.encode("utf-8", "surrogateescape")  # the original bytes

@@ -12,6 +12,7 @@ from contextlib import aclosing
 import msgspec
 import structlog
 
+from infctl.config.host_address import within_reach
 from infctl.domain.errors import StoreError
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.domain.request.events import ErrorType
@@ -31,6 +32,7 @@ from infctl_daemon.gateway.routing.engine_client import EngineClient
 
 log = structlog.get_logger()
 CANCEL_TIMEOUT = 6.0
+LOOKUP_TIMEOUT = 0.5  # Valkey answers within milliseconds, unless it is what has failed
 MAX_RETRIES = 3
 
 
@@ -84,6 +86,22 @@ class RemoteCanceller:
             latest = []  # the owner has confirmed, so the cancel has not failed
         # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
         return {"id": request_id, "state": latest[0].state if latest and latest[0].state in TERMINAL else "CANCELLED"}
+
+    async def find_unlisted_owners(self, request_id: str) -> list[str]:
+        """Return the peer addresses that only Valkey has, because they or we started while etcd was down."""
+        context = self._context
+        if not context.valkey_url:
+            return []
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT):
+                records = await read_streams(self._request_store, self._keys, request_id)
+        except (StoreError, TimeoutError):
+            return []
+        reachable = (
+            record for record in records if within_reach(record.owner_peer, record.owner_loopback, context.loopback)
+        )
+        listed = {*context.sibling_peers.values(), *context.other_peers.values()}
+        return list({record.owner_peer for record in reachable} - listed)
 
     async def cancel_leftovers(self, request_id: str, actor: str) -> bool:
         """End the streams that an earlier process with our name left; return whether any was. Raises StoreError."""

@@ -1,6 +1,6 @@
 """The routing snapshot on disk, for a gateway that starts during an etcd outage (R5).
 
-The file is private (it holds engine keys) and replaced atomically. It is written at most once a second, and only with
+The file is private (it holds keys) and replaced atomically. It is written at most once a second, and only with
 data from etcd. A damaged or foreign file is rejected with a reason, and never prevents a start.
 """
 
@@ -45,6 +45,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     pools: dict[str, PoolSpec]
     spares: dict[str, dict[str, Spares]] = {}
     histories: dict[str, PoolHistory] = {}
+    peer_key: str = ""
 
     def age(self) -> float:
         """Return the seconds since etcd confirmed it."""

@@ -58,6 +58,7 @@ class RoutingWatcher(RoutingTable):
         self.daemons: DaemonProbe | None = None  # fetches tokenizers that this host lacks
         self.source = ""
         self.cluster_id = 0
+        self.peer_key = ""  # without it, other gateways would take one that started from its snapshot for dead
         self.revision = 0
         self.endpoints_revision = 0  # the table has every endpoint change up to it
         self.endpoints_changed = asyncio.Event()
@@ -98,6 +99,7 @@ class RoutingWatcher(RoutingTable):
             pools=dict(self._pools),
             histories=dict(self._histories),
             spares=dict(self._spares),
+            peer_key=self.peer_key,
         )
 
     async def run(self) -> None:
@@ -191,6 +193,7 @@ class RoutingWatcher(RoutingTable):
             self.put_endpoint(record, proven=False, until=now + seconds_left)
         self._mark_interrupted("")
         self._store.expect(snapshot.cluster_id, snapshot.revision)
+        self.peer_key = self.peer_key or snapshot.peer_key
         self.cluster_id = snapshot.cluster_id
         self.revision = snapshot.revision
         self.fresh_at = now - snapshot.age()

@@ -75,8 +75,7 @@ class Gateway:
     """The private port of one, as far as it is about who may speak there."""
 
     def __init__(self, http: aiohttp.ClientSession, files: TlsFiles | None) -> None:
-        key = PeerKey(cast("Any", None), Keys("test"))
-        key.text = "secret"
+        key = PeerKey(cast("Any", None), Keys("test"), SimpleNamespace(peer_key="secret"))
         calls = SimpleNamespace(find=lambda _: None)
         self.context = SimpleNamespace(incarnation=7, replaced_by="", calls=calls, counters={"refused_no_gateway": 0})
         self.log = ErrorLog()

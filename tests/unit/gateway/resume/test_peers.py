@@ -23,8 +23,7 @@ from tests.unit.gateway.delivery.test_readers import context
 @pytest.mark.filterwarnings("ignore::aiohttp.web.NotAppKeyWarning")
 async def test_wrong_peer_key_is_refused_and_disconnected() -> None:
     nothing = cast("Any", None)
-    key = PeerKey(nothing, Keys("test"))
-    key.text = "secret"
+    key = PeerKey(nothing, Keys("test"), SimpleNamespace(peer_key="secret"))
     limiter = ConnectionLimiter(10, 0.3)
     requests = SimpleNamespace(find=lambda _: None)
     tls = PeerTls(None, log.get("test"))
