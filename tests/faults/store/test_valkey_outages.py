@@ -124,6 +124,21 @@ async def stop_gateway(cluster, name):
     await until(lambda: cluster.processes[name].poll() is not None, 60, "the gateway exits")
 
 
+async def test_stream_of_a_gateway_that_started_without_etcd_is_found(tmp_path):
+    async with run_cluster(tmp_path, "single", workers=1) as cluster:
+        await start_gateway(cluster, "other")
+        snapshot = tmp_path / "gateway" / "other.snapshot.json"
+        await until(lambda: snapshot.exists() and json.loads(snapshot.read_text())["peer_key"], 60, "it has a snapshot")
+        await stop_gateway(cluster, "other")
+        cluster.etcd.freeze()
+        try:
+            ((seen, task),) = await start_streams(await start_gateway(cluster, "other"), 1, SYNC)
+            task.cancel()
+            await resume_and_cancel(cluster.url, seen)
+        finally:
+            cluster.etcd.thaw()
+
+
 @pytest.mark.parametrize("fault", ["killed", pytest.param("frozen", marks=pytest.mark.long)])
 async def test_every_process_serves_a_request_during_an_outage(cluster, fault):
     other_url = await start_gateway(cluster, "other")
