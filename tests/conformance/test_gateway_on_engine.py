@@ -185,7 +185,7 @@ async def test_a_forced_call_is_a_grammar_that_the_engine_enforces(engine: Engin
     async with gateway(engine, tmp_path) as url, client(url) as ai:
         answer = await ai.chat.completions.create(tool_choice="required", parallel_tool_calls=False, **request)
     (choice,) = answer.choices
-    assert choice.finish_reason == "tool_calls", choice
+    assert choice.finish_reason == "tool_calls", choice.message.content
     (call,) = choice.message.tool_calls or ()
     assert call.function.name == "look" and json.loads(call.function.arguments) == {"a": "b"}  # type: ignore[union-attr]
 

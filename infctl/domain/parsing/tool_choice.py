@@ -34,7 +34,7 @@ def schema_of_calls(tools: Sequence[dict[str, Any]], *, several: bool) -> dict[s
 def read_forced_calls(text: str) -> tuple[str, list[tuple[str, str]]]:
     """Return the content and the calls in the output of that schema. SGLang has no route for this."""
     try:
-        value = json.loads(text)
+        value, _ = json.JSONDecoder().raw_decode(text.lstrip())  # an end token may follow, as with `no_stop_trim`
         calls = value if isinstance(value, list) else [value]
         return "", [(str(call["name"]), json.dumps(call.get("parameters", {}), ensure_ascii=False)) for call in calls]
     except (ValueError, TypeError, KeyError, RecursionError):

@@ -38,12 +38,13 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def ask(cluster: Cluster, path: str, body: Any = None) -> tuple[int, Any]:
+async def ask(cluster: Cluster, path: str, body: Any = None, *, admin: bool = False) -> tuple[int, Any]:
     """One call of the engine itself, past every gateway."""
     endpoint = await cluster.endpoint()
     kv = await cluster.store.get(cluster.keys.secret("a"))
     assert endpoint is not None and kv is not None
-    headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
+    secret = decode(Secret, kv.value)
+    headers = {"authorization": f"Bearer {secret.admin_key if admin else secret.api_key}"}
     async with (
         aiohttp.ClientSession(headers=headers) as http,
         http.request("POST" if body else "GET", endpoint.url + path, json=body) as answer,

@@ -112,7 +112,7 @@ async def test_bfloat16_passes_and_damaged_weights_fail(tmp_path):
         assert min(margins) > 1
 
         damaged = write_damaged(model, tmp_path / "damaged")
-        status, _ = await ask(cluster, "/update_weights_from_disk", {"model_path": str(damaged)})
+        status, _ = await ask(cluster, "/update_weights_from_disk", {"model_path": str(damaged)}, admin=True)
         assert status == 200
         notice = await cluster.fault(endpoint.launch, seconds=TIMEOUT)
         assert notice.reason == "canary-failed"
