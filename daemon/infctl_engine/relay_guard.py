@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 from collections.abc import AsyncGenerator, Callable
 from contextvars import ContextVar
 from typing import Any
@@ -24,13 +25,21 @@ _INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k", "n")
 
 def install(manager: Any) -> None:
     original = manager.generate_request
+    original_validate = manager._validate_one_request
 
     def generate_request(obj: Any, *args: Any, **kwargs: Any) -> Any:
         if (guard := CURRENT.get()) is None:
             return original(obj, *args, **kwargs)
         return guard.run(manager, obj, lambda part: original(part, *args, **kwargs))
 
+    def validate(obj: Any, input_ids: Any, *args: Any, **kwargs: Any) -> Any:
+        """Only now is it known whether a text has tokens. An empty prompt ends the scheduler."""
+        if CURRENT.get() is not None and (input_ids is None or len(input_ids) == 0):
+            raise ValueError("the prompt must not be empty")
+        return original_validate(obj, input_ids, *args, **kwargs)
+
     manager.generate_request = generate_request
+    manager._validate_one_request = validate
 
 
 class Guard:
@@ -166,11 +175,23 @@ def _check_ids(ids: Any, vocab_size: int) -> None:
             raise ValueError(f"a token id is outside the model's vocabulary of {vocab_size}")
 
 
+def _is_number(value: object) -> bool:
+    if isinstance(value, int):
+        return value.bit_length() <= 64
+    return isinstance(value, float) and math.isfinite(value)
+
+
 def _check_sampling(sampling: dict[str, Any], request: RelayRequest, prompts: int) -> None:
     """Refuse what crashes a scheduler and SGLang does not check itself."""
     for name in _INTEGERS:
         if not isinstance(sampling.get(name), int | None):
             raise ValueError(f"{name} must be an integer")
+    bias = sampling.get("logit_bias") or {}
+    if not isinstance(bias, dict) or not all(map(_is_number, bias.values())):
+        raise ValueError("the values of logit_bias must be finite numbers")
+    for name, value in sampling.items():
+        if isinstance(value, int | float) and not _is_number(value):
+            raise ValueError(f"{name} must be a finite number of at most 64 bits")
     max_n = max(1, request.max_choices // prompts)
     if (sampling.get("n") or 1) > max_n:
         raise ValueError(f"n must be between 1 and {max_n}")

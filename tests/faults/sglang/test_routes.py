@@ -118,11 +118,18 @@ def test_a_large_batch_runs_in_turns(gateway, engine):
 def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
     launches = [status["launch"] for status in smollm.groups().values()]
     image = {"type": "image_url", "image_url": {"url": str(tmp_path / "a.png")}}
+    flat = {"return_logprob": True, "top_logprobs_num": 2, "return_flat_raw_output_top_logprobs": True}
     for path, body, problem in [
         ("/v1/score", SCORE | {"query": [10**9], "items": [[1]]}, "vocabulary"),
         ("/invocations", {"prompt": [-1]}, "vocabulary"),
         ("/invocations", {"messages": [{"role": "user", "content": [image]}]}, "media_not_allowed"),
         ("/vertex_generate", {"instances": [{"input_ids": [10**9]}]}, "vocabulary"),
+        ("/api/generate", OLLAMA | {"prompt": "a", "options": {"temperature": 10**30}}, "number"),
+        ("/v1/score", SCORE | {"query": "", "items": [""]}, "empty"),
+        ("/generate", flat | {"text": ""}, "empty"),
+        ("/generate", flat | {"text": "a", "top_logprobs_num": [1, 2]}, "integer"),
+        ("/generate", flat | {"text": "a", "token_ids_logprob": [[1], [2]]}, "flat list"),
+        ("/generate", flat | {"text": "a", "sampling_params": {"logit_bias": {"5": "nan"}}}, "error"),
         ("/api/generate", OLLAMA | {"prompt": "a", "options": {"num_predict": 1.5}}, "integer"),
         ("/api/generate", OLLAMA | {"prompt": "a " * 20_000}, "context length"),
     ]:

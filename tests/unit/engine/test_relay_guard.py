@@ -59,7 +59,17 @@ async def test_an_embedding_model_gets_no_generation(guard):
         await run(guard, Generation(), is_generation=False)
 
 
-@pytest.mark.parametrize("sampling", [{"n": 3}, {"min_p": 0.1}, {"stop_token_ids": [10]}, {"top_k": 0.5}])
+@pytest.mark.parametrize(
+    "sampling",
+    [
+        {"n": 3},
+        {"min_p": 0.1},
+        {"stop_token_ids": [10]},
+        {"top_k": 0.5},
+        {"logit_bias": {"5": "nan"}},
+        {"temperature": 10**30},
+    ],
+)
 async def test_dangerous_sampling_is_refused(guard, sampling):
     with pytest.raises(ValueError, match=r"must be|deterministic|vocabulary"):
         await run(guard, Generation(["a", "b"], sampling_params=sampling))
