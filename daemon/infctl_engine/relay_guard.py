@@ -25,7 +25,7 @@ _INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k", "n")
 
 def install(manager: Any) -> None:
     original = manager.generate_request
-    original_validate = manager._validate_one_request
+    original_validate = manager._validate_one_request  # noqa: SLF001
 
     def generate_request(obj: Any, *args: Any, **kwargs: Any) -> Any:
         if (guard := CURRENT.get()) is None:
@@ -39,7 +39,7 @@ def install(manager: Any) -> None:
         return original_validate(obj, input_ids, *args, **kwargs)
 
     manager.generate_request = generate_request
-    manager._validate_one_request = validate
+    manager._validate_one_request = validate  # noqa: SLF001
 
 
 class Guard:
