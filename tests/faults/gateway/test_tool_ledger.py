@@ -283,7 +283,13 @@ async def test_a_refused_rerun_supersedes_the_old_call_and_can_be_retried(cluste
     pay = payer(client, database)
 
     bad_headers = {**headers, "x-infctl-replaces": "nonsense"}  # checked only after the key is bound again
-    refused = await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=bad_headers)
+
+    async def repeat():
+        """If the request's end was recorded before the kill, the key stays bound for a few seconds."""
+        response = await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=bad_headers)
+        return response.status_code != 503 and response
+
+    refused = await until(repeat, 60, "the key is free")
     assert refused.status_code == 400, refused.text
     with pytest.raises(ToolConflict, match="restarted"):
         await pay(old_call)
