@@ -117,10 +117,10 @@ def invalid(message: str, param: str | None = None, *, code: str | None = None) 
     return ClientError(ErrorType.INVALID_REQUEST, message, param=param, code=code)
 
 
-def not_served(route: str, reason: str) -> ClientError:
+def not_served(route: str, reason: str, *, code: str = "route_not_served") -> ClientError:
     """A 404, as for any unknown path: client libraries would retry a 501."""
     message = f"{route[:200]} is not served: {reason}"
-    return ClientError(ErrorType.INVALID_REQUEST, message, code="route_not_served", status=404)
+    return ClientError(ErrorType.INVALID_REQUEST, message, code=code, status=404)
 
 
 def json_response(body: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:

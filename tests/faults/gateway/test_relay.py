@@ -72,7 +72,7 @@ async def test_keys_limits_usage_and_cancellation(tmp_path, subtests):
             async with aiohttp.ClientSession(headers={"x-api-key": "free"}) as raw:
                 for path in NOT_FOR_CLIENTS:
                     async with raw.post(URL(cluster.url + path, encoded=True), json={}) as response:
-                        assert (await response.json())["error"]["code"] == "route_not_served", path
+                        assert response.status == 404 and "is not served" in await response.text(), path
         with subtests.test("no local file is named"):
             image = str(tmp_path / "a.png")
             for request in (
@@ -117,7 +117,7 @@ async def test_retried_only_before_the_first_byte(tmp_path):
 
 async def test_an_engine_that_cannot_list_its_routes_gets_none(tmp_path):
     async with running(tmp_path, ["a"], tp=1, enginePlugin=False) as cluster, connect(cluster) as http:
-        assert (await http.post(PATH, json=SHORT)).json()["error"]["code"] == "route_not_served"
+        assert "no engine offers it" in (await http.post(PATH, json=SHORT)).json()["error"]["message"]
         await cluster.apply_groups(["b"], tp=1, sim=SLOW)
         await cluster.ready("a", "b")
         responses = await asyncio.gather(*(http.post(PATH, json=SHORT) for _ in range(8)))

@@ -138,7 +138,7 @@ class ClientRoutes:
         if _is_unknown(request) and not is_preflight(request):
             if self.table.models() and not (self.table.endpoints() or self.table.known_routes):
                 raise ClientError(ErrorType.UNAVAILABLE, "no engine has listed its routes yet; try again later")
-            raise not_served(_route_of(request), NOT_LISTED)
+            raise not_served(_route_of(request), NOT_LISTED, code="invalid_request")  # as released for unknown paths
         return await handler(request)
 
     async def _read(self, name: str, request: web.Request) -> ParsedRequest:
