@@ -155,7 +155,8 @@ class Cluster:
         spec = {"pool": "tiny", "node": "n1", "engine": "sim", "modelPath": str(self.folder / "model")}
         spec |= {"maxRunning": 8, "maxQueued": 8}
         spec |= {"engineArgs": ["--sim-decode-seconds", "0.01", *engine_args]}
-        spec |= {"env": {"PYTHONPATH": self.env["PYTHONPATH"]}}
+        # without a safe path, an engine would import today's `infctl` from the working directory
+        spec |= {"env": {"PYTHONPATH": self.env["PYTHONPATH"], "PYTHONSAFEPATH": "1"}}
         documents = [("Pool", "tiny", {"model": "tiny"}), *(("Group", name, spec) for name in groups)]
         texts = ({"apiVersion": "infctl/v1", "kind": k, "metadata": {"name": n}, "spec": s} for k, n, s in documents)
         (self.folder / "specs.yaml").write_text("\n---\n".join(map(json.dumps, texts)))
