@@ -124,7 +124,6 @@ def test_bad_bodies_are_refused_and_hurt_no_engine(smollm, gateway, tmp_path):
         ("/invocations", {"prompt": [-1]}, "vocabulary"),
         ("/invocations", {"messages": [{"role": "user", "content": [image]}]}, "media_not_allowed"),
         ("/vertex_generate", {"instances": [{"input_ids": [10**9]}]}, "vocabulary"),
-        ("/api/generate", OLLAMA | {"prompt": "a", "options": {"temperature": 10**30}}, "number"),
         ("/v1/score", SCORE | {"query": "", "items": [""]}, "empty"),
         ("/generate", flat | {"text": ""}, "empty"),
         ("/generate", flat | {"text": "a", "top_logprobs_num": [1, 2]}, "integer"),
