@@ -49,9 +49,14 @@ run wheel/bin/infctl auth certs --dir home/pki --etcd localhost >/dev/null
 run wheel/bin/python - <<'PYTHON'
 import importlib, pkgutil, infctl, infctl_daemon, infctl_engine
 
-need_sglang = {"infctl_engine.chat", "infctl_engine.kv_backend", "infctl_engine.routes"}
 for package in (infctl, infctl_daemon, infctl_engine):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        if not module.name.endswith("__main__") and module.name not in need_sglang:
+        if module.name.endswith("__main__"):
+            continue
+        try:
             importlib.import_module(module.name)
+        except ModuleNotFoundError as error:
+            # The plugin runs in SGLang's environment, and uses what is installed there.
+            if package is not infctl_engine or error.name not in ("sglang", "torch", "fastapi", "starlette"):
+                raise
 PYTHON
