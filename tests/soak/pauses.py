@@ -21,10 +21,11 @@ def find_obstacles(exchange: Exchange, pause: Span, timeline: Timeline) -> list[
     # A request without a token may have caused the stall, so it stays, like one that cannot move.
     if not exchange.can_continue or pause.start < exchange.first_token_at:
         obstacles += [fault for fault in timeline.find([Kind.FREEZE_RANK], pause) if fault.has_hit(exchange.pool)]
-    # A suspect of two crashes waits for its trial, which needs etcd, and stays away from the last ready group.
+    # A suspect of two crashes waits for its trial, and stays away from the last ready group.
     if timeline.count_crashes(exchange) >= 2 or exchange.action is Action.POISON:
         obstacles += timeline.shortages[exchange.pool]
-        obstacles += timeline.find(ETCD_OUTAGES, pause)
+        if exchange.marks >= 3 or exchange.action is Action.POISON:  # a trial without other suspects needs etcd
+            obstacles += timeline.find(ETCD_OUTAGES, pause)
         obstacles += timeline.find([Kind.POISON], pause, [exchange.pool])
     obstacles += timeline.find([Kind.OVERLOAD], pause, [exchange.pool])
     return [obstacle.extend() for obstacle in obstacles]

@@ -66,7 +66,7 @@ class Exchange(Span):
     `earlier` is the request whose stream, stored response or idempotency key it names. `journal` is the mode of a
     resumable stream. `pauses` are the times without an event, and `absences` those between two connections.
     `lost_launches` are those that it had to leave, according to its gateways' logs. By the same logs, it or an
-    earlier copy of it is `suspected_of` crashing some.
+    earlier copy of it is `suspected_of` crashing some, and it had so many `marks`.
     """
 
     name: str = ""
@@ -90,6 +90,7 @@ class Exchange(Span):
     refusals: list[str] = field(default_factory=list)
     lost_launches: list[str] = field(default_factory=list)
     suspected_of: list[str] = field(default_factory=list)
+    marks: int = 0
     error: str = ""
     message: str = ""
     retry_after: float = 0.0
