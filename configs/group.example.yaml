@@ -22,7 +22,7 @@ spec:
   pipelineParallel: 1
   dataParallel: 1
   expertParallel: 1
-  maxRunning: 64                    # both caps are required: without them an engine queues without limit
+  maxRunning: 64                    # omit it to let SGLang choose
   maxQueued: 128
   enginePlugin: true                # SGLang's own parsers; grammars and penalties continue after a fault
   standby: false                    # keep the next launch waiting, so that a restart skips SGLang's imports

@@ -7,6 +7,7 @@ from collections.abc import Container
 from dataclasses import replace
 from typing import Protocol
 
+from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.gpu.start_check import awaits_check, is_held
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.model import Role
@@ -51,7 +52,7 @@ def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[
         if role not in by_role and spec.replicas:
             prospect = Prospect.COMING if _can_create(records, pool, role) else Prospect.UNKNOWN
             reason = f"pool/{pool.name} waits for the controller to place a group"
-            by_role[role] = Forecast(prospect, reason, capacity=spec.template.max_running + spec.template.max_queued)
+            by_role[role] = Forecast(prospect, reason, capacity=_expected_capacity(spec.template))
     choices = [by_role[Role.UNIFIED]] if Role.UNIFIED in by_role else []
     if Role.PREFILL in by_role and Role.DECODE in by_role:
         worse, better = sorted((by_role[Role.PREFILL], by_role[Role.DECODE]), key=rank)
@@ -59,6 +60,10 @@ def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[
     best = max(choices, key=rank, default=Forecast(Prospect.NONE, f"pool/{pool.name} has no group or pair"))
     launch_time = records.launch_times.get(pool.name)
     return replace(best, max_wait=pool.launch_wait, duration=launch_time.seconds if launch_time else 0.0)
+
+
+def _expected_capacity(spec: GroupSpec) -> int:
+    return choose_max_running(spec.max_running) + spec.max_queued
 
 
 def rank(forecast: Forecast) -> tuple[Prospect, float]:
@@ -75,7 +80,7 @@ def _forecast_group(
     if status and generation and status.phase in _STARTING:
         with contextlib.suppress(ValueError):
             elapsed = max(0.0, now_ms - ms_of(generation.at)) / 1000.0
-    capacity = group.max_running + group.max_queued
+    capacity = _expected_capacity(group)
     return Forecast(prospect, f"group/{group.name} {reason}", capacity=capacity, elapsed=elapsed)
 
 

@@ -206,7 +206,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     pp: int = 1
     dp: int = 1
     ep: int = 1
-    max_running: int
+    max_running: int  # 0: SGLang chooses
     max_queued: int
     context_length: int = 0
     deterministic: bool = False

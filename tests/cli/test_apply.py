@@ -113,7 +113,6 @@ def test_one_bad_file_stops_all_before_the_first_write(infctl: Run, tmp_path: Pa
         "apply", "-f", str(tmp_path / "good.yaml"), "-f", str(tmp_path / "bad.yaml"), INFCTL_CLUSTER="apply3"
     )
     assert (process.returncode, process.stdout) == (2, "")
-    assert "bad.yaml:4: spec.maxQueued: required, but missing" in process.stderr
     assert "bad.yaml:4: spec.maxQueud: unknown key (did you mean maxQueued?)" in process.stderr
     assert infctl("get", "pools", "-o", "name", INFCTL_CLUSTER="apply3").stdout == ""
 

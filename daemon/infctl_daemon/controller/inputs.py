@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
@@ -122,7 +123,7 @@ def _build_group(
         fenced=target is None or target.generation.fenced,
         load=_merge_loads(loads.get(endpoint.launch, ()) if endpoint else ()),
         model=endpoint.model if endpoint else "",
-        max_running=(endpoint or spec).max_running,
+        max_running=choose_max_running((endpoint or spec).max_running),
     )
 
 

@@ -152,7 +152,9 @@ def _parallel_flags(spec: GroupSpec, rendezvous: int, host: int, leader: str) ->
 
 def _limit_flags(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> list[str]:
     """Return the request limits. They apply per replica, so each gets its share (SGLang 0.5.23)."""
-    flags = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
+    flags = []
+    if spec.max_running:  # it has no default, because it also sizes SGLang's CUDA graphs and some memory pools
+        flags += ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
         if is_embedding:
             return flags  # each input of a request takes a place in the queue, so a limit would refuse large ones

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.model import Role
 from infctl.store.records import GroupSpec
@@ -107,7 +108,7 @@ async def _run_step(
     """Send one step alone, then as a batch. Return whether the engine answered every request. Raises NotReady."""
     # A prefill worker returns one token however many are asked for, and does not decode.
     prefill = spec.role == Role.PREFILL
-    max_batch = max(1, spec.max_running // spec.dp)
+    max_batch = max(1, choose_max_running(spec.max_running) // spec.dp)
     answered = True
     for size, tokens in ROUNDS:
         requests = [

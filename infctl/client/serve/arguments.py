@@ -62,7 +62,7 @@ _TAKEN = {
     *("--model-path", "--served-model-name", "--weight-version", "--context-length", "--config"),
     *("--host", "--port", "--api-key", "--admin-api-key", "--ssl-certfile", "--ssl-keyfile"),
     *("--tp-size", "--pp-size", "--dp-size", "--ep-size", "--base-gpu-id", "--gpu-id-step"),
-    *("--max-running-requests", "--max-running-requests-cap", "--max-queued-requests"),
+    *("--max-running-requests", "--max-queued-requests"),
     *(*_SWITCHES, *_NEEDLESS, *_ONLY_DEFAULT),
 }
 _KEYS = ("--api-key", "--admin-api-key")

@@ -22,11 +22,11 @@ from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
 from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
+from infctl.domain.engine.settings import DEFAULT_MAX_QUEUED
 from infctl.domain.errors import ConfigError, UsageError
 
 ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
-_QUEUED = 1024
 _CPU_TOKENS = "32768"
 # variables that configure SGLang and its libraries; a daemon passes on only a few basic ones
 _FOR_ENGINE = re.compile(
@@ -188,17 +188,15 @@ def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dic
     attention = attention_ranks(rest)
     if "--enable-dp-attention" in arguments.taken and dp > 1 and attention == 1:
         rest = [*rest, "--attn-dp-size", str(dp)]
-        attention = dp
         dp = 1
     if cpu:
         defaults = {"--device": ["cpu"], "--sleep-on-idle": []}  # an idle engine would spin on its cores
         if shares_memory:  # one engine would claim most of the free memory
             defaults["--max-total-tokens"] = [_CPU_TOKENS]
         rest += [word for flag, value in defaults.items() if value_of(rest, flag) is None for word in (flag, *value)]
-    # SGLang's own default for speculative decoding is 48, because drafts need memory for each request
-    running = 32 if cpu else 256 * attention if value_of(rest, "--speculative-algorithm") is None else 48
-    running = number("--max-running-requests", min(running, number("--max-running-requests-cap", running)))
     optional = {
+        # SGLang's limits are for each data-parallel replica, a group's for all of them
+        "maxRunning": number("--max-running-requests", 0) * dp,
         "expertParallel": number("--ep-size", 0),
         "contextLength": number("--context-length", 0),
         "deterministic": "--enable-deterministic-inference" in arguments.taken,
@@ -209,9 +207,7 @@ def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dic
         "tensorParallel": number("--tp-size", 1, most=1024),
         "pipelineParallel": number("--pp-size", 1, most=1024),
         "dataParallel": dp,
-        # SGLang's limits are for each data-parallel replica, a group's for all of them
-        "maxRunning": running * dp,
-        "maxQueued": number("--max-queued-requests", _QUEUED, least=0) * dp,
+        "maxQueued": number("--max-queued-requests", DEFAULT_MAX_QUEUED, least=0) * dp,
         **{key: value for key, value in optional.items() if value},
         "engineArgs": rest,
     }

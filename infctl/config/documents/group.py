@@ -25,6 +25,7 @@ from infctl.config.validation.values import (
     Size,
     SomeSeconds,
 )
+from infctl.domain.engine.settings import DEFAULT_MAX_QUEUED
 
 
 class HostPart(Part):
@@ -74,8 +75,8 @@ class WorkerPart(Part):
     pipeline_parallel: Size = 1
     data_parallel: Size = 1
     expert_parallel: Size = 1
-    max_running: int = Field(ge=1)
-    max_queued: int = Field(ge=0)
+    max_running: int = Field(default=0, ge=0)  # 0: SGLang chooses
+    max_queued: int = Field(default=DEFAULT_MAX_QUEUED, ge=0)
     context_length: int = Field(default=0, ge=0)
     deterministic: bool = False
     engine_plugin: bool = True

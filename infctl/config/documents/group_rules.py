@@ -153,7 +153,7 @@ def _check_ranks(group: RawGroup) -> Iterator[Violation]:
     dp = group.size("dataParallel")
     for key in ("maxRunning", "maxQueued"):
         cap = group.number(key)
-        if cap is not None and dp and cap % dp:
+        if key in group.spec and cap is not None and dp and cap % dp:
             yield (key,), f"{key} ({cap:g}) must be a multiple of dataParallel ({dp})", "each replica gets its share"
     if hosts > 1 and dp and dp > 1:
         yield (

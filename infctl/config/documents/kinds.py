@@ -85,7 +85,7 @@ def notes(documents: Sequence[ParsedDocument]) -> list[Problem]:
     problems: list[Problem] = []
     gpu_users: dict[tuple[str, str], str] = {}
     for parsed, group in groups:
-        if group.spec.role != "unified":
+        if group.spec.role != "unified" and "max_queued" in group.spec.model_fields_set:
             message = f"SGLang ignores the queue cap of a {group.spec.role} worker"
             problems.append(parsed.source.problem(("spec", "maxQueued"), message, "only gateways enforce it"))
         for i, host in enumerate(group.spec.hosts):

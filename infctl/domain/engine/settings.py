@@ -10,6 +10,8 @@ from typing import Any
 
 Settings = Mapping[str, Any]
 
+ASSUMED_MAX_RUNNING = 256  # where neither the spec nor the engine names a limit: a full batch on a large GPU
+DEFAULT_MAX_QUEUED = 4 * ASSUMED_MAX_RUNNING  # SGLang's own queue has no bound
 PROMPT_MARGIN = 6  # SGLang's longest prompt is this much shorter than its longest request
 _EAGLE = ("EAGLE", "EAGLE3", "FROZEN_KV_MTP")
 _ADAPTIVE_RESERVE = 64  # 0.5.23 does not report how far adaptive speculation may raise its draft length
@@ -61,7 +63,14 @@ def running_limit(settings: Settings, replicas: int) -> int:
     limits = [
         _read_int(rank, "effective_max_running_requests_per_dp") for rank in settings.get("internal_states") or ()
     ]
-    return min(limits, default=0) * max(len(limits), replicas)
+    lowest = min(limits, default=0)
+    cap = _read_int(settings, "max_running_requests_cap") or lowest
+    return min(lowest, cap) * max(len(limits), replicas)
+
+
+def choose_max_running(configured: int, reported: int = 0) -> int:
+    """Return the lower of the spec's limit and the engine's. Either is 0 if it is not known."""
+    return min(filter(None, (configured, reported)), default=ASSUMED_MAX_RUNNING)
 
 
 def _draft_reserve(settings: Settings) -> int:

@@ -103,7 +103,8 @@ def describe(ctx: PageContext, name: str) -> Page:
         page.fact("Endpoint", "none")
     if spec:
         context = endpoint.context_length if endpoint else spec.context_length
-        page.fact("Caps", f"{spec.max_running} running + {spec.max_queued} queued",
+        running = spec.max_running or (endpoint.max_running if endpoint else "auto")
+        page.fact("Caps", f"{running} running + {spec.max_queued} queued",
                   f"context {context} tokens" if context else "")  # fmt: skip
     if endpoint:
         page.fact("Plugin", ", ".join(endpoint.capabilities) or "no capabilities", endpoint.plugin_problem)

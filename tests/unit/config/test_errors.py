@@ -116,16 +116,13 @@ def problems(text: str) -> list[str]:
 
 
 def test_caps_are_required() -> None:
-    assert problems(GROUP)[1:] == [
-        "g.yaml:4: spec.maxRunning: required, but missing",
-        "g.yaml:4: spec.maxQueued: required, but missing",
-    ]
+    assert problems(GROUP)[1:] == []
 
 
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("  maxRunning: 0", "g.yaml:10: spec.maxRunning: input should be greater than or equal to 1, not 0"),
+        ("  maxRunning: -1", "g.yaml:10: spec.maxRunning: input should be greater than or equal to 0, not -1"),
         ('  maxRunning: "4"', "spec.maxRunning: input should be a valid integer, not '4'"),
         ("  maxRuning: 4", "g.yaml:10: spec.maxRuning: unknown key (did you mean maxRunning?)"),
         ("  max_running: 4", "spec.max_running: unknown key (did you mean maxRunning?)"),

@@ -6,6 +6,7 @@ Groups of the same pool, role and template share a limit. Every gateway may chan
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -79,7 +80,7 @@ class LoadLimits:
         poisoned = self.history.list_poisoned_launches()
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
         evidence.crashes = [crash for crash in evidence.crashes if crash.launch not in poisoned]
-        running = min(load, group.max_running)
+        running = min(load, group.max_running or load)
         is_kill = was_killed(notice.reason, notice.precedence)
         evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory, is_kill))
         sustained = max(evidence.sustained_at, default=0)
@@ -139,7 +140,7 @@ class LoadLimits:
     def _review(self, name: str, record: LoadLimitRecord) -> None:
         """End the limit or raise it, if it is time. One group goes first, so that a step too far crashes only that."""
         groups = self._list_groups()[name]
-        caps = [group.max_running for group in groups]
+        caps = [group.max_running or math.inf for group in groups]
         # a launch keeps its own cap until it is restarted
         caps += [endpoint.max_running for group in groups if (endpoint := self.table.of_group(group.name))]
         highest = min(END_FACTOR * record.crash_load, max(caps, default=0))

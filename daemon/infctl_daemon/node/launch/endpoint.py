@@ -13,6 +13,7 @@ from infctl.domain.engine.flags import (
     value_of,
     values_of,
 )
+from infctl.domain.engine.settings import choose_max_running
 from infctl.store.records import EndpointRecord, HttpOptions
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
@@ -44,7 +45,7 @@ def build_record(context: NodeContext, launch: Launch, generation: int, state: s
         eos_ids=list(model.eos_ids),
         prompt_affixes=model.prompt_affixes,
         sampling_defaults={} if plain_defaults else model.sampling_defaults,
-        max_running=min(spec.max_running, launch.running_limit or spec.max_running),
+        max_running=choose_max_running(spec.max_running, launch.running_limit),
         max_queued=spec.max_queued,
         kv_tokens=launch.kv_tokens,
         prefix_cache=launch.prefix_cache,

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from infctl.domain.causes import Cause
+from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.group import events as group_ev
 from infctl.domain.group import health as machine
@@ -41,9 +42,8 @@ class HealthWatch:
         self._post = post
         self._on_change = on_change
         spec = launch.spec
-        policy = machine.policy_of(
-            context.limits, exact=spec.deterministic, room=spec.max_running, hang=spec.health.hang
-        )
+        room = choose_max_running(spec.max_running, launch.running_limit)
+        policy = machine.policy_of(context.limits, exact=spec.deterministic, room=room, hang=spec.health.hang)
         self.health = machine.begin(launch.name, policy)
         self.findings = machine.findings(self.health, 0.0)
         self._timers: dict[Layer, asyncio.TimerHandle] = {}

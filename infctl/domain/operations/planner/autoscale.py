@@ -12,6 +12,7 @@ from math import ceil, inf
 from statistics import fmean
 from typing import NamedTuple
 
+from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.replicas import Replicas
 from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
@@ -136,7 +137,8 @@ class _Window:
         self._rules = rules
         self._samples = samples
         self._mean = Demand(*map(fmean, zip(*samples, strict=True)))
-        self._slots = max(1, min((group.max_running for group in ready), default=spec.template.max_running))
+        configured_slots = choose_max_running(spec.template.max_running)
+        self._slots = max(1, min((group.max_running for group in ready), default=configured_slots))
         rates = [rate for group in ready if (rate := group.load.prefill_tokens_per_s)]
         self._prefill_rate = fmean(rates) if rates else None
 

@@ -106,7 +106,7 @@ def _find_spec_problem(spec: PoolSpec) -> str:
         autoscale = role_spec.autoscale
         if min(role_spec.replicas, role_spec.spares, role_spec.placement.max_per_node) < 0:
             return "replicas, spares and placement.maxPerNode must not be negative"
-        if min(ranks, hosts, role_spec.template.max_running) < 1 or ranks % hosts:
+        if min(ranks, hosts) < 1 or role_spec.template.max_running < 0 or ranks % hosts:
             return f"{ranks} ranks and maxRunning {role_spec.template.max_running} cannot run on {hosts} hosts"
         if autoscale and not (0 <= autoscale.min <= autoscale.max and autoscale.kv_usage > 0):
             return "autoscale needs 0 <= minReplicas <= maxReplicas, and kvUsage above 0"

@@ -20,6 +20,7 @@ ASSUMED_RATE = 10_000.0  # tokens per second, until an engine has measured one
 COPY = 4.0  # for each token that another endpoint has cached; the requests that use the prefix share this cost
 FULL_BATCH = 8192.0  # for joining a full batch
 SMALLEST_BATCH = 32  # one request in a smaller batch costs no more than in this one
+LARGEST_BATCH = 256  # by default SGLang has thousands of slots, but its steps slow down long before they are taken
 EVICTION = 512.0  # for using a full cache while another has room
 # A prefix is stored once, but every decode step reads it for each request. By memory bandwidth and FLOPS, reading a
 # token takes a large model about 1/2,000 of the time to prefill it. Two requests delay each other for some 250 steps:
@@ -83,7 +84,7 @@ def estimate_costs(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[
         running = load.get(endpoint.launch, 0)
         slots = endpoint.max_running or 1
         cost = decode_delay + (new_tokens + (longest_prefix - cached) * copy + queued) / (rate or usual_rate)
-        cost += FULL_BATCH * min(running, slots) / max(slots, SMALLEST_BATCH) / usual_rate
+        cost += FULL_BATCH * min(running, slots) / min(max(slots, SMALLEST_BATCH), LARGEST_BATCH) / usual_rate
         if sharers and cached == longest_prefix:
             # Only the load beyond the emptiest endpoint's counts: among equally busy ones, a copy speeds nothing up.
             if lowest_fill is None:

@@ -84,7 +84,6 @@ spec:
         load_documents([("g.yaml", broken)])
     errors = [line.strip().removeprefix("g.yaml:") for line in caught.value.message.splitlines()]
     starts = [
-        "4: spec.maxQueued: required, but missing",
         "4: spec.python: required with engine sglang (the interpreter of SGLang's own environment, or set image)",
         "6: spec.node: cannot be combined with hosts (node is shorthand for a single host: keep only one of the two)",
         "7: spec.hosts: 8 ranks do not spread evenly over 3 hosts",
