@@ -23,6 +23,7 @@ from infctl.config.node_defaults import GpuSettings
 from infctl.config.security.read_api import ReadApi
 from infctl.config.security.request_store import load_environment_credentials
 from infctl.domain.causes import Cause
+from infctl.domain.engine.env import inherit
 from infctl.domain.errors import ConfigError
 from infctl.domain.group import events as ev
 from infctl.domain.group.restart import RestartPolicy
@@ -99,6 +100,7 @@ class NodeSettings:
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
     hub: HubSettings = HubSettings()
+    inherit_env: bool = False
     images: ImageSettings = ImageSettings()
     labels: dict[str, str] = field(default_factory=dict)
 
@@ -181,6 +183,7 @@ class Agent:
                 images=images,
                 advertise=settings.advertise,
                 hub=settings.hub,
+                inherited_env=inherit(os.environ, settings.address) if settings.inherit_env else {},
                 lease=lambda: self._membership.lease,
             )
             self._context.counters.drilled_at = group_files.node.drilled

@@ -92,6 +92,7 @@ class NodeContext:
     kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
     gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()
+    inherited_env: dict[str, str] = field(default_factory=dict, repr=False)  # beyond the basic variables
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
     is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `launch_lock`

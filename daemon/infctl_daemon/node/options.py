@@ -73,6 +73,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="monitor N simulated GPUs, for trials and drills",
     )
+    parser.add_argument(
+        "--inherit-env", action="store_true", help="give engines without an image this environment, secrets included"
+    )
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="default: info")
     parser.add_argument("--read-api", metavar="HOST:PORT", help="address of the read-only API (default 127.0.0.1:8070)")
 
@@ -98,6 +101,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         stop_groups=args.stop_groups_on_exit or fallback.stop_groups_on_exit,
         log_level=args.log_level or fallback.log_level,
         read_api=read_api(args, config),
+        inherit_env=args.inherit_env,
         gpu=GpuSettings(simulated=args.simulated_gpus),
     )
     if config is None:

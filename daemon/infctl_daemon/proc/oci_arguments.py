@@ -10,6 +10,7 @@ from pathlib import Path
 
 import psutil
 
+from infctl.domain.engine.env import PROXIES
 from infctl.domain.engine.mounts import Mount
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc.engine_user import EngineUser
@@ -33,8 +34,6 @@ _NVIDIA_GPUS = {"podman": "--device=nvidia.com/gpu=all", "docker": "--gpus=all"}
 _OTHER_GPU_DEVICES = ("nvidia-caps-imex-channels", "gdrdrv")
 # With --gpus alone, a container loses its GPUs at the next `systemctl daemon-reload`.
 _DOCKER_GPU_DEVICES = ("nvidiactl", "nvidia-uvm*", "nvidia[0-9]*")
-# Both runtimes pass on the proxy that they pull with, and SGLang would send its requests to itself there.
-_PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +66,8 @@ def build_arguments(runtime: str, request: ContainerRequest, devices: Path = Pat
         # podman may be unable to raise the limit above our own
         limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1] if runtime == "podman" else -1
         arguments += [f"--device={devices / 'infiniband'}", "--cap-add=IPC_LOCK", f"--ulimit=memlock={limit}:{limit}"]
-    for name in _PROXY_VARIABLES:
+    # Both runtimes pass on the proxy that they pull with, and SGLang would send its requests to itself there.
+    for name in PROXIES:
         if name not in request.env and name.upper() not in request.env:
             arguments += [f"--env={name}=", f"--env={name.upper()}="]  # Docker's proxy would override an --env-file
     by_target = {mount.target: mount for mount in request.mounts}

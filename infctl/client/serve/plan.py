@@ -28,12 +28,12 @@ from infctl.domain.errors import ConfigError, UsageError
 ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 _CPU_TOKENS = "32768"
-# variables that configure SGLang and its libraries; a daemon passes on only a few basic ones
+# Variables that belong in the spec, because an image or another host does not inherit our environment.
 _FOR_ENGINE = re.compile(
     r"(SGL(ANG)?|(PY)?TORCH[A-Z]*|CU(DA|BLAS|DNN)|[NR]CCL|GLOO|TRITON|FLASHINFER|DG|NVSHMEM|UCX|NIXL|MC|MOONCAKE|LMCACHE"
     r"|OMP|MKL|KMP|HIP|ROCR|HSA|HF|TRANSFORMERS|TOKENIZERS)_.*|PYTHONPATH|LD_PRELOAD"
     r"|(FI|OFI|EFA|IBV|RDMAV|MLX5|TILELANG|TVM|NVCC)_.*|CC|CXX|(C|CXX|CPP|LD)FLAGS|CPATH|C(PLUS)?_INCLUDE_PATH"
-    r"|LIBRARY_PATH|MAX_JOBS"
+    r"|LIBRARY_PATH|MAX_JOBS|(ROCM|AITER|CUTE_DSL|TRTLLM|ASCEND|HCCL|ZE|TIKTOKEN|SSL_CERT|DEEPEP)_.*"
 )
 _GATEWAY_LIMITS = ("maxChoices", "maxTopLogprobs", "maxBodyBytes", "connections", "images", "admission")
 _READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
@@ -79,7 +79,7 @@ def make_plan(
     model, path = _model(arguments, engine, layout, dry_run)
     keys = _keys(arguments)
     tls = _tls(arguments)
-    env, skipped = _environment(os.environ)
+    env, skipped = _environment(os.environ, is_inherited=not (dry_run or has_image))
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
     spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
@@ -244,19 +244,23 @@ def _placement(
     return {"useGpus": False, "maxPerNode": 1}  # a second engine would take the same devices
 
 
-def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Return the variables that the engine would have read if started from this shell, and notes on those left out."""
+def _environment(variables: Mapping[str, str], *, is_inherited: bool) -> tuple[dict[str, str], list[str]]:
+    """Return the variables for the spec, and notes on those that will not reach the engine."""
     env = {}
     notes = []
     for name, value in sorted(variables.items()):
-        if value and name.lower() in ("http_proxy", "https_proxy", "all_proxy"):
+        if value and name.lower() in engine_env.PROXIES and not is_inherited:
             notes.append(f"{name} is not passed to the engine: download a draft model or an adapter first")
         if not _FOR_ENGINE.fullmatch(name) or name in _READ_BY_INFCTL:
             continue
-        if reason := engine_env.refusal(name) or ("it contains a password" if re.search(r"://[^/]*@", value) else ""):
-            notes.append(f"{name} is not passed to the engine: {reason}")
-        else:
+        reserved = engine_env.why_reserved(name)
+        reason = reserved or engine_env.refusal(name)
+        if re.search(r"://[^/]*@", value):
+            reason = reason or "it contains a password"
+        if not reason:
             env[name] = value
+        elif reserved or not is_inherited:
+            notes.append(f"{name} is not passed to the engine: {reason}")
     return env, notes
 
 

@@ -274,7 +274,7 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
     if images or plan.gateway_limits:
         write_json(layout.root / "gateway.json", plan.gateway_limits | {"images": images})
         gateway += ["--config", str(layout.root / "gateway.json")]
-    node: tuple[str, ...] = ()
+    node: tuple[str, ...] = ("--inherit-env",)
     mounts = plan.document["spec"]["template"].get("mounts", [])
     if plan.hub_cache or gpus or mounts or job_context():  # a daemon without a file starts sooner
         settings = {
@@ -284,7 +284,7 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
             "container": "session" if job_context() else "auto",  # a systemd unit would leave the job's limits
         }
         write_json(layout.root / "node.json", settings)
-        node = ("--config", str(layout.root / "node.json"))
+        node += ("--config", str(layout.root / "node.json"))
     # in this directory, relative paths in the engine's flags mean what they would to plain SGLang
     return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False, has_drill_key=False)
 

@@ -6,8 +6,10 @@ Specs are stored and displayed in plain text, so a name that looks like a secret
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+PROXIES = ("http_proxy", "https_proxy", "all_proxy")
 
 _SLOW_CRASH = "the daemon sets it: by default a crashing engine keeps its sockets open for up to 100 s"
 _GPUS = "use spec.hosts[].gpus"
@@ -18,6 +20,7 @@ RESERVED = {
     "SGLANG_PYSPY_DUMP_BEFORE_CRASH": _SLOW_CRASH,
     "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": _SLOW_CRASH,
     "PYTHONUNBUFFERED": "the daemon sets it, so that an engine's final output reaches its log",
+    "SGLANG_ADMIN_API_KEY": "each launch gets a new key; infctl serve takes --admin-api-key",
     "CUDA_VISIBLE_DEVICES": _GPUS,
     "NVIDIA_VISIBLE_DEVICES": _GPUS,
     "CUDA_DEVICE_ORDER": _GPUS,
@@ -41,6 +44,13 @@ _SECRET_SUFFIXES = ("TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY", "PRIVATE_KEY
 
 def refusal(name: str) -> str:
     """Return why a group may not set this variable, or "" if it may."""
+    if is_secret(name) and not name.startswith("INFCTL_"):
+        return "looks like a secret, and specs are stored and shown in plain text; put it in a file"
+    return why_reserved(name)
+
+
+def why_reserved(name: str) -> str:
+    """Return why no engine may get this variable from a user, or ""."""
     if not NAME.fullmatch(name):
         return "not a valid environment variable name"
     if name in RESERVED:
@@ -49,13 +59,21 @@ def refusal(name: str) -> str:
         return "the INFCTL_ prefix is reserved"
     if name in BREAKS_RECOVERY:
         return f"breaks recovery: {BREAKS_RECOVERY[name]}"
-    if is_secret(name):
-        return "looks like a secret, and specs are stored and shown in plain text; put it in a file"
     return ""
+
+
+def inherit(variables: Mapping[str, str], address: str) -> dict[str, str]:
+    """Return what an engine that listens on `address` gets of a user's environment."""
+    env = {name: value for name, value in variables.items() if not why_reserved(name)}
+    if any(name.lower() in PROXIES for name in env):  # SGLang calls itself, at an address that the user did not choose
+        exempt = env.get("no_proxy") or env.get("NO_PROXY")
+        if exempt != "*":
+            env["no_proxy"] = env["NO_PROXY"] = f"{exempt},{address}" if exempt else address
+    return env
 
 
 def is_secret(name: str) -> bool:
     """Match whole words: HF_TOKEN is a secret, TOKENIZERS_PARALLELISM is not."""
-    upper = name.upper()
+    upper = name.upper().removesuffix("_PER_TOKEN")
     has_secret_suffix = any(upper == end or upper.endswith(f"_{end}") for end in _SECRET_SUFFIXES)
     return has_secret_suffix or not _SECRET_WORDS.isdisjoint(upper.split("_"))

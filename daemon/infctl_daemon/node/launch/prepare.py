@@ -68,7 +68,7 @@ def engine_env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
     if spec.image:
         return dict(spec.env)
     user = context.containers.user
-    return spawn.scrubbed_env(os.environ, {**(user.env() if user else {}), **spec.env})
+    return spawn.scrubbed_env(os.environ, {**context.inherited_env, **(user.env() if user else {}), **spec.env})
 
 
 def local_spec(launch: Launch) -> GroupSpec:

@@ -79,7 +79,8 @@ def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) 
     """Blocking. Raises OSError or StartFailed."""
     user = context.containers.user
     temporary = _create_temporary(context, launch.name)
-    env = spawn.scrubbed_env(os.environ, {"TMPDIR": str(temporary), **(user.env() if user else {}), **command.env})
+    launch_env = {"TMPDIR": str(temporary), **(user.env() if user else {}), **command.env}
+    env = spawn.scrubbed_env(os.environ, context.inherited_env | launch_env)
     if launch.spec.engine == "sglang" and not launch.plugin_problem:
         env = plugin.provide(temporary / "plugin", env)
     request = SpawnRequest(launch.name, command.argv, env, log_path(context.state_dir, launch.name))
