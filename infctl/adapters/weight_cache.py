@@ -19,10 +19,12 @@ def is_client(engine_args: Sequence[str]) -> bool:
 
 def find_daemons(sample: NodeSample) -> frozenset[int]:
     """Return the pids of the weight cache daemons that hold GPU memory."""
-    pids = {
-        owner.pid for device in devices.list_devices(sample.gpus) for owner in (device.mig or device.gpu).owners or ()
-    }
-    return frozenset(filter(_is_daemon, pids))
+    return frozenset(filter(_is_daemon, devices.list_owner_pids(sample.gpus)))
+
+
+def find_processes() -> set[int]:
+    """Return the pids of all weight cache daemons, whatever NVML calls them."""
+    return set(filter(_is_daemon, psutil.pids()))
 
 
 def _is_daemon(pid: int) -> bool:

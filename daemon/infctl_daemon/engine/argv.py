@@ -168,9 +168,8 @@ def _limit_flags(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> lis
     return flags
 
 
-def visible_gpus(spec: GroupSpec, host: int = 0) -> dict[str, str]:
+def visible_gpus(gpus: Sequence[str]) -> dict[str, str]:
     """Return the variables that restrict an engine to its named GPUs, in rank order."""
-    gpus = spec.placement[host].gpus
     if not gpus:
         return {}
     # by default CUDA numbers GPUs by speed, but nvidia-smi by bus order
@@ -214,14 +213,15 @@ def build(
     host: int = 0,
     leader: str = "",
     tls: Sequence[str] = (),
+    gpus: Sequence[str] = (),
     version: Version = (),
     is_embedding: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> EngineCommand:
     """Build the command for the launch's `host`-th host, which listens on `address`.
 
-    `leader` is the first host's address, `tls` the TLS flags and `version` SGLang's version. Calls `warn` for an
-    overridden argument. Raises ConfigError for rejected arguments or an unknown engine.
+    `leader` is the first host's address, `tls` the TLS flags, and `gpus` other names for the spec's GPUs. Calls `warn`
+    for an overridden argument. Raises ConfigError for rejected arguments or an unknown engine.
     """
     problems = [problem for _, problem in refused(spec.engine_args)]
     if spec.engine not in _MODULE:
@@ -247,7 +247,7 @@ def build(
         **_pair_timeouts(spec),
         **_tokenizer_timeout(spec),
         **group_env(spec),
-        **visible_gpus(spec, host),
+        **visible_gpus(gpus or spec.placement[host].gpus),
         # with either at its default a dying engine holds its sockets open for 5 to 100 s
         "SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0",
         "SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0",

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from infctl.store.records import GroupSpec
 
 
 class GpuPort(Protocol):
-    async def refuse(self, spec: GroupSpec) -> str:
+    async def refuse(self, spec: GroupSpec, *, faults_only: bool = False) -> str:
         """Return why the group cannot start on this host's GPUs now, or ""."""
+
+    def as_indexes(self, names: Sequence[str]) -> list[str]:
+        """Return indexes for GPUs where that is safe. With UUIDs, SGLang 0.5 loses its fast all-reduce."""
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         """Return why no standby may keep the group's GPUs open now, or ""."""
@@ -31,8 +35,11 @@ class GpuPort(Protocol):
 
 
 class NoGpus:
-    async def refuse(self, spec: GroupSpec) -> str:
+    async def refuse(self, spec: GroupSpec, *, faults_only: bool = False) -> str:
         return ""
+
+    def as_indexes(self, names: Sequence[str]) -> list[str]:
+        return list(names)
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         return ""

@@ -36,6 +36,11 @@ def list_devices(gpus: Sequence[GpuSample]) -> list[Device]:
     return [Device(gpu, mig) for gpu in gpus for mig in gpu.mig_instances or (None,)]
 
 
+def list_owner_pids(gpus: Sequence[GpuSample]) -> set[int]:
+    """Return the processes that hold GPU memory. In a container, NVML may give the host's pids, or none."""
+    return {owner.pid for device in list_devices(gpus) for owner in (device.mig or device.gpu).owners or ()}
+
+
 def find_device(gpus: Sequence[GpuSample], name: str) -> Device | None:
     """Find a device by index, PCI address, UUID or unique prefix of a UUID."""
     alias = name.strip().lower()
@@ -48,6 +53,19 @@ def find_device(gpus: Sequence[GpuSample], name: str) -> Device | None:
         pci = normal_pci(alias)
         matches = [of_gpu(gpu) for gpu in gpus if alias == str(gpu.index) or (pci and pci == normal_pci(gpu.pci))][:1]
     return matches[0] if len(matches) == 1 else None
+
+
+def as_indexes(gpus: Sequence[GpuSample], names: Sequence[str]) -> list[str]:
+    """Return the named GPUs' indexes in bus order, or the names themselves if CUDA might count differently.
+
+    CUDA leaves out a GPU that is lost or partitioned, while NVML may still count it.
+    """
+    in_bus_order = sorted(gpus, key=lambda gpu: gpu.pci)
+    for position, gpu in enumerate(in_bus_order):
+        if gpu.index != position or gpu.error or gpu.left_alone or gpu.recovery_action or gpu.mig:
+            return list(names)
+    indexes = [str(device.gpu.index) for name in names if (device := find_device(gpus, name))]
+    return indexes if len(indexes) == len(names) else list(names)
 
 
 def by_default(gpus: Sequence[GpuSample], visible: str | None) -> list[Device]:

@@ -6,7 +6,7 @@ An unknown state blocks the start. The reason names the GPU, the cause and the s
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from infctl.domain.gpu import devices
 from infctl.domain.gpu.checks import fabric_troubles
@@ -17,6 +17,7 @@ from infctl.domain.gpu.status import GpuView
 from infctl.domain.gpu.types import FaultClass, GpuState, normal_pci
 
 MIB = 1 << 20
+ANY_MEMORY_MIB = 1 << 30  # a limit that no GPU reaches
 _ASSUMED_PROCESS_BYTES = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
 _ABSENT = (9, 12)  # NVML return codes: no driver, no library
 NVML = "gpu.requireNvml: false"
@@ -38,6 +39,9 @@ class StartRules:
     require_fabric: bool = True
     visible: str | None = None
     other_accelerators: bool = False
+
+    def allow_any_memory_use(self) -> StartRules:
+        return replace(self, foreign_memory=ANY_MEMORY_MIB * MIB, unowned_memory=ANY_MEMORY_MIB * MIB)
 
 
 DEFAULTS = StartRules()

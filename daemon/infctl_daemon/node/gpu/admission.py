@@ -55,8 +55,11 @@ class GpuAdmission:
         self._rules = rules
         self._began = time.monotonic()
 
-    def refuse(self, spec: GroupSpec, standby_pids: frozenset[int]) -> str:
-        """Return why the group cannot start now, or "". Starts any checks that it needs."""
+    def refuse(self, spec: GroupSpec, standby_pids: Mapping[str, set[int]], *, faults_only: bool = False) -> str:
+        """Return why the group cannot start now, or "". Starts any checks that it needs.
+
+        `standby_pids` are by PCI address. With `faults_only`, memory in use and a silent NVML are no reasons.
+        """
         node_rank = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
         if not uses_gpus(spec, node_rank):
             return ""
@@ -71,15 +74,23 @@ class GpuAdmission:
         )
         # a pending check is started below and is no reason to refuse
         gpu_views = tuple(replace(view, needs_canary=0) for view in views(state, now))
-        own_pids = frozenset(use.pid for use in uses if use.pid) | standby_pids
+        gpus = self._choose_gpus(spec)
+        pcis = tuple(gpus)
+        own_pids = frozenset(use.pid for use in uses if use.pid).union(*standby_pids.values())
+        shares_gpus = any(use.pid and use.pci in pcis for use in uses) or any(map(standby_pids.get, pcis))
         if sample is not None and weight_cache.is_client(spec.engine_args):
-            own_pids |= weight_cache.find_daemons(sample)
+            cache_pids = weight_cache.find_daemons(sample) or weight_cache.find_processes()
+            own_pids |= cache_pids
+            shares_gpus |= bool(cache_pids)
         rules = self._rules
+        if faults_only:
+            rules = replace(rules.allow_any_memory_use(), require_nvml=False)
+        elif shares_gpus and sample is not None and own_pids.isdisjoint(devices.list_owner_pids(sample.gpus)):
+            # NVML knows our processes by other pids, so the group would wait for ever for its own standby.
+            rules = rules.allow_any_memory_use()
         ranks = spec.ranks_per_host
         if sample is None and time.monotonic() - self._began < FIRST_SAMPLE_SECONDS:
             rules = replace(rules, require_nvml=True)
-        gpus = self._choose_gpus(spec)
-        pcis = tuple(gpus)
         refusal = refuse(
             gpu_views, sample, gpu_names, ranks=ranks, own_pids=own_pids, several=ranks > 1, fresh=is_fresh, rules=rules
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +18,7 @@ from infctl.adapters import weight_cache
 from infctl.config.xid_catalogue import load
 from infctl.domain.gpu import devices
 from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.devices import as_indexes
 from infctl.domain.gpu.findings import machine
 from infctl.domain.gpu.findings.app_rules import ended_for
 from infctl.domain.gpu.findings.model import Finding
@@ -184,9 +185,19 @@ class GpuWatch:
         xid, at = self._xid_by_pid.get(pid, (None, 0.0))
         return xid if time.monotonic() - at <= XID_WINDOW else None
 
-    async def refuse(self, spec: GroupSpec) -> str:
-        trees = [launch.tree for launch in self._standbys() if launch.tree is not None]
-        return self._admission.refuse(spec, frozenset(process.ident.pid for tree in trees for process in tree.living))
+    async def refuse(self, spec: GroupSpec, *, faults_only: bool = False) -> str:
+        standby_pids: dict[str, set[int]] = {}
+        for launch in self._standbys():
+            for pci in self._standby_gpus(launch.spec):
+                standby_pids.setdefault(pci, set()).update(launch.tree.pids() if launch.tree else ())
+        return self._admission.refuse(spec, standby_pids, faults_only=faults_only)
+
+    def as_indexes(self, names: Sequence[str]) -> list[str]:
+        sample = self._sources.last
+        has_fault = any(finding.fault_class.holds for finding in self.state.open.values())
+        if sample is None or has_fault or self.state.silent or not self.state.monitor_up:
+            return list(names)
+        return as_indexes(sample.gpus, names)
 
     def refuse_standby(self, spec: GroupSpec) -> str:
         """A GPU that is open cannot be reset, and a check needs it for itself."""

@@ -7,12 +7,15 @@ retried; without a definite result from the store a method raises, and the calle
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import time
 from collections.abc import Callable
 
 import msgspec
 
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
+from infctl.domain.model import Role
 from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
 from infctl.store.controller_records import PoolStatus
@@ -36,6 +39,9 @@ def fault_fields(notice: FaultNotice) -> dict[str, str]:
     return {"reason": notice.reason, "fault_id": notice.fault_id}
 
 
+MAX_GPU_WAIT_SECONDS = 60.0  # a driver has long freed the memory of dead ranks by then
+
+
 class Registrar:
     """Methods raise StoreError, BadRecord or TimeoutError when the result is not definite."""
 
@@ -44,6 +50,33 @@ class Registrar:
         self._group = group
         self._disk_problem = ""
         self.notices = FaultNotices(context.node, group)
+        self._refused_since: float | None = None
+
+    async def _check_gpus(self, spec: GroupSpec) -> str:
+        """Return why the GPUs cannot take the group. If it ran here and its pool is down, only a fault holds for long."""
+        context = self._context
+        if refusal := await context.gpus.refuse(spec):
+            self._refused_since = self._refused_since or time.monotonic()
+            is_overdue = time.monotonic() - self._refused_since >= MAX_GPU_WAIT_SECONDS
+            if not is_overdue or not context.state.read(self._group).generation or await self._has_ready_peer(spec):
+                return refusal
+            if fault := await context.gpus.refuse(spec, faults_only=True):
+                return fault
+            message = f"starting because no other group of the pool serves, after {refusal}"
+            context.events.emit("launch.warning", f"group/{self._group}", message=message)
+        self._refused_since = None
+        return ""
+
+    async def _has_ready_peer(self, spec: GroupSpec) -> bool:
+        async with asyncio.timeout(STORE_DEADLINE):
+            published = await self._context.store.range(self._context.keys.endpoints)
+        for kv in published.kvs:
+            with contextlib.suppress(BadRecord):
+                peer = decode(EndpointRecord, kv.value)
+                has_same_job = spec.role in (peer.role, Role.UNIFIED)
+                if peer.pool == spec.pool and peer.state == "ready" and has_same_job:
+                    return True
+        return False
 
     async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
         """Claim the next launch, or defer if a prerequisite is missing."""
@@ -57,7 +90,7 @@ class Registrar:
             return ev.ClaimDeferred(f"waiting for pool {spec.pool}, which does not exist"), None
         if obstacle := hosts.find_obstacle(context, spec):
             return ev.ClaimDeferred(obstacle), None
-        if obstacle := await context.gpus.refuse(spec):
+        if obstacle := await self._check_gpus(spec):
             return ev.ClaimDeferred(obstacle), None
         standby_id = await standby.offer()
         state = context.state.read(self._group)
