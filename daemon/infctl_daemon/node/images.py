@@ -1,7 +1,7 @@
 """Resolves and pulls the images of this node's groups, and decides what their containers get from the host.
 
 Invariants: the first node that needs an image records its digest for the revision, and all others use that one; a node
-that has that digest never asks a registry; a spec mounts only what node.yaml allows.
+that has that digest never asks a registry; a spec mounts only its model and what node.yaml allows.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from infctl_daemon.proc.drivers import DriverChoice
 from infctl_daemon.proc.oci_arguments import ContainerRequest, choose_ids
 
 CACHE_DIR = "/var/cache/infctl-engine"  # inside a container
+ROOT_HOME = "/root"
 PULL_STALL_SECONDS = 1800.0  # Docker prints nothing during a layer, which may have 10 GB
 PROGRESS_SECONDS = 2.0
 STORE_RETRY = 0.5
@@ -61,6 +62,11 @@ class LocalImage(msgspec.Struct, rename="pascal"):
     id: str
     repo_digests: list[str] | None = None
     config: _ImageConfig | None = None
+
+    @property
+    def cache_folder(self) -> str:
+        """For what is valid only with this image, below the engines' cache."""
+        return f"images/{self.id.rpartition(':')[2][:12]}"
 
     @property
     def env(self) -> dict[str, str]:
@@ -118,7 +124,22 @@ class Images:
             reference = digest.reference or digest.id
             image = await self._inspect(digest.id) or await self._inspect(reference)
             self._local[key] = image or await self._pull(spec, reference)
+            with contextlib.suppress(StartFailed, OSError):  # the launch reports why containers do not start
+                await self._link_home(spec, self._local[key])
             return self._local[key]
+
+    async def _link_home(self, spec: GroupSpec, image: LocalImage) -> None:
+        """Link the files of the image's own home, such as prebuilt kernels, into the home that outlives a launch."""
+        marker = self._cache / image.cache_folder / ".linked"
+        uid, _ = choose_ids(self.runtime.find_program(), self._user)
+        if uid or not _may_move_home(spec, image) or marker.exists():
+            return
+        argv = ["cp", "-rsn", f"{ROOT_HOME}/.", f"{CACHE_DIR}/{image.cache_folder}"]
+        self._cache.mkdir(mode=0o700, exist_ok=True)
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        result = await self.run(spec, (), argv, {}, oci.START_DEADLINE)
+        if result.code in (0, 1):  # 1: the image has no such folder, or some links existed
+            marker.touch()
 
     async def _resolve(self, spec: GroupSpec, name: str) -> ImageDigest:
         key = self._key(spec)
@@ -201,10 +222,19 @@ class Images:
         if self._user is not None:
             os.chown(self._cache, self._user.uid, self._user.gid)
         defaults = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
-        defaults["SGLANG_CACHE_DIR"] = image.env.get("SGLANG_CACHE_DIR", f"{CACHE_DIR}/.cache/sglang")
+        image_cache = f"{CACHE_DIR}/{image.cache_folder}"
+        caches = {
+            "SGLANG_CACHE_DIR": f"{CACHE_DIR}/.cache/sglang",
+            "SGLANG_JIT_CACHE_DIR": f"{image_cache}/.cache/sglang/jit",
+            "PYTHONPYCACHEPREFIX": f"{image_cache}/bytecode",  # some of SGLang's images have none
+        }
+        defaults |= {name: image.env.get(name, folder) for name, folder in caches.items()}
+        defaults["PYTHONDONTWRITEBYTECODE"] = ""
         uid, _ = choose_ids(self.runtime.find_program(), self._user)
         if uid:  # the image has no account for it
             defaults |= {"HOME": CACHE_DIR, "USER": "infctl-engine"}
+        elif _may_move_home(spec, image):
+            defaults["HOME"] = image_cache
         env = defaults | dict(env)
         if folder := os.path.dirname(argv[0]):  # as in `group_env`
             env["PATH"] = f"{folder}{os.pathsep}{(image.env | env).get('PATH', os.defpath)}"
@@ -244,13 +274,28 @@ class Images:
         return RunResult(code, out, err, is_running, stuck.text(survivors), survivor_ids)
 
 
+def _may_move_home(spec: GroupSpec, image: LocalImage) -> bool:
+    """Check that neither the image nor the spec has arranged root's home, for example by mounting a cache there."""
+    assert spec.image is not None
+    has_mount = any(Path(parse_mount(text).target).is_relative_to(ROOT_HOME) for text in spec.image.mounts)
+    return not has_mount and image.env.get("HOME", ROOT_HOME) == ROOT_HOME
+
+
 def mount_model(path: str) -> list[Mount]:
-    """Return the mounts of a model's folder. In Hugging Face's cache, its files are links to blobs. Blocking."""
-    folder = Path(path).resolve()
-    mounts = [Mount(str(folder), os.path.normpath(path))]
-    blobs = folder.parent.parent / "blobs"
-    if folder.parent.name == "snapshots" and blobs.is_dir() and not blobs.is_symlink():
-        mounts.append(Mount(str(blobs), os.path.normpath(f"{path}/../../blobs")))
+    """Return the mounts of a model's folder and of what its links lead to. Blocking.
+
+    In Hugging Face's cache a file is a chain of links. Its end is mounted where the first link points.
+    """
+    model = Path(path).resolve()
+    mounts = [Mount(str(model), os.path.normpath(path))]
+    for mount in mounts:  # it grows, because a linked folder may have links too
+        for link in sorted(filter(Path.is_symlink, Path(mount.source).rglob("*"))):
+            source = os.path.realpath(link)
+            target = os.path.normpath(mount.target / link.parent.relative_to(mount.source) / link.readlink())
+            is_mounted = any(f"{target}/".startswith(f"{other.target}/") for other in mounts)
+            is_loop = os.path.isdir(source) and any(Path(other.source).is_relative_to(source) for other in mounts)
+            if os.path.exists(source) and not is_mounted and not is_loop:
+                mounts.append(Mount(source, target))
     return mounts
 
 

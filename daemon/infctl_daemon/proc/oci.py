@@ -23,6 +23,7 @@ from infctl.domain.ids import launch_id
 from infctl_daemon.proc import drivers, kill, log_tail, procfs
 from infctl_daemon.proc.container import UNKNOWN, Container, ContainerDriver, ExitStatus, SpawnRequest
 from infctl_daemon.proc.oci_arguments import ContainerRequest, build_arguments, encode_env
+from infctl_daemon.proc.oci_choice import choose_runtime
 from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.session import SessionContainer, SessionDriver
 
@@ -68,7 +69,7 @@ class OciContainer(SessionContainer):
 
 
 class OciRuntime:
-    """`choice` is one of `RUNTIMES`, or "auto" for the first that is installed."""
+    """`choice` is one of `RUNTIMES`, or "auto"."""
 
     def __init__(self, choice: str, state_dir: Path, driver: ContainerDriver) -> None:
         self._candidates = RUNTIMES if choice == "auto" else (choice,)
@@ -80,9 +81,8 @@ class OciRuntime:
 
     def find_program(self) -> str:
         """Return "podman" or "docker". Raises StartFailed."""
-        for name in self._candidates:
-            if shutil.which(name):
-                return name
+        if installed := list(filter(shutil.which, self._candidates)):
+            return installed[0] if len(installed) == 1 else choose_runtime()
         message = f"spec.image needs {' or '.join(self._candidates)}, which is not installed on this node"
         raise StartFailed(message, reason="ImageUnavailable")
 

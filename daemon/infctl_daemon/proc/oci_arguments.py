@@ -48,6 +48,12 @@ class ContainerRequest:
     uses_gpus: bool = False
 
 
+def has_nvidia_gpus(devices: Path = Path("/dev")) -> bool:
+    """WSL2 has `dxg` for the GPUs of all vendors."""
+    has_wsl_gpu = (devices / "dxg").exists() and (devices.parent / "usr/lib/wsl/lib/libcuda.so.1").exists()
+    return has_wsl_gpu or (devices / "nvidiactl").exists()
+
+
 def build_arguments(runtime: str, request: ContainerRequest, devices: Path = Path("/dev")) -> list[str]:
     """Return the options, the image and its command."""
     uid, gid = choose_ids(runtime, request.user)
@@ -56,7 +62,7 @@ def build_arguments(runtime: str, request: ContainerRequest, devices: Path = Pat
         groups = request.user.groups if request.user else os.getgroups()
         arguments += [f"--group-add={group}" for group in groups]
     arguments.append(f"--shm-size={psutil.virtual_memory().total // 2}")  # a host's default
-    if request.uses_gpus and (devices / "nvidiactl").exists():
+    if request.uses_gpus and has_nvidia_gpus(devices):
         arguments.append(_NVIDIA_GPUS[runtime])
         patterns = _OTHER_GPU_DEVICES + (_DOCKER_GPU_DEVICES if runtime == "docker" else ())
         arguments += [f"--device={path}" for pattern in patterns for path in sorted(devices.glob(pattern))]
