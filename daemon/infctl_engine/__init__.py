@@ -15,39 +15,45 @@ would end the scheduler: the request loses its receipt instead, which makes the 
 from __future__ import annotations
 
 import sys
-from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
-from infctl_engine import kv_running, penalties, prefill_rate, publish_times, replay, seeds, startup
+from infctl_engine import hooks, kv_running, penalties, prefill_rate, publish_times, replay, seeds, startup
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
     """Add the routes when a tokenizer manager starts. Other processes need not import the HTTP server."""
     original(*args, **kwargs)
-    try:
-        from infctl_engine import routes
+    from infctl_engine import routes
 
-        app = sys.modules["sglang.srt.entrypoints.http_server"].app
-        routes.add_to(app)
-        routes.add_relay(app, manager=args[0])
-    except Exception:
-        replay.log.exception("infctl: cannot add the plugin's routes")
+    app = sys.modules["sglang.srt.entrypoints.http_server"].app
+    routes.add_to(app)
+    routes.add_relay(app, manager=args[0])
+
+
+def _mentions(file: str, name: str) -> bool:
+    """Look into SGLang's source. Importing it now would get ahead of other plugins."""
+    path = Path(sys.modules[hooks.PACKAGE].__path__[0], file)
+    return path.is_file() and name.encode() in path.read_bytes()
 
 
 def install() -> None:
-    """Register the hooks for this version of SGLang, which logs and skips one whose target it lacks."""
+    """Register the hooks for this build of SGLang, which logs and skips one whose target it lacks."""
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     from infctl_engine import media  # it needs msgspec, and this package must load with the standard library alone
 
     startup.keep_precompiled_headers()
-    since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
-    hooks = dict(replay.HOOKS)
-    if since_1_0:
-        hooks |= penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS | kv_running.HOOKS
-    else:
-        hooks |= penalties.HOOKS_0_5 | seeds.HOOKS_0_5
-    hooks |= startup.HOOKS | media.HOOKS
-    hooks["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
-    for target, hook in hooks.items():
-        HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)
+    startup.make_cubin_folder_writable()
+    guarded = replay.HOOKS | startup.HOOKS
+    guarded |= penalties.HOOKS if _mentions("sampling/penalties.py", "PenaltyStatePool") else penalties.HOOKS_0_5
+    has_seeds = _mentions("sampling/sampling_batch_info.py", "sampling_seeds")
+    hooks.NEEDED_BY["seed"] = seeds.HOOKS if has_seeds else seeds.HOOKS_0_5
+    guarded |= hooks.NEEDED_BY["seed"]
+    if _mentions("mem_cache/hicache_storage.py", "l3_page_span"):  # as the KV store needs
+        guarded |= prefill_rate.HOOKS | publish_times.HOOKS | kv_running.HOOKS
+    guarded["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
+    for target, hook in guarded.items():
+        HookRegistry.register(f"{hooks.PACKAGE}.{target}", hooks.guard(hook), HookType.AROUND)
+    for target, hook in media.HOOKS.items():  # an exception ends only its request, which would otherwise be wrong
+        HookRegistry.register(f"{hooks.PACKAGE}.{target}", hooks.if_it_fits(hook), HookType.AROUND)

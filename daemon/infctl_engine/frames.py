@@ -48,6 +48,8 @@ async def frames_of(
         else:
             # An unfinished output shares its lists with the tokenizer manager, which may have added to them since.
             end = meta["completion_tokens"] if finish is None else None
+            if end is not None and len(output["output_ids"]) < end:
+                raise ValueError("this build of SGLang does not repeat an answer's earlier tokens in its outputs")
             frame = WireFrame(rid, position, output["output_ids"][position:end])
             if options.always_meta or finish is not None or not position:
                 frame.meta = _new_meta(meta, listed, end)

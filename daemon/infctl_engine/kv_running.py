@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original, log
+from infctl_engine.replay import Hooks, Original
 
 PROTECT_EVERY = 5.0  # seconds
 _KEYS_PER_PROMPT = 32
@@ -35,10 +35,7 @@ def _after_step(original: Original, scheduler: Any, *args: Any, **kwargs: Any) -
     result = original(scheduler, *args, **kwargs)
     if time.monotonic() >= _due_at:
         _due_at = time.monotonic() + PROTECT_EVERY
-        try:
-            _protect_running(scheduler)
-        except Exception:
-            log.exception("infctl: cannot protect running prompts in the KV store")
+        _protect_running(scheduler)
     return result
 
 

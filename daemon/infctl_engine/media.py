@@ -12,6 +12,7 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
+from infctl_engine.hooks import find_problem
 from infctl_engine.protocol import MEDIA_KINDS, MediaItem, MediaPrompt, Rendered, RenderedMedia
 from infctl_engine.replay import Hooks, Original
 
@@ -69,6 +70,8 @@ def restore(manager: Any, generation: Any, prompt: MediaPrompt) -> None:
     """Make the request what the chat route would have made. Its ids may end within the prompt, or go on after it."""
     ids = generation.input_ids[: prompt.length]
     generation.infctl_appended = generation.input_ids[prompt.length :]
+    if generation.infctl_appended and (problem := find_problem(HOOKS)):
+        raise ValueError(f"an answer about media cannot be continued: {problem}")
     generation.input_ids = ids
     if prompt.is_text:
         has_text = prompt.text and len(ids) == prompt.length
@@ -95,27 +98,37 @@ async def count_tokens(manager: Any, generation: Any) -> int:
     return int(await counter._tokenize_one_request(generation))
 
 
-def validate_without_limit(original: Original, manager: Any, generation: Any, *args: Any, **kwargs: Any) -> Any:
+def validate_without_limit(original: Original, manager: Any, obj: Any, *args: Any, **kwargs: Any) -> Any:
     """Leave it to the scheduler to end the answer with the context.
 
     The gateway fits the token limit to the sum of each item's tokens, and the whole prompt can have a few more.
     """
-    if hasattr(generation, "infctl_appended"):
-        generation = copy.copy(generation)
-        generation.sampling_params = {**generation.sampling_params, "max_new_tokens": None}
-    return original(manager, generation, *args, **kwargs)
+    if hasattr(obj, "infctl_appended"):
+        obj = copy.copy(obj)
+        obj.sampling_params = {**obj.sampling_params, "max_new_tokens": None}
+    return original(manager, obj, *args, **kwargs)
 
 
-def append_ids(original: Original, manager: Any, generation: Any, *args: Any, **kwargs: Any) -> Any:
+def append_ids(
+    original: Original,
+    manager: Any,
+    obj: Any,
+    input_text: Any,
+    input_ids: Any,
+    input_embeds: Any = None,
+    mm_inputs: Any = None,
+    token_type_ids: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     """Append the ids that the processor has not seen, because it might divide their text into other tokens."""
-    if not (appended := getattr(generation, "infctl_appended", None)):
-        return original(manager, generation, *args, **kwargs)
-    text, ids, embeds, inputs, token_types, *rest = args
-    if inputs is not None:
-        _extend_inputs(inputs, len(ids), appended)
-    if token_types:
-        token_types = [*token_types, *token_types[-1:] * len(appended)]
-    return original(manager, generation, text, [*ids, *appended], embeds, inputs, token_types, *rest, **kwargs)
+    if appended := getattr(obj, "infctl_appended", None):
+        if mm_inputs is not None:
+            _extend_inputs(mm_inputs, len(input_ids), appended)
+        if token_type_ids:
+            token_type_ids = [*token_type_ids, *token_type_ids[-1:] * len(appended)]
+        input_ids = [*input_ids, *appended]
+    return original(manager, obj, input_text, input_ids, input_embeds, mm_inputs, token_type_ids, *args, **kwargs)
 
 
 def _extend_inputs(inputs: Any, length: int, appended: list[int]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original, carried, log, restoring
+from infctl_engine.replay import Hooks, Original, carried, restoring
 
 
 def reset_history(original: Original, pool: Any, reqs: Any, *args: Any, **kwargs: Any) -> Any:
@@ -56,14 +56,11 @@ def _fill_row(orchestrator: Any, row: int, req: Any, lag: int) -> None:
         penalizer.cumulated_frequency_penalties[row, ids] = times * params.frequency_penalty
 
 
-def count_last_tokens(original: Original, batch: Any) -> Any:
+def count_last_tokens(original: Original, batch: Any, *args: Any, **kwargs: Any) -> Any:
     """Make that lag always one token. In SGLang 0.5 it varies with other traffic, and so would a replay."""
-    try:
-        if batch.enable_overlap and batch.spec_algorithm.is_none():
-            return batch.sampling_info.penalizer_orchestrator.cumulate_output_tokens(_last_computed(batch))
-    except Exception:
-        log.exception("infctl: cannot count tokens for penalties")
-    return original(batch)
+    if batch.enable_overlap and batch.spec_algorithm.is_none():
+        return batch.sampling_info.penalizer_orchestrator.cumulate_output_tokens(_last_computed(batch))
+    return original(batch, *args, **kwargs)
 
 
 def _last_computed(batch: Any) -> Any:

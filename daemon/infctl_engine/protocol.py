@@ -17,6 +17,7 @@ RENDER_PATH = "/infctl/render"
 COMPLETION_PATH = "/infctl/completion"
 GENERATE_PATH = "/infctl/generate"
 COUNT_PATH = "/infctl/count"  # takes a generate request with media, and answers with the length of its prompt
+HOOKS_PATH = "/infctl/hooks"  # says, by capability, why its hooks cannot run
 OPTIONS_FIELD = "infctl"  # of a generate request, which is otherwise SGLang's own
 
 # The types of an error frame, besides a refusal of the request.

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original, log
+from infctl_engine.replay import Hooks, Original
 
 MAX_REQUESTS = 256  # requests
 
@@ -41,14 +41,11 @@ def _trim(newest_last: dict[str, Any]) -> None:
 
 def _after_prefill(original: Original, scheduler: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
     result = original(scheduler, req, *args, **kwargs)
-    try:
-        cache = scheduler.tree_cache
-        backend: Any = cache.cache_controller.storage_backend if scheduler.enable_hicache_storage else None
-        # A user's own storage backend has no `prefilled`, and a chunk before the last has no output.
-        if hasattr(backend, "prefilled") and req.output_ids and (key := cache.get_last_hash_value(req.last_node)):
-            backend.prefilled(req.rid, key)
-    except Exception:
-        log.exception("infctl: cannot time the publishing of a prompt")
+    cache = scheduler.tree_cache
+    backend: Any = cache.cache_controller.storage_backend if scheduler.enable_hicache_storage else None
+    # A user's own storage backend has no `prefilled`, and a chunk before the last has no output.
+    if hasattr(backend, "prefilled") and req.output_ids and (key := cache.get_last_hash_value(req.last_node)):
+        backend.prefilled(req.rid, key)
     return result
 
 

@@ -119,9 +119,9 @@ def check_stop(original: Original, req: Any, *args: Any, **kwargs: Any) -> Any:
     return original(req, *args, **kwargs)
 
 
-def is_sent_once(original: Original, streamer: Any, key: str) -> Any:
+def is_sent_once(original: Original, streamer: Any, key: str, *args: Any, **kwargs: Any) -> Any:
     """Send the receipt once. A value for each token would pad the frames of all requests in the batch."""
-    return key == RECEIPT or original(streamer, key)
+    return key == RECEIPT or original(streamer, key, *args, **kwargs)
 
 
 def send_to_decode(original: Original, buffers: Any, req: Any, *args: Any, **kwargs: Any) -> Any:

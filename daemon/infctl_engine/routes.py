@@ -1,11 +1,14 @@
-"""The plugin's HTTP routes. SGLang's API key guards them like its own, and an exception ends only its request."""
+"""The plugin's HTTP routes. SGLang's API key guards them like its own, and an exception ends only its request.
+
+`chat` is imported on first use, so that a build of SGLang with another chat layer keeps the other routes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from fastapi import Request, Response
@@ -15,7 +18,7 @@ from sglang.srt.entrypoints.api_contract import generate_contract_error
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
 
-from infctl_engine import chat, fields, media, protocol, relay, relay_guard
+from infctl_engine import fields, hooks, media, protocol, relay, relay_guard
 from infctl_engine.features import note_features
 from infctl_engine.frames import ParserFailed, error_event, frames_of
 from infctl_engine.protocol import Options, RenderRequest
@@ -23,11 +26,15 @@ from infctl_engine.relay_protocol import RELAY_PATH, ROUTES_PATH, RelayRequest
 from infctl_engine.replay import COUNT, log
 from infctl_engine.token_feed import ParsedDifferently, TokenFeed
 
+if TYPE_CHECKING:
+    from infctl_engine.chat import SglangParser
+
 _DONE = b"data: [DONE]\n\n"
 _encode = msgspec.json.Encoder(enc_hook=lambda value: msgspec.Raw(dumps_json(value))).encode
 
 
 def add_to(app: Any) -> None:
+    app.add_api_route(protocol.HOOKS_PATH, check_hooks, methods=["GET"], include_in_schema=False)
     app.add_api_route(protocol.RENDER_PATH, render, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.COMPLETION_PATH, completion, methods=["POST"], include_in_schema=False)
     app.add_api_route(protocol.GENERATE_PATH, generate, methods=["POST"], include_in_schema=False)
@@ -38,6 +45,11 @@ def add_relay(app: Any, manager: Any) -> None:
     relay_guard.install(manager)
     app.add_api_route(ROUTES_PATH, list_routes, methods=["GET"], include_in_schema=False)
     app.add_api_route(RELAY_PATH, run_relayed, methods=["POST"], include_in_schema=False)
+
+
+async def check_hooks() -> Response:
+    problems = {capability: hooks.find_problem(needed) for capability, needed in hooks.NEEDED_BY.items()}
+    return Response(_encode(problems), media_type="application/json")
 
 
 async def list_routes(request: Request) -> Response:
@@ -53,6 +65,8 @@ async def run_relayed(request: Request) -> Response:
 
 async def render(request: Request) -> Response:
     try:
+        from infctl_engine import chat
+
         body = msgspec.json.decode(await request.body(), type=RenderRequest)
         rendered = await asyncio.to_thread(chat.render, request.app.state.openai_serving_chat, body)
     except ValidationError as error:
@@ -136,8 +150,10 @@ async def _stream_events(serving: Any, generation: Any, options: Options) -> Asy
     yield _DONE
 
 
-def _make_parser(serving: Any, generation: Any, options: Options) -> chat.SglangParser:
+def _make_parser(serving: Any, generation: Any, options: Options) -> SglangParser:
     try:
+        from infctl_engine import chat
+
         return chat.SglangParser(serving, generation, options.parser_state)
     except Exception as error:
         raise ParserFailed from error

@@ -7,40 +7,31 @@ from __future__ import annotations
 
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original, log
+from infctl_engine.replay import Hooks, Original
 
 
 def prepare_forward(original: Original, cls: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
     """Note the seeds of this step's rows, because the sampler does not see the requests."""
     forward = original(cls, batch, *args, **kwargs)
-    try:
-        info = forward.sampling_info
-        if info is not None and not info.is_all_greedy and info.sampling_seed is None:
-            info.infctl_seeds = batch.spec_algorithm.is_none() and {
-                row: req.sampling_params.sampling_seed
-                for row, req in enumerate(batch.reqs)
-                if req.sampling_params.sampling_seed is not None
-            }
-    except Exception:
-        log.exception("infctl: cannot read the seeds of a batch")
+    info = forward.sampling_info
+    if info is not None and not info.is_all_greedy and info.sampling_seed is None:
+        info.infctl_seeds = batch.spec_algorithm.is_none() and {
+            row: req.sampling_params.sampling_seed
+            for row, req in enumerate(batch.reqs)
+            if req.sampling_params.sampling_seed is not None
+        }
     return forward
 
 
-def sample(original: Original, sampler: Any, probs: Any, info: Any, positions: Any, *args: Any, **kwargs: Any) -> Any:
+def sample(
+    original: Original, sampler: Any, probs: Any, sampling_info: Any, positions: Any, *args: Any, **kwargs: Any
+) -> Any:
     """Draw the seeded rows again. SGLang's own seeded path would seed all rows, and asserts on min_p."""
-    drawn = None
-    if seeds := getattr(info, "infctl_seeds", None):
-        try:
-            drawn = _draw(seeds, probs, info, positions)
-        except Exception:
-            log.exception("infctl: cannot sample with a seed")
-    result = original(sampler, probs, info, positions, *args, **kwargs)
-    if drawn is not None:
-        try:
-            rows, tokens = drawn
-            result[0][rows] = tokens.to(result[0].dtype)
-        except Exception:
-            log.exception("infctl: cannot sample with a seed")
+    if not (seeds := getattr(sampling_info, "infctl_seeds", None)):
+        return original(sampler, probs, sampling_info, positions, *args, **kwargs)
+    rows, tokens = _draw(seeds, probs, sampling_info, positions)
+    result = original(sampler, probs, sampling_info, positions, *args, **kwargs)
+    result[0][rows] = tokens.to(result[0].dtype)
     return result
 
 
@@ -61,31 +52,46 @@ def _draw(seeds: dict[int, int], probs: Any, info: Any, positions: Any) -> tuple
     return rows, multinomial_with_seed(probs.log(), values, positions[rows]).view(-1)
 
 
+def note_filters(original: Original, cls: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+    """Spare a step the second draw if every row has a filter. The sampler would have to ask the GPU for that."""
+    forward = original(cls, batch, *args, **kwargs)
+    info = forward.sampling_info
+    if info is not None and info.sampling_seeds is not None:
+        from sglang.srt.sampling.sampling_params import TOP_K_ALL
+
+        rows = (req.sampling_params for req in batch.reqs)
+        info.infctl_all_filtered = all(row.top_k != TOP_K_ALL or row.top_p < 1 or row.min_p > 0 for row in rows)
+    return forward
+
+
 def redraw_unfiltered(
-    original: Original, sampler: Any, probs: Any, info: Any, positions: Any, *args: Any, **kwargs: Any
+    original: Original, sampler: Any, probs: Any, sampling_info: Any, positions: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Draw the rows without top-k, top-p or min-p as SGLang 1.0 draws them when they are alone.
 
     Once any row of a batch is greedy or has a filter, it hashes each token's rank instead of its id, in all rows.
     """
+    info = sampling_info
     result = original(sampler, probs, info, positions, *args, **kwargs)
-    try:
-        if info.sampling_seeds is None or not info.facts.truncates or info.facts.max_top_k is not None:
-            return result
-        from sglang.srt.layers.sampler import sampling_from_probs_torch
-        from sglang.srt.sampling.sampling_params import TOP_K_ALL
+    if info.sampling_seeds is None or not info.facts.truncates or info.facts.max_top_k is not None:
+        return result
+    if getattr(info, "infctl_all_filtered", False):
+        return result
+    from sglang.srt.layers.sampler import sampling_from_probs_torch
+    from sglang.srt.sampling.sampling_params import TOP_K_ALL
 
-        is_unfiltered = (info.top_ks == TOP_K_ALL) & (info.top_ps >= 1) & (info.min_ps <= 0)
-        if info.sampling_mask_batch_indices is not None:  # their masks describe the first draw
-            is_unfiltered[info.sampling_mask_batch_indices] = False
-        tokens = result[0]
-        tokens.copy_(sampling_from_probs_torch(probs, info.sampling_seeds, positions).where(is_unfiltered, tokens))
-    except Exception:
-        log.exception("infctl: cannot sample with a seed")
+    is_unfiltered = (info.top_ks == TOP_K_ALL) & (info.top_ps >= 1) & (info.min_ps <= 0)
+    if info.sampling_mask_batch_indices is not None:  # their masks describe the first draw
+        is_unfiltered[info.sampling_mask_batch_indices] = False
+    tokens = result[0]
+    tokens.copy_(sampling_from_probs_torch(probs, info.sampling_seeds, positions).where(is_unfiltered, tokens))
     return result
 
 
-HOOKS: Hooks = {"layers.sampler.Sampler._sample_from_probs": redraw_unfiltered}
+HOOKS: Hooks = {
+    "model_executor.forward_batch_info.ForwardBatch.init_new": note_filters,
+    "layers.sampler.Sampler._sample_from_probs": redraw_unfiltered,
+}
 HOOKS_0_5: Hooks = {
     "model_executor.forward_batch_info.ForwardBatch.init_new": prepare_forward,
     "layers.sampler.Sampler._sample_from_probs": sample,

@@ -1,10 +1,13 @@
-"""Shortens an engine's start, and keeps the launch gate, which asks for no key, on loopback."""
+"""Prepares and shortens an engine's start, and keeps the launch gate, which asks for no key, on loopback."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
+import zlib
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from infctl_engine.replay import Hooks, Original, log
@@ -27,8 +30,28 @@ def keep_precompiled_headers() -> None:
         log.exception("infctl: cannot keep Inductor's precompiled headers")
 
 
-def prepare_gate(original: Original, server: Any) -> None:
-    original(server)
+def make_cubin_folder_writable() -> None:
+    """FlashInfer creates links among its installed kernels. If we may not write there, give it a folder of links."""
+    try:
+        package = find_spec("flashinfer_cubin")
+        if package is None or package.origin is None or "FLASHINFER_CUBIN_DIR" in os.environ:
+            return
+        installed = Path(package.origin).with_name("cubins")
+        if os.access(installed, os.W_OK):
+            return
+        entries = sorted(entry for entry in installed.iterdir() if entry.name != "flashinfer")  # where it writes
+        folder = Path.home() / f".cache/flashinfer/linked-cubins-{zlib.crc32(repr(entries).encode()):08x}"
+        folder.mkdir(parents=True, exist_ok=True)
+        for entry in entries:
+            with contextlib.suppress(FileExistsError):
+                (folder / entry.name).symlink_to(entry)
+        os.environ["FLASHINFER_CUBIN_DIR"] = str(folder)
+    except Exception:
+        log.exception("infctl: cannot give FlashInfer a writable folder")
+
+
+def prepare_gate(original: Original, server: Any, *args: Any, **kwargs: Any) -> None:
+    original(server, *args, **kwargs)
     vars(sys.modules[type(server).__module__])["POLL_INTERVAL_SECONDS"] = GATE_POLL_SECONDS
     if os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":
         _warm_up_compiler()
@@ -44,11 +67,21 @@ def _warm_up_compiler() -> None:
         log.exception("infctl: cannot warm up the compiler")
 
 
-def serve_gate(original: Original, server: Any, **address: Any) -> None:
-    original(server, **{**address, "host": GATE_HOST})
+def serve_gate(original: Original, *args: Any, **kwargs: Any) -> Any:
+    """If SGLang passes the address in another way, the daemon sees where the gate listens."""
+    if "host" in kwargs:
+        kwargs["host"] = GATE_HOST
+    return original(*args, **kwargs)
+
+
+def keep_output_cumulative(original: Original, cls: Any, args: Any, *more: Any, **kwargs: Any) -> Any:
+    """Gateways and our routes read cumulative outputs. Those are only a default, and no flag asks for them."""
+    args.incremental_streaming_output = False
+    return original(cls, args, *more, **kwargs)
 
 
 HOOKS: Hooks = {
+    "server_args.ServerArgs.from_cli_args": keep_output_cumulative,
     "distributed.gated_launch._GatedLaunchServer.__init__": prepare_gate,
     "distributed.gated_launch._GatedLaunchServer.serve": serve_gate,
 }

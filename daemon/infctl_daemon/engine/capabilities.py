@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import re
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
@@ -19,21 +20,22 @@ from infctl.domain.model import CHAT, FRAMES, Role
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
+from infctl_engine.protocol import streamed_deltas
 
 DEADLINE = 60.0
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
 _REPEATS = 64
 _ROUTE_PROMPT = list(range(30, 38))  # not the warm-up's, which may have ended the previous launch
+# Rounding may decide a near tie differently once a prompt is cached, so one difference proves nothing.
+_ROUTE_PROMPTS = (_ROUTE_PROMPT, _ROUTE_PROMPT, _ROUTE_PROMPT[::-1])
+_ROUTE_TOKENS = 3  # a first, a middle and a last frame
 # These four are in state files, also of earlier releases, and tell the next daemon to check a launch again.
 WARMUP_CRASHED = "an earlier launch failed during warm-up"
 CHECK_CRASHED = "not checked, because the previous launch failed during or after its check"
 _NO_TIME = "not checked, because the load deadline was near"
 _UNFINISHED = "the engine did not finish the check in time"
+_NO_RECEIPT = "no receipt"
 _NOT_LOADED = "the plugin did not load; search the engine's log for infctl"
-
-
-class _NoReceipt(Exception):
-    """The engine did not confirm a replay."""
 
 
 class _Probes:
@@ -44,28 +46,49 @@ class _Probes:
         self._spec = spec
         self._is_decode = spec.role == Role.DECODE  # on its own, it makes up the first token
         self._numbers = itertools.count()
+        self.proved: list[str] = []
         self.prefix = f"probe-{os.urandom(8).hex()}"
 
+    def _next_id(self) -> str:
+        return f"{self.prefix}-{next(self._numbers)}"
+
     async def _generate(self, prompt: str | list[int], **sampling: Any) -> GenerateResult:
-        rid = f"{self.prefix}-{next(self._numbers)}"
+        rid = self._next_id()
         return await self._engine.generate(prompt, 2 if self._is_decode else 1, rid, DEADLINE, sampling=sampling)
 
     async def _replay(self, prompt: str | list[int], k: int, **sampling: Any) -> GenerateResult:
         result = await self._generate(prompt, custom_params={"infctl_k": k}, **sampling)
         if result.receipt != k:
-            raise _NoReceipt
+            raise Rejected(_NO_RECEIPT)
         return result
 
     async def frames(self, parser_state: str = "") -> bool:
-        rid = f"{self.prefix}-{next(self._numbers)}"
-        frame = await self._engine.first_frame(_ROUTE_PROMPT, rid, DEADLINE, parser_state)
-        return bool(frame.deltas) == bool(parser_state)
+        for prompt in _ROUTE_PROMPTS:
+            if await self._agrees_with_sglang(prompt, parser_state):
+                return True
+        raise Rejected("its answer differs from that of SGLang's own route")
+
+    async def _agrees_with_sglang(self, prompt: list[int], parser_state: str) -> bool:
+        tokens = 1 if self._spec.role == Role.PREFILL else _ROUTE_TOKENS
+        frames = await self._engine.frames(prompt, tokens, self._next_id(), DEADLINE, parser_state)
+        ids = tuple(token for frame in frames for token in frame.ids)
+        deltas = [entry for frame in frames for entry in frame.deltas or ()]
+        if len(ids) != tokens or bool(deltas) != bool(parser_state):
+            return False
+        if self._is_decode:
+            return True
+        expected = await self._engine.generate(prompt, tokens, self._next_id(), DEADLINE)
+        text = "".join(piece for _, piece in streamed_deltas(deltas))
+        return ids == expected.ids and _strip_markup(text) in _strip_markup(
+            expected.text
+        )  # a parser may hold text back
 
     async def chat(self) -> bool:
         """The prompt is given as ids, because a model need not have a chat template."""
         tool = {"type": "function", "function": {"name": "probe", "parameters": {"type": "object", "properties": {}}}}
         chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": _ROUTE_PROMPT}
-        return await self.frames((await self._engine.render(chat, DEADLINE)).parser_state)
+        parser_state = (await self._engine.render(chat, DEADLINE)).parser_state
+        return await self.frames(parser_state) if parser_state else FRAMES in self.proved
 
     async def stop_regex(self) -> bool:
         """A prefill worker leaves all stop conditions to its decode worker, so its receipt is enough."""
@@ -91,10 +114,17 @@ class _Probes:
 
     async def seed(self) -> bool:
         """At this temperature every token is as likely as any other."""
-        if not self._spec.health.warmup:
-            return True  # the seeded sampler compiles for many seconds, which is what this group wants to avoid
+        if problem := await self._engine.hook_problem("seed", DEADLINE):
+            raise Rejected(problem)
+        if not self._spec.health.warmup:  # the seeded sampler compiles for many seconds, which it wants to avoid
+            return FRAMES in self.proved  # without its routes, the plugin could not have named a problem
         first, second = [await self._generate(PROMPT, temperature=1e6, sampling_seed=1) for _ in range(2)]
         return first.ids[-1] == second.ids[-1]
+
+
+def _strip_markup(text: str) -> str:
+    """Leave what no parser adds or changes: letters and digits outside tags."""
+    return re.sub(r"<[^>]*>|[^A-Za-z0-9]", "", text)
 
 
 def is_blamed(problem: str) -> bool:
@@ -114,7 +144,7 @@ async def prove(
     if seconds < 1:
         return [], _NO_TIME
     probes = _Probes(engine, spec)
-    proved = []
+    proved = probes.proved
     problems = []
     planned_probes: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
         ("stop_regex", probes.stop_regex, ""),
@@ -133,8 +163,8 @@ async def prove(
                     problems.append(f"{name}: {problem}")
                 else:
                     proved.append(name)
-    except _NoReceipt:
-        problems.append(f"{name}: no receipt" if proved else _NOT_LOADED)
+                if name == FRAMES and not proved and problems[0].endswith(_NO_RECEIPT):
+                    return [], _NOT_LOADED
     except (TimeoutError, NotReady):
         problems.append(_UNFINISHED)
         with contextlib.suppress(NotReady):

@@ -23,7 +23,7 @@ from infctl.domain.tls_failure import explain
 from infctl_daemon.engine.answer_check import TopLogprobs, read_top_logprobs
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import unverified_context
-from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
+from infctl_engine.protocol import GENERATE_PATH, HOOKS_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
 from infctl_engine.relay_protocol import ROUTES_PATH
 
 SHED = "Shed"
@@ -231,25 +231,33 @@ class EngineClient:
         except ValueError:
             raise Rejected(f"{RENDER_PATH}: status {status}: {raw[:200]!r}") from None
 
-    async def first_frame(self, prompt: list[int], rid: str, timeout: float, parser_state: str = "") -> WireFrame:
-        """Generate one token through the plugin's route. Raises NotReady or Rejected."""
+    async def hook_problem(self, capability: str, timeout: float) -> str:
+        """Return why the plugin's hooks for a capability cannot run, or "". Raises NotReady."""
+        status, data = await self._request("GET", HOOKS_PATH, timeout, fresh=True)
+        return str(data.get(capability, "")) if status == 200 and isinstance(data, dict) else ""
+
+    async def frames(
+        self, prompt: list[int], tokens: int, rid: str, timeout: float, parser_state: str = ""
+    ) -> list[WireFrame]:
+        """Generate greedily through the plugin's route. Raises NotReady or Rejected."""
         body = {
             **self._no_peer_fields,
             **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
             "rid": rid,
             "input_ids": prompt,
             "stream": True,
-            "sampling_params": {"temperature": 0, "max_new_tokens": 1, "ignore_eos": True},
+            "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True},
             OPTIONS_FIELD: {"parser_state": parser_state},
         }
         status, raw = await self._exchange("POST", GENERATE_PATH, timeout, body)
+        events = raw.strip().removesuffix(b"\n\ndata: [DONE]").split(b"\n\n")
         try:
-            frame = msgspec.json.decode(raw.partition(b"\n")[0].removeprefix(b"data:"), type=WireFrame)
+            frames = [msgspec.json.decode(event.removeprefix(b"data:"), type=WireFrame) for event in events]
         except ValueError:
             raise Rejected(f"{GENERATE_PATH}: status {status}") from None
-        if not frame.ids:
-            raise Rejected(f"{GENERATE_PATH}: {frame.error or frame.meta}")
-        return frame
+        if not frames[0].ids or frames[-1].error:
+            raise Rejected(f"{GENERATE_PATH}: {frames[-1].error or frames[-1].meta}")
+        return frames
 
     async def generate(
         self,

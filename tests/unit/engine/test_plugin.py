@@ -12,7 +12,9 @@ import pytest
 
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine import capabilities, plugin
-from infctl_engine import penalties, publish_times, replay, seeds
+from infctl_daemon.engine.client import GenerateResult
+from infctl_engine import hooks, penalties, replay, seeds
+from infctl_engine.protocol import WireFrame
 
 
 def spec(**fields):
@@ -93,19 +95,81 @@ def test_failed_hook_drops_receipt(hook):
     assert req.customized_info == {}
 
 
-def test_the_hooks_of_whole_batches_let_the_engine_go_on():
-    def original(*args):
-        return "the engine's result"
+@pytest.mark.parametrize("hook", [seeds.redraw_unfiltered, seeds.sample])
+def test_a_failing_sampler_hook_leaves_one_draw(hook, caplog):
+    draws = []
 
-    assert penalties.count_last_tokens(original, object()) == original()
-    assert seeds.redraw_unfiltered(original, None, None, object(), None) == original()
-    assert seeds.prepare_forward(original, None, object()) == original()
-    assert seeds.sample(original, None, None, SimpleNamespace(infctl_seeds={0: 1}), None) == original()
+    def sample(self, probs, sampling_info, positions):
+        draws.append(probs)
+        return "token"
+
+    guarded = hooks.guard(hook)
+    for step in range(2):
+        info = SimpleNamespace(infctl_seeds={0: 1})
+        assert guarded(sample, None, probs=step, sampling_info=info, positions=None) == "token"
+    assert draws == [0, 1]
+    assert len(caplog.records) == 1
 
 
-def test_broken_publish_timer_fails_no_prefill(caplog):
-    (hook,) = publish_times.HOOKS.values()
-    assert hook(lambda *_: "done", SimpleNamespace(enable_hicache_storage=False, tree_cache=None), Mock()) == "done"
-    assert not caplog.records
-    assert hook(lambda *_: "done", SimpleNamespace(enable_hicache_storage=True, tree_cache=None), Mock()) == "done"
-    assert "cannot time the publishing" in caplog.text
+def test_a_hook_is_skipped_if_the_parameters_have_changed():
+    def is_sent_once(self, req, key):
+        return False
+
+    assert hooks.guard(replay.is_sent_once)(is_sent_once, None, replay.RECEIPT, "other") is False
+
+
+def test_sglangs_own_exception_passes_a_hook():
+    original = Mock(side_effect=MemoryError)
+    with pytest.raises(MemoryError):
+        hooks.guard(replay.collect_grammars)(original, None)
+    original.assert_called_once()
+
+
+@pytest.mark.parametrize(("top_ps", "draws"), [((0.9, 0.8), 0), ((0.9, 1), 1)])
+def test_only_a_batch_with_an_unfiltered_row_is_drawn_again(monkeypatch, top_ps, draws):
+    sampler = Mock()
+    monkeypatch.setitem(sys.modules, "sglang.srt.layers.sampler", sampler)
+    monkeypatch.setitem(sys.modules, "sglang.srt.sampling.sampling_params", Mock(TOP_K_ALL=-1))
+    info = SimpleNamespace(sampling_seeds=[1, 2], facts=Mock(max_top_k=None), sampling_mask_batch_indices=None)
+    vars(info).update(top_ks=-1, top_ps=1, min_ps=0)
+    batch = Mock(reqs=[Mock(sampling_params=Mock(top_k=-1, top_p=top_p, min_p=0)) for top_p in top_ps])
+    seeds.note_filters(lambda *_: Mock(sampling_info=info), None, batch)
+    seeds.redraw_unfiltered(lambda *_: [Mock()], None, None, info, None)
+    assert sampler.sampling_from_probs_torch.call_count == draws
+
+
+def test_flashinfer_can_link_beside_read_only_kernels(tmp_path):
+    installed = tmp_path / "flashinfer_cubin/cubins"
+    installed.mkdir(parents=True)
+    (installed.parent / "__init__.py").touch()
+    (installed / "kernel").write_text("code")
+    installed.chmod(0o555)
+    code = """
+import os
+from infctl_engine import startup
+startup.make_cubin_folder_writable()
+os.chdir(os.environ["FLASHINFER_CUBIN_DIR"])
+os.symlink("kernel", "flashinfer")
+print(open("flashinfer").read())
+"""
+    without_privileges = [] if os.geteuid() else ["setpriv", "--bounding-set=-dac_override"]
+    argv = [*without_privileges, sys.executable, "-c", code]
+    assert subprocess.check_output(argv, cwd=tmp_path, env={"HOME": str(tmp_path)}) == b"code\n"
+
+
+@pytest.mark.parametrize(
+    ("ids", "texts", "expected"),
+    [
+        ([1, 2, 3], ["a", "b", "c"], {"frames", "chat"}),
+        ([1, 2, 3], ["a", "ab", "abc"], {"frames"}),
+        ([1], ["a"], set()),
+        ([1, 1, 1], ["a", "a", "a"], set()),
+    ],
+)
+async def test_the_plugins_routes_must_answer_as_sglangs(ids, texts, expected):
+    def frames(prompt, tokens, rid, timeout, parser_state):
+        return [WireFrame(rid, 0, ids, [(("text", text),) for text in texts] if parser_state else None)]
+
+    engine = AsyncMock(**{"frames.side_effect": frames, "generate.return_value": GenerateResult((1, 2, 3), "abc", "")})
+    proved, _ = await capabilities.prove(engine, spec(), 60)
+    assert set(proved) == expected

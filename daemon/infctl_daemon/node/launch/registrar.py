@@ -53,7 +53,7 @@ class Registrar:
         self._refused_since: float | None = None
 
     async def _check_gpus(self, spec: GroupSpec) -> str:
-        """Return why the GPUs cannot take the group. If it ran here and its pool is down, only a fault holds for long."""
+        """Return why the GPUs cannot take the group. Only a fault keeps a pool down that has run here."""
         context = self._context
         if refusal := await context.gpus.refuse(spec):
             self._refused_since = self._refused_since or time.monotonic()
