@@ -35,7 +35,6 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
 from infctl.store.records import GroupSpec
-from infctl_daemon.engine.version import Version
 
 MARK = "INFCTL_LAUNCH"  # environment variable that identifies a launch's processes
 # offsets in a group's range of 300 ports; SGLang itself uses base + 13, and base + 233 and the dozen after it
@@ -67,7 +66,7 @@ def _engine_timeout(spec: GroupSpec) -> int:
     return math.ceil(spec.health.hang) + _TIMEOUT_MARGIN
 
 
-def _default_flags(spec: GroupSpec, version: Version) -> list[str]:
+def _default_flags(spec: GroupSpec, features: Sequence[str]) -> list[str]:
     """Return the flags that the specification may override."""
     defaults: list[tuple[str, ...]] = [
         ("--stream-interval", "1"),
@@ -84,7 +83,8 @@ def _default_flags(spec: GroupSpec, version: Version) -> list[str]:
     def is_set(flag: str) -> bool:
         return value_of(spec.engine_args, flag) is not None
 
-    if version >= (1, 0, 1) and not is_set("--allow-local-media-files") and not is_set("--allowed-local-media-paths"):
+    allows_local_media = is_set("--allow-local-media-files") or is_set("--allowed-local-media-paths")
+    if "local_media_flag" in features and not allows_local_media:
         defaults.append(("--no-allow-local-media-files",))
     if spec.engine == "sglang":
         # our own polls would be most of its log
@@ -214,7 +214,7 @@ def build(
     leader: str = "",
     tls: Sequence[str] = (),
     gpus: Sequence[str] = (),
-    version: Version = (),
+    features: Sequence[str] = (),
     is_embedding: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> EngineCommand:
@@ -240,7 +240,7 @@ def build(
     argv += _limit_flags(spec, rendezvous, is_embedding=is_embedding)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")
-    argv += _default_flags(spec, version)
+    argv += _default_flags(spec, features)
     argv += ["--config", str(config)]
     argv += [argument for argument in _engine_args(spec, warn) if is_embedding or not spells(argument, AUTO_TRUNCATE)]
     env = {

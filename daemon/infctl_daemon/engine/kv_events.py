@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -12,7 +13,6 @@ from infctl.domain.engine.flags import attention_ranks, flag_name
 from infctl.domain.model import Role
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.store.records import GroupSpec, PoolSpec
-from infctl_daemon.engine.version import TESTED, Version
 
 FLAG = "--kv-events-config"
 _LONGEST_PATH = 107  # of a Unix socket, in bytes
@@ -39,7 +39,7 @@ def remove_sockets(run_dir: Path, launch: str) -> None:
         socket.unlink(missing_ok=True)
 
 
-def should_publish(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
+def should_publish(spec: GroupSpec, pool: PoolSpec, features: Sequence[str], paths: list[Path]) -> bool:
     """Check whether the launch should publish events, and can."""
     group_flags = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
     has_remote_caches = len(spec.placement) > 1 and count_caches(spec) > 1  # the sockets are on the first host
@@ -47,7 +47,7 @@ def should_publish(spec: GroupSpec, pool: PoolSpec, version: Version, paths: lis
         pool.routing != LEAST_LOADED
         and spec.role != Role.DECODE
         and not has_remote_caches
-        and (spec.engine == "sim" or version >= TESTED[0])
+        and "kv_events" in features
         and not any(flag.startswith(name) for flag in _CONFLICTING_FLAGS for name in group_flags)
         and len(bytes(paths[-1])) <= _LONGEST_PATH
         and find_spec("zmq") is not None  # a checkout may have been updated without its dependencies

@@ -14,7 +14,6 @@ from infctl.store.records import GroupSpec
 from infctl_daemon.engine.version import Version
 from infctl_engine.kv_tier import Settings
 
-OLDEST = (1, 0, 1)
 CONFIG = "--hicache-storage-backend-extra-config"
 PAGE_TOKENS = 64
 _CONFLICTS = (
@@ -37,9 +36,9 @@ _IN_TRACEBACK = re.compile(
 )
 
 
-def why_not(spec: GroupSpec, version: Version) -> str:
+def why_not(spec: GroupSpec, features: Sequence[str]) -> str:
     """Return why a launch of this spec cannot use a KV store, or ""."""
-    if version and version < OLDEST:
+    if "kv_store" not in features:
         return "it needs SGLang 1.0.1 or later"
     if spec.role == Role.PREFILL and not value_of(spec.engine_args, "--page-size"):
         # SGLang pairs only equal page sizes, and the decode groups may have been started without the store

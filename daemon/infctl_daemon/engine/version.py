@@ -1,4 +1,4 @@
-"""Find the version of SGLang in a group's interpreter, without importing it, and check that it is supported."""
+"""Finds the version and the features of SGLang in a group's interpreter, without importing it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from infctl.domain.engine.flags import count_of
 from infctl.domain.errors import StartFailed
@@ -25,25 +24,69 @@ SUPPORTED = "infctl supports SGLang " + " to ".join(".".join(map(str, version)) 
 _TOKENIZER_WORKERS_SINCE = (1, 0, 1)
 _DEADLINE = 20.0
 NOT_INSTALLED = 44
+
+# Nightly and vendor builds have any version, so these are looked up in the source: files below `srt`, and a pattern.
+FEATURES = {
+    "ready": ("entrypoints/http_server.py", r'"/ready"'),
+    "keys_in_workers": ("entrypoints/http_server.py", r"^add_api_key_middleware\("),
+    "local_media_flag": ("arg_groups/fields/*.py", r"^    allow_local_media_files:"),
+    "kv_events": ("disaggregation/kv_events.py", r"^    bind: "),
+    "kv_store": ("mem_cache/hicache_storage.py", r"l3_page_span"),
+}
 _QUERY = f"""
-import importlib.metadata, importlib.util, sys
-if importlib.util.find_spec("sglang") is None:
+import importlib.metadata, importlib.util, pathlib, re, sys
+package = importlib.util.find_spec("sglang")
+if package is None:
     sys.exit({NOT_INSTALLED})
-found = importlib.metadata.distribution("sglang")
-print(found.version, found.locate_file("sglang-" + found.version + ".dist-info"))
+features = [
+    name
+    for name, (files, pattern) in {FEATURES!r}.items()
+    for folder in package.submodule_search_locations or ()
+    for file in pathlib.Path(folder, "srt").glob(files)
+    if re.search(pattern.encode(), file.read_bytes(), re.MULTILINE)
+]
+print("features:", *features)
+try:
+    found = importlib.metadata.distribution("sglang")
+    print(found.version, found.locate_file("sglang-" + found.version + ".dist-info"))
+except importlib.metadata.PackageNotFoundError:
+    print("unknown")
 """
-# by interpreter and PYTHONPATH: the version, and its dist-info folder, which any upgrade removes
-_cache: dict[tuple[str, str], tuple[str, Path]] = {}
-_image_cache: dict[str, str] = {}
 
 
-async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None], **popen: Any) -> Version:
-    """Return the version of SGLang that `spec` would start in `env`: () for the simulator, or if it is unknown.
+class Build(NamedTuple):
+    """`version` is () for the simulator, or if it is unknown. `features` are keys of `FEATURES`."""
+
+    version: Version = ()
+    features: tuple[str, ...] = ()
+
+
+class _Answer(NamedTuple):
+    """What the query printed. Any upgrade removes the `dist_info` folder."""
+
+    version: str = ""
+    dist_info: str = ""
+    features: tuple[str, ...] = ()
+
+
+_SIMULATOR = Build(features=("kv_events", "kv_store"))
+_cache: dict[tuple[str, str], _Answer] = {}  # by interpreter and PYTHONPATH
+_image_cache: dict[str, _Answer] = {}
+
+
+def _parse_answer(output: bytes) -> _Answer:
+    lines = ["", "", *os.fsdecode(output).strip().splitlines()]  # a wrapper may print something first
+    version, _, dist_info = lines[-1].partition(" ")
+    return _Answer(version, dist_info, tuple(lines[-2].split()[1:]))
+
+
+async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None], **popen: Any) -> Build:
+    """Return the build that `spec` would start in `env`.
 
     Call `warn` for a version that is unknown or untested. Raise StartFailed if SGLang is missing or too old.
     """
     if spec.engine != "sglang":
-        return ()
+        return _SIMULATOR
     python = spec.python or sys.executable
     return _check_supported(spec, python, await asyncio.to_thread(_query_version, python, env, popen), warn)
 
@@ -53,7 +96,7 @@ async def check_image(
     image_id: str,
     run_code: Callable[[str], Awaitable[tuple[int | None, bytes]]],
     warn: Callable[[str], None],
-) -> Version:
+) -> Build:
     """As `check`. `run_code` returns the exit code and output of Python code in the group's image."""
     assert spec.image is not None
     key = repr((image_id, spec.image, spec.env.get("PATH"), spec.env.get("PYTHONPATH")))
@@ -62,15 +105,17 @@ async def check_image(
         if code == NOT_INSTALLED:
             raise StartFailed(f"SGLang is not installed in {spec.image.name}; check spec.image and spec.python")
         if code == 0 and out.strip():
-            _image_cache[key] = os.fsdecode(out.strip().splitlines()[-1]).partition(" ")[0]
-    return _check_supported(spec, spec.image.name, _image_cache.get(key, ""), warn)
+            _image_cache[key] = _parse_answer(out)
+    return _check_supported(spec, spec.image.name, _image_cache.get(key, _Answer()), warn)
 
 
-def _check_supported(spec: GroupSpec, python: str, text: str, warn: Callable[[str], None]) -> Version:
+def _check_supported(spec: GroupSpec, python: str, answer: _Answer, warn: Callable[[str], None]) -> Build:
+    text = answer.version
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
-    # also if the version is unknown, because the engine might be open to anyone
-    if version < _TOKENIZER_WORKERS_SINCE and count_of(spec.engine_args, "--tokenizer-worker-num") > 1:
+    # a later release may check keys in another way, but not stop checking them
+    has_keys_in_workers = "keys_in_workers" in answer.features or version >= _TOKENIZER_WORKERS_SINCE
+    if not has_keys_in_workers and count_of(spec.engine_args, "--tokenizer-worker-num") > 1:
         raise StartFailed(
             f"--tokenizer-worker-num above 1 needs SGLang 1.0.1, and {python} has {text or 'an unknown version'}: "
             "older ones check no API key and lose aborts; upgrade SGLang or remove the flag",
@@ -78,19 +123,18 @@ def _check_supported(spec: GroupSpec, python: str, text: str, warn: Callable[[st
         )
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
         warn(f"cannot tell the version of SGLang in {python}; {SUPPORTED}")
-        return ()
-    if version < OLDEST:
+        return Build((), answer.features)
+    if version < OLDEST and "ready" not in answer.features:
         raise StartFailed(f"SGLang {text} in {python} is too old; {SUPPORTED}", reason="EngineTooOld")
     if not TESTED[0] <= version <= TESTED[1]:
         warn(f"SGLang {text} in {python} is {'newer' if version > TESTED[1] else 'older'} than tested; {SUPPORTED}")
-    return version
+    return Build(version, answer.features)
 
 
-def _query_version(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) -> str:
-    """Return the version in the package's metadata, or "" if the interpreter does not give one."""
+def _query_version(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) -> _Answer:
     key = python, env.get("PYTHONPATH", "")
-    if key in _cache and _cache[key][1].exists():
-        return _cache[key][0]
+    if key in _cache and os.path.exists(_cache[key].dist_info):
+        return _cache[key]
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         process = subprocess.run(
             [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE, **popen
@@ -98,8 +142,6 @@ def _query_version(python: str, env: Mapping[str, str], popen: Mapping[str, Any]
         if process.returncode == NOT_INSTALLED:
             raise StartFailed(f"SGLang is not installed in {python}; set spec.python to an interpreter that has it")
         if process.returncode == 0 and process.stdout.strip():
-            text, _, folder = os.fsdecode(process.stdout.strip().splitlines()[-1]).partition(" ")
-            if folder:
-                _cache[key] = text, Path(folder)
-                return text
-    return ""
+            _cache[key] = _parse_answer(process.stdout)
+            return _cache[key]
+    return _Answer()

@@ -193,9 +193,11 @@ def test_the_folder_of_the_interpreter_leads_the_path(monkeypatch: pytest.Monkey
 
 def test_local_media_files_are_off_by_default() -> None:
     off = "--no-allow-local-media-files"
-    assert off in build(spec(), version=(1, 0, 1)).argv
-    assert off not in build(spec(), version=(0, 5, 23)).argv
-    assert off not in build(spec(engine_args=["--allowed-local-media-paths", "/img"]), version=(1, 0, 1)).argv
+    assert off in build(spec(), features=["local_media_flag"]).argv
+    assert off not in build(spec()).argv
+    assert (
+        off not in build(spec(engine_args=["--allowed-local-media-paths", "/img"]), features=["local_media_flag"]).argv
+    )
 
 
 def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:

@@ -25,11 +25,10 @@ PATHS = sockets(Path("/run/infctl/node"), "a-1", 2)
     ],
 )
 def test_events_depend_on_role_and_flags(change, expected):
-    assert should_publish(replace(SPEC, **change), POOL, (0, 5, 23), PATHS) is expected
+    assert should_publish(replace(SPEC, **change), POOL, ["kv_events"], PATHS) is expected
 
 
 def test_events_depend_on_routing_version_and_path():
-    assert not should_publish(SPEC, replace(POOL, routing="least-loaded"), (1, 0, 1), PATHS)
+    assert not should_publish(SPEC, replace(POOL, routing="least-loaded"), ["kv_events"], PATHS)
     assert not should_publish(SPEC, POOL, (), PATHS)
-    assert not should_publish(SPEC, POOL, (0, 5, 20), PATHS)
-    assert not should_publish(SPEC, POOL, (1, 0, 1), sockets(Path("/long" * 20), "a-1", 1))
+    assert not should_publish(SPEC, POOL, ["kv_events"], sockets(Path("/long" * 20), "a-1", 1))

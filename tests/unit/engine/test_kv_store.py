@@ -308,9 +308,9 @@ def test_the_identity_changes_with_whatever_may_change_the_kv():
 
 def test_old_engine_and_unpaged_prefill_get_no_store():
     prefill = msgspec.structs.replace(SPEC, role="prefill")
-    assert "1.0.1" in kv_store.why_not(SPEC, (0, 5, 23))
-    assert "--page-size" in kv_store.why_not(prefill, (1, 0, 1))
-    assert not kv_store.why_not(msgspec.structs.replace(prefill, engine_args=["--page-size=32"]), (1, 0, 1))
+    assert "1.0.1" in kv_store.why_not(SPEC, ())
+    assert "--page-size" in kv_store.why_not(prefill, ["kv_store"])
+    assert not kv_store.why_not(msgspec.structs.replace(prefill, engine_args=["--page-size=32"]), ["kv_store"])
 
 
 def test_the_option_makes_groups_outdated_and_its_absence_changes_no_hash():

@@ -9,6 +9,7 @@ import pytest
 from infctl.domain.causes import Evidence, Recovery, classify, traits
 from infctl.domain.errors import StartFailed
 from infctl_daemon.engine import version
+from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang_1
 from tests.unit.engine.test_argv import spec
 
 
@@ -26,7 +27,8 @@ def install(folder: Path, number: str) -> None:
 def check(folder: Path, *engine_args: str) -> tuple[version.Version, str]:
     warnings: list[str] = []
     group = spec(engine_args=list(engine_args))
-    return asyncio.run(version.check(group, {"PYTHONPATH": str(folder)}, warnings.append)), "".join(warnings)
+    build = asyncio.run(version.check(group, {"PYTHONPATH": str(folder)}, warnings.append))
+    return build.version, "".join(warnings)
 
 
 @pytest.mark.parametrize(
@@ -74,3 +76,16 @@ def test_tokenizer_workers_are_refused_before_1_0_1(tmp_path: Path, number: str,
     with pytest.raises(StartFailed, match=r"needs SGLang 1\.0\.1.* remove the flag") as caught:
         check(tmp_path, *arguments.split())
     assert caught.value.reason == "EngineTooOld"
+
+
+@pytest.mark.sglang
+@pytest.mark.parametrize("number", ["0.0.0.dev1+gabc", "0.5.6.dev9000+vendor", ""])
+async def test_a_build_has_its_features_whatever_it_calls_itself(tmp_path, number):
+    need_sglang_1()
+    install(tmp_path, number)
+    (tmp_path / "sglang/srt").symlink_to(next(SGLANG_PYTHON.parents[1].glob("lib/*/site-packages/sglang/srt")))
+    warnings = []
+    group = spec(engine_args=["--tokenizer-worker-num=2"])
+    build = await version.check(group, {"PYTHONPATH": str(tmp_path)}, warnings.append)
+    assert set(build.features) == set(version.FEATURES)
+    assert len(warnings) == 1

@@ -22,7 +22,7 @@ from infctl.domain.engine.flags import value_of
 from infctl.domain.model import Role
 from infctl.store.kv_store import MANY_TOKENS, KvUse, folder_of
 from infctl_daemon.engine import kv_store
-from infctl_daemon.engine.version import Version
+from infctl_daemon.engine.version import Build
 from infctl_daemon.node import metrics
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.engine_info import loaded_contents
@@ -39,22 +39,20 @@ REPORT_BYTES = 64 * 1024
 MAX_FAILED_STARTS = 2  # failed starts with the store before one is tried without it
 
 
-async def arguments(
-    context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
-) -> tuple[str, ...]:
+async def arguments(context: NodeContext, launch: Launch, build: Build, warn: Callable[[str], None]) -> tuple[str, ...]:
     """Give the launch a KV identity if it can use the store, and return the engine's arguments for that."""
     store = launch.pool.kv_store
     spec = launch.spec
     if store is None or spec.role == Role.DECODE:  # a decode worker gets its KV from a prefill worker
         return ()
     mount_problem = await _create_folder(context, launch) if spec.image else ""
-    if not launch.node_rank and (obstacle := _find_obstacle(context, launch, version) or mount_problem):
+    if not launch.node_rank and (obstacle := _find_obstacle(context, launch, build) or mount_problem):
         warn(f"starting without the pool's KV store: {obstacle}")
         return ()
     assert launch.model is not None
     scales = value_of(spec.engine_args, "--quantization-param-path") or ""
     contents = await asyncio.to_thread(loaded_contents, launch, scales, time.time())
-    launch.kv_identity = kv_store.identity(spec, version, [launch.model.tokenizer_digest, *contents])
+    launch.kv_identity = kv_store.identity(spec, build.version, [launch.model.tokenizer_digest, *contents])
     if launch.name in contents:
         launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
@@ -70,7 +68,7 @@ async def _create_folder(context: NodeContext, launch: Launch) -> str:
     return ""
 
 
-def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> str:
+def _find_obstacle(context: NodeContext, launch: Launch, build: Build) -> str:
     if context.kv_store_failures.get(launch.settings_hash, 0) >= MAX_FAILED_STARTS:
         return "an earlier launch failed with it; see that launch's log"
     if launch.plugin_problem:
@@ -79,7 +77,7 @@ def _find_obstacle(context: NodeContext, launch: Launch, version: Version) -> st
         lease = context.cluster.nodes.get(host.node)
         if lease is None or not lease.kv_store:
             return f"node/{host.node} runs an older infctl-noded"
-    return kv_store.why_not(launch.spec, version)
+    return kv_store.why_not(launch.spec, build.features)
 
 
 def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:

@@ -27,7 +27,7 @@ from infctl_daemon.engine import identity, kv_events, plugin
 from infctl_daemon.engine.canary import Canary, arithmetic
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.engine.identity import ModelIdentity
-from infctl_daemon.engine.version import NOT_INSTALLED, Version, check_image
+from infctl_daemon.engine.version import NOT_INSTALLED, Build, check_image
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import gate, kv_store
@@ -45,8 +45,8 @@ def key_path(context: NodeContext, launch: str) -> Path:
     return context.run_dir / "keys" / f"{launch}.yaml"
 
 
-async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[str], None]) -> Version:
-    """Return the version of the engine that `spec` starts. Raises StartFailed if it is missing or too old."""
+async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[str], None]) -> Build:
+    """Return the build of the engine that `spec` starts. Raises StartFailed if it is missing or too old."""
     if spec.image and spec.engine == "sglang":
         image = await context.images.get(spec)
         return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
@@ -58,7 +58,7 @@ async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[st
 async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tuple[int | None, bytes]:
     argv = [command_line.python_of(spec), "-c", code]
     result = await context.images.run(spec, (), argv, spec.env, oci.START_DEADLINE)
-    if result.code not in (0, NOT_INSTALLED) and b"PackageNotFoundError" not in result.err:
+    if result.code not in (0, NOT_INSTALLED):
         why = result.err.decode() or "it did not answer"
         raise StartFailed(f"cannot run {argv[0]} in the image: {why}", reason="ImageUnavailable")
     return result.code, result.out
@@ -88,7 +88,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         context.events.emit("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
         context.log.warning(message, launch=launch.name)
 
-    version = await check_engine(context, spec, warn)
+    build = await check_engine(context, spec, warn)
     launch.model = await _identify(context, launch, spec)
     launch.address = context.address
     if not ports.is_local_address(launch.address):
@@ -102,9 +102,9 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     rendezvous = _choose_rendezvous_port(context, launch)
     if spec.role == Role.PREFILL:
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
-    kv_event_args = _set_up_kv_events(context, launch, version, warn)
+    kv_event_args = _set_up_kv_events(context, launch, build, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
-    kv_store_args = await kv_store.arguments(context, launch, version, warn)
+    kv_store_args = await kv_store.arguments(context, launch, build, warn)
     gate_args = gate.add_gate(context, launch) if context.is_standby else ()
     _create_plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
@@ -121,7 +121,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         leader=launch.plan.leader if launch.plan else "",
         tls=tls.flags if tls else (),
         gpus=context.gpus.as_indexes(spec.placement[launch.node_rank].gpus),
-        version=version,
+        features=build.features,
         is_embedding=launch.model.is_embedding,
         warn=warn,
     )
@@ -132,7 +132,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
 
 
 def _set_up_kv_events(
-    context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
+    context: NodeContext, launch: Launch, build: Build, warn: Callable[[str], None]
 ) -> tuple[str, ...]:
     """Give the launch a KV feed if it can have one, and return the engine's arguments for that."""
     spec = launch.spec
@@ -144,7 +144,7 @@ def _set_up_kv_events(
         return ()
     members = (context.cluster.nodes.get(host.node) for host in spec.placement[1:])
     all_hosts_support_events = all(lease and lease.kv_events for lease in members)
-    if not all_hosts_support_events or not kv_events.should_publish(spec, launch.pool, version, sockets):
+    if not all_hosts_support_events or not kv_events.should_publish(spec, launch.pool, build.features, sockets):
         return ()
     launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
@@ -207,9 +207,11 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
         spec = msgspec.structs.replace(spec, engine_args=arguments)
     folder = context.state_dir / "special-tokens"
     try:
-        version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
+        build = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
         images = context.images if spec.image else None
-        tokens = await special_tokens(spec, version, folder, engine_env(context, spec), context.containers.user, images)
+        tokens = await special_tokens(
+            spec, build.version, folder, engine_env(context, spec), context.containers.user, images
+        )
     except StartFailed as error:
         return error.message
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))

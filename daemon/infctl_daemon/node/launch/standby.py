@@ -360,7 +360,7 @@ async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -
     """Digest what a launch's command and model revision are made from. A standby reads its weights long after that."""
     try:
         # an image is fixed by its digest, and asking it could mean a pull
-        engine_version = () if spec.image else await check_engine(context, spec, lambda _: None)
+        engine_version = () if spec.image else (await check_engine(context, spec, lambda _: None)).version
     except StartFailed:
         engine_version = ()  # the start itself reports why
     settings = launch_hash(spec, pool.model, pool.kv_store)

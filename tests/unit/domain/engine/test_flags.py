@@ -114,7 +114,7 @@ def test_abbreviated_adapters_and_revisions_are_known() -> None:
 
 
 def test_a_default_is_left_out_for_an_abbreviated_flag() -> None:
-    argv = build(spec(engine_args=["--allowed-local", "/media"]), version=(1, 0, 1)).argv
+    argv = build(spec(engine_args=["--allowed-local", "/media"]), features=["local_media_flag"]).argv
     assert "--no-allow-local-media-files" not in argv
 
 
