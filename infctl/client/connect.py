@@ -60,7 +60,8 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
         raise UsageError(
             "no cluster is configured",
             reason="NoCluster",
-            hint=f"use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {config.path}, or run infctl dev up",
+            hint="start one with infctl serve MODEL or infctl dev up, "
+            f"or use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {config.path}",
         )
     selected: Context | None = config.contexts.get(name)
     if selected is None:

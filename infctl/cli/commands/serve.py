@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -44,7 +45,11 @@ def serve(
     port: Annotated[str, typer.Option("--port", metavar="PORT", help="Port for clients. Default: 30000.")] = "",
     engine: Engine = "sglang",
     python: Annotated[str, typer.Option("--python", metavar="PATH", help="Interpreter that has SGLang.")] = "",
+    install: Annotated[
+        bool, typer.Option("--install", help="Install SGLang if it is missing, without asking.")
+    ] = False,
     image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
+    runtime: Annotated[str, typer.Option("--runtime", metavar="podman|docker", help="What runs the image.")] = "",
     mounts: Annotated[
         list[str] | None, typer.Option("--mount", metavar="SRC[:DST][:rw]", help="Show a path to the image.")
     ] = None,
@@ -72,6 +77,7 @@ def serve(
     from infctl.cli.runner import run_async
     from infctl.client.serve import process, run
     from infctl.client.serve.arguments import read_arguments
+    from infctl.client.serve.host import SglangMissing
     from infctl.client.serve.image import add_image
     from infctl.client.serve.instance import Instance
     from infctl.client.serve.plan import add_gateway_limits, add_kv_store, make_plan, port_of
@@ -84,6 +90,8 @@ def serve(
         raise UsageError("--output needs --dry-run")
     if mounts and not image:
         raise UsageError("--mount needs --image")
+    if runtime and (not image or runtime not in ("podman", "docker")):
+        raise UsageError("--runtime is podman or docker, and needs --image")
     if stop and dry_run:
         raise UsageError("--stop cannot be combined with --dry-run")
     if not 1 <= replicas <= MOST_REPLICAS:
@@ -108,6 +116,7 @@ def serve(
         )
         if image:
             add_image(plan, image, mounts or ())
+            plan = replace(plan, runtime=runtime or plan.runtime)
         if kv_store is not None:
             add_kv_store(plan, kv_store, dry_run=dry_run)
         if gateway_limits:
@@ -122,15 +131,45 @@ def serve(
             f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
         )
 
+    def start() -> None:
+        run_async(run.serve(number, plan, show_progress, announce, detach=detach, cors_origins=cors_origins))
+
     if stop:
         stopped = run_async(run.stop(number if "--port" in arguments.taken else None))
         io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")
     elif dry_run:
         _print_pool(plan(Instance(number).layout))
     else:
-        run_async(run.serve(number, plan, show_progress, announce, detach=detach, cors_origins=cors_origins))
+        try:
+            start()
+        except SglangMissing as missing:  # only now, so that a mistake in the model's name costs no installation
+            if not _offer_install(for_cpu=missing.for_cpu, has_consent=install):
+                raise
+            start()
         if not detach:
             raise typer.Exit(143)  # it has drained after SIGTERM
+
+
+def _offer_install(*, for_cpu: bool, has_consent: bool) -> bool:
+    """Return whether SGLang was installed. Raises InstallFailed."""
+    import signal
+    import sys
+
+    from infctl.cli import io
+    from infctl.client.local.interpreter import cached_environment, wanted_version
+    from infctl.client.local.sglang_install import NEEDED_GB, install
+
+    folder = cached_environment(for_cpu=for_cpu)
+    purpose = "trials on the CPU" if for_cpu else "NVIDIA GPUs"
+    what = f"SGLang {wanted_version()} for {purpose} into {folder}"
+    if not has_consent and io.can_prompt():
+        io.err(f"Install {what}? It needs {NEEDED_GB} GB or more. [y/N] ", end="")
+        has_consent = sys.stdin.readline().strip().lower() in ("y", "yes")
+    if has_consent:
+        io.err(f"installing {what}")
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that pip ends too
+        install(folder, wanted_version(), lambda line: io.err(io.printable(line)), for_cpu=for_cpu)
+    return has_consent
 
 
 def _print_pool(plan: ServePlan) -> None:

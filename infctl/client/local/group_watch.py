@@ -17,7 +17,7 @@ from infctl.domain.redaction import redact
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GroupStatus, PoolSpec
+from infctl.store.records import EndpointRecord, EventRecord, GroupStatus, PoolSpec
 from infctl.store.stamp import now_text
 
 READY = "ready"
@@ -119,6 +119,19 @@ class GroupWatch:
             log_suffix = f": {line}" if line and line != self._log_line else ""
             self._log_line = line
             self._on_progress(f"waiting for {names} ({now - self._began:.0f} s){log_suffix}")
+
+    async def list_warnings(self) -> list[str]:
+        """Return, once each, what the daemon has found wrong with the launches of this start."""
+        warnings = []
+        with contextlib.suppress(StoreError, BadRecord):
+            for kv in (await self._store.range(self._keys.endpoints)).kvs:
+                if problem := decode(EndpointRecord, kv.value).plugin_problem:
+                    warnings.append(f"some requests cannot continue after a crash: {problem}")
+            async for kv in self._store.scan(self._keys.events):
+                event = decode(EventRecord, kv.value)
+                if event.kind == "launch.warning" and event.at >= self._since:
+                    warnings.append(event.message)
+        return list(dict.fromkeys(warnings))
 
     def _pending(self) -> list[str]:
         return [group for group, state in self._states.items() if state != READY]

@@ -9,30 +9,41 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from infctl.client.local.sglang_install import SGLANG_VERSION, is_installed
 from infctl.config.context import cache_home
-
-SGLANG_VERSION = "1.0.1"
 
 _CHECK_TIMEOUT_S = 30.0
 _HAS_SGLANG = "import importlib.util, sys; sys.exit(importlib.util.find_spec('sglang') is None)"
 
 
+def wanted_version() -> str:
+    return os.environ.get("SGLANG") or SGLANG_VERSION
+
+
+def cached_environment(*, for_cpu: bool) -> Path:
+    """Return where `serve --install` puts SGLang. `make sglang` installs the build for CPUs."""
+    suffix = "" if for_cpu else "-cuda"
+    return cache_home() / f"sglang-{wanted_version()}{suffix}"
+
+
 def sglang_python() -> Path:
-    """Return the interpreter of INFCTL_SGLANG_ENV, else the one that `make sglang` installs for version $SGLANG."""
-    built = cache_home() / f"sglang-{os.environ.get('SGLANG') or SGLANG_VERSION}"
-    return Path(os.environ.get("INFCTL_SGLANG_ENV") or built) / "bin" / "python"
+    """Return the interpreter of INFCTL_SGLANG_ENV, else that of the cached build for CPUs."""
+    return Path(os.environ.get("INFCTL_SGLANG_ENV") or cached_environment(for_cpu=True)) / "bin" / "python"
 
 
-def candidates() -> Iterator[str]:
+def candidates(*, for_cpu: bool = True) -> Iterator[str]:
     """Yield the places to look in, those that the user chose first."""
-    if not os.environ.get("INFCTL_SGLANG_ENV"):
-        for variable in ("VIRTUAL_ENV", "CONDA_PREFIX"):
-            if folder := os.environ.get(variable):
-                yield os.path.join(folder, "bin", "python")
-        if script := shutil.which("sglang"):
-            yield str(Path(script).resolve().with_name("python"))
-        yield from ("python", "python3", sys.executable)
-    yield str(sglang_python())
+    if os.environ.get("INFCTL_SGLANG_ENV"):
+        yield str(sglang_python())
+        return
+    for variable in ("VIRTUAL_ENV", "CONDA_PREFIX"):
+        if folder := os.environ.get(variable):
+            yield os.path.join(folder, "bin", "python")
+    if script := shutil.which("sglang"):
+        yield str(Path(script).resolve().with_name("python"))
+    yield from ("python", "python3", sys.executable)
+    if is_installed(cached := cached_environment(for_cpu=for_cpu)):
+        yield str(cached / "bin" / "python")
 
 
 def executables(names: Iterable[str]) -> list[str]:

@@ -115,11 +115,15 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = ""
             max_running=max(64, 2 * streams + 16),
         )
     python = sglang_python()
-    if not python.exists():
-        python = Path(next(filter(has_sglang, executables(candidates())), python))
+    missing = []
+    if str(python) not in candidates() or not python.exists():  # an unfinished installation is no candidate
+        if other := next(filter(has_sglang, executables(candidates())), ""):
+            python = Path(other)
+        else:
+            missing.append(str(python))
     tiny = cache_home() / "models" / "tiny-llama"
-    needed = [python] if model else [python, tiny / "config.json"]
-    missing = [str(p) for p in needed if not p.exists()]
+    if not model and not (tiny / "config.json").exists():
+        missing.append(str(tiny / "config.json"))
     if missing:
         raise ConfigError(
             f"the real engine is not installed: {', '.join(missing)} not found",

@@ -15,6 +15,7 @@ from pathlib import Path
 from infctl.config.validation.yaml_source import fail, parse, read_file
 from infctl.domain.engine.flags import (
     TOKENIZER_PATH,
+    flag_name,
     meanings,
     no_effect_warnings,
     refused,
@@ -64,6 +65,16 @@ _TAKEN = {
     *("--tp-size", "--pp-size", "--dp-size", "--ep-size", "--base-gpu-id", "--gpu-id-step"),
     *("--max-running-requests", "--max-queued-requests"),
     *(*_SWITCHES, *_NEEDLESS, *_ONLY_DEFAULT),
+}
+# Mistakes that SGLang would report only after a download and its imports. All but the first are vLLM's flags.
+_MISTAKES = {
+    "--replica": "--replicas",
+    "--max-model-len": "--context-length",
+    "--gpu-memory-utilization": "--mem-fraction-static",
+    "--max-num-seqs": "--max-running-requests",
+    "--max-num-batched-tokens": "--chunked-prefill-size",
+    "--enable-auto-tool-choice": "--tool-call-parser alone",
+    "--enable-prefix-caching": "no flag: SGLang caches prefixes by default",
 }
 _KEYS = ("--api-key", "--admin-api-key")
 # flags whose value is text even if it looks like a number or a boolean
@@ -136,6 +147,8 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     while remaining:
         word = remaining.pop(0)
         name, equals, value = word.partition("=")
+        if instead := _MISTAKES.get(flag_name(word)):
+            raise UsageError(f"neither infctl nor SGLang has the flag {name}", hint=f"use {instead}")
         flag = _taken_over(word)
         if not flag:
             in_values = in_values or word.startswith("-")

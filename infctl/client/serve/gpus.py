@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from infctl.domain.errors import ConfigError
 from infctl.domain.gpu import devices
 from infctl.domain.gpu.devices import Device
 from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.gpu.start_check import broken, occupied
+
+MAX_USED_SHARE = 0.5  # a desktop takes less, and another engine with its default settings more
+
+
+class Choice(NamedTuple):
+    """`is_shared`: other processes hold memory on one of the GPUs."""
+
+    uuids: list[str]
+    notes: list[str]
+    is_shared: bool
 
 
 def usable(
@@ -18,8 +30,9 @@ def usable(
     first: int = 0,
     step: int = 1,
     allowed_pids: frozenset[int] = frozenset(),
-) -> tuple[list[str], list[str]]:
-    """Return the free GPUs as UUIDs, and notes for the user. Raises ConfigError if too few are free.
+    has_memory_fraction: bool = False,
+) -> Choice:
+    """Choose the free GPUs, and partly used ones if those are too few. Raises ConfigError.
 
     `visible` is CUDA_VISIBLE_DEVICES; `first` and `step` are SGLang's `--base-gpu-id` and `--gpu-id-step`.
     """
@@ -27,24 +40,40 @@ def usable(
     if visible is not None:
         gpus = [_named(sample, name.strip()) for name in visible.split(",") if name]
     free: list[Device] = []
+    in_use: list[tuple[Device, str]] = []
     notes = []
-    for gpu in gpus[first::step]:
-        problem = broken(gpu.gpu) or occupied(gpu, own_pids=allowed_pids).partition(" (to skip")[0]
-        if problem := problem or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
+    for gpu in {gpu.name: gpu for gpu in gpus[first::step]}.values():
+        if problem := broken(gpu.gpu) or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
             notes.append(f"GPU {_label(gpu)} is skipped: {problem}")
-        elif gpu not in free:
+        elif use := occupied(gpu, own_pids=allowed_pids).partition(" (to skip")[0]:
+            in_use.append((gpu, use))
+        else:
             free.append(gpu)
     needed = replicas * ranks
+    is_shared = len(free) < needed
+    is_intended = visible is not None or has_memory_fraction
+    for gpu, use in sorted(in_use, key=lambda entry: _used_share(entry[0])):
+        if len(free) < needed and (is_intended or _used_share(gpu) <= MAX_USED_SHARE):
+            free.append(gpu)
+            notes.append(f"GPU {_label(gpu)} is shared: {use}")
+        else:
+            notes.append(f"GPU {_label(gpu)} is skipped: {use}")
+    free.sort(key=gpus.index)
     if len(free) < needed:
         raise ConfigError(
             "\n".join([f"too few free GPUs: {needed} needed ({replicas} x {ranks} ranks), {len(free)} found", *notes]),
             reason="TooFewGpus",
-            hint="each rank needs a GPU of its own: lower --replicas or --tp, or check CUDA_VISIBLE_DEVICES",
+            hint="each rank needs a GPU: lower --replicas or --tp, or name busy ones in CUDA_VISIBLE_DEVICES",
         )
     notes.append(f"GPUs for the replicas: {','.join(map(_label, free))}")
     if len(free) > needed:
         notes.append(f"{len(free) - needed} of {len(free)} free GPUs stay idle; raise --replicas or --tp to use them")
-    return [gpu.name for gpu in free], notes
+    return Choice([gpu.name for gpu in free], notes, is_shared)
+
+
+def _used_share(device: Device) -> float:
+    part = device.mig or device.gpu
+    return (part.memory_used or 0) / part.memory_total if part.memory_total else 0.0
 
 
 def _label(device: Device) -> str:

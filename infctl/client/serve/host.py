@@ -15,6 +15,9 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.gpu.sample import NodeSample
 
 _DEADLINE = 30.0
+_FIND_HINT = "activate SGLang's environment, or name its interpreter with --python; --engine sim needs no SGLang"
+_PID_NAMESPACE = "/proc/self/ns/pid"
+_HOST_PID_NAMESPACE = 0xEFFFFFFC  # the kernel's fixed inode for it
 
 
 class _NvmlLine(msgspec.Struct):
@@ -23,21 +26,59 @@ class _NvmlLine(msgspec.Struct):
     sample: NodeSample | None = None
 
 
-def find_python(requested_python: str) -> str:
-    """Return the absolute path of `given`, or of the first interpreter that has SGLang. Raises ConfigError."""
+class SglangMissing(ConfigError):
+    """No interpreter has SGLang, and infctl can install a build for this host."""
+
+    reason = "EngineNotInstalled"
+    hint = f"add --install, or {_FIND_HINT}"
+
+    def __init__(self, message: str, *, for_cpu: bool) -> None:
+        super().__init__(message)
+        self.for_cpu = for_cpu
+
+
+def find_python(requested_python: str, hardware: str) -> str:
+    """Return the absolute path of the requested interpreter, or of the first that has SGLang. Raises ConfigError."""
     requested_python = os.path.expanduser(requested_python)
-    tried = executables(
-        [os.path.join(requested_python, "bin", "python"), requested_python] if requested_python else candidates()
-    )
+    if requested_python:
+        tried = executables([os.path.join(requested_python, "bin", "python"), requested_python])
+    else:
+        tried = executables(candidates(for_cpu=hardware == "cpu"))
     if python := next(filter(has_sglang, tried), ""):
         return python
-    raise ConfigError(
-        f"SGLang is not installed in {', '.join(tried)}"
-        if tried
-        else f"{requested_python or 'INFCTL_SGLANG_ENV'} is no interpreter",
-        reason="EngineNotInstalled",
-        hint="activate SGLang's environment, or name its interpreter with --python; --engine sim needs no SGLang",
-    )
+    message = f"SGLang is not installed in {', '.join(tried)}"
+    if not tried:
+        message = f"{requested_python or 'INFCTL_SGLANG_ENV'} is no interpreter"
+    if hardware in ("cpu", "cuda") and not requested_python and not os.environ.get("INFCTL_SGLANG_ENV"):
+        raise SglangMissing(message, for_cpu=hardware == "cpu")
+    raise ConfigError(message, reason=SglangMissing.reason, hint=_FIND_HINT)
+
+
+def detect_hardware(sample: NodeSample) -> str:
+    """Return "cuda", "rocm" or "cpu". A host whose NVIDIA driver is broken must not pass for one without GPUs."""
+    if sample.gpus:
+        return "cuda"
+    if os.path.exists("/dev/kfd"):
+        return "rocm"
+    return "cuda" if os.path.exists("/dev/nvidiactl") else "cpu"
+
+
+def list_blind_spots(sample: NodeSample) -> list[str]:
+    """Return a line for each thing that the daemon cannot watch on this host with NVIDIA GPUs."""
+    notes = []
+    try:
+        os.close(os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:
+        notes.append(
+            f"cannot watch the kernel log ({error.strerror}), so only the Xid errors that NVML reports are seen"
+        )
+    if any(gpu.owners is None for gpu in sample.gpus):
+        notes.append("cannot watch which process holds a GPU: NVML does not say")
+    elif os.path.exists(_PID_NAMESPACE) and os.stat(_PID_NAMESPACE).st_ino != _HOST_PID_NAMESPACE:
+        notes.append("cannot watch which process holds a GPU: in a container, NVML may give the host's pids")
+    if not all(gpu.ecc_mode for gpu in sample.gpus):
+        notes.append("cannot watch for memory errors on GPUs without ECC")
+    return notes
 
 
 def sample_gpus() -> NodeSample:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from infctl.adapters import weight_cache
+from infctl.client.local.interpreter import cached_environment
 from infctl.client.local.plan import Engine, Layout
-from infctl.client.serve import gpus, host
+from infctl.client.serve import host
 from infctl.client.serve.arguments import SglangArguments
 from infctl.client.serve.instance import DEFAULT_PORT
+from infctl.client.serve.placement import Placement, place
 from infctl.config.daemons.gateway import GatewayConfig
 from infctl.config.daemons.load import load_config
 from infctl.config.host_address import LOOPBACK, only_this_host
@@ -24,6 +26,7 @@ from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
 from infctl.domain.engine.settings import DEFAULT_MAX_QUEUED
 from infctl.domain.errors import ConfigError, UsageError
+from infctl.domain.gpu.sample import NodeSample
 
 ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
@@ -35,6 +38,8 @@ _FOR_ENGINE = re.compile(
     r"|(FI|OFI|EFA|IBV|RDMAV|MLX5|TILELANG|TVM|NVCC)_.*|CC|CXX|(C|CXX|CPP|LD)FLAGS|CPATH|C(PLUS)?_INCLUDE_PATH"
     r"|LIBRARY_PATH|MAX_JOBS|(ROCM|AITER|CUTE_DSL|TRTLLM|ASCEND|HCCL|ZE|TIKTOKEN|SSL_CERT|DEEPEP)_.*"
 )
+_HUB_URL = re.compile(r"(?:(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://)([\w.-]+/[\w.-]+)")
+_OLLAMA_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?:[\w.-]+")
 _GATEWAY_LIMITS = ("maxChoices", "maxTopLogprobs", "maxBodyBytes", "connections", "images", "admission")
 _READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
 
@@ -53,6 +58,8 @@ class ServePlan:
     warm_up: bool
     notes: list[str]
     gateway_limits: dict[str, Any] = field(default_factory=dict)
+    gpu_settings: dict[str, Any] = field(default_factory=dict)  # as in node.yaml
+    runtime: str = "auto"
 
 
 def port_of(arguments: SglangArguments) -> int:
@@ -82,23 +89,34 @@ def make_plan(
     env, skipped = _environment(os.environ, is_inherited=not (dry_run or has_image))
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
-    spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
-    ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
+    may_use_cuda = engine is Engine.SGLANG and device in ("", "cuda")
+    sample = host.sample_gpus() if may_use_cuda else NodeSample(at=0.0)
+    hardware = host.detect_hardware(sample) if may_use_cuda else device
     try:
         if not has_image:
-            python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
+            python = host.find_python(python, hardware) if engine is Engine.SGLANG else sys.executable
     except ConfigError as error:
         if not dry_run:
             raise
         notes.append(f"{error.message}; check spec.python")
         python = os.path.abspath(python or sys.executable)
+    if hardware == "cpu" and not dry_run and Path(python).is_relative_to(cached_environment(for_cpu=True)):
+        device = device or "cpu"
+        notes.append("this is infctl's build of SGLang for CPUs: it is slow, and meant for trials")
+        if not shutil.which("g++"):  # the sampler would crash when it compiles
+            env.setdefault("TORCHDYNAMO_DISABLE", "1")
+    spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
+    ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
+    placement = Placement({"useGpus": False})
     try:
-        placement = _placement(arguments, engine, device, replicas, ranks, notes)
+        if engine is Engine.SGLANG and device != "cpu":
+            placement = place(arguments, sample, hardware, replicas, ranks, standby=standby)
     except ConfigError as error:
         if not dry_run:
             raise
         notes.append(f"{error.message}; check spec.placement")
-        placement = {}
+        placement = Placement({})
+    notes += placement.notes
     cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
     health = {"warmup": warm_up, "warmupServed": not warm_up}
@@ -108,7 +126,7 @@ def make_plan(
     template |= {"restart": restart, "health": health}
     if standby:
         template["standby"] = True
-    pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
+    pool = {"model": model, "replicas": replicas, "template": template, "placement": placement.spec}
     pool["launchWaitSeconds"] = LOAD_DEADLINE
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
     if replicas == 1 and not standby:
@@ -119,7 +137,9 @@ def make_plan(
         notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
     cache = value_of(arguments.rest, "--download-dir")
     cache = os.path.abspath(cache) if cache else ""
-    return ServePlan(model, document, listen, keys, tls, Path.cwd(), cache, warm_up, notes)
+    return ServePlan(
+        model, document, listen, keys, tls, Path.cwd(), cache, warm_up, notes, gpu_settings=placement.gpu_settings
+    )
 
 
 def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
@@ -151,6 +171,11 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
     flag_model = arguments.text("--model-path")
     folder = os.path.expanduser(flag_model)
     name = arguments.text("--served-model-name") or flag_model
+    if (url := _HUB_URL.match(flag_model)) and not os.path.exists(folder):
+        raise UsageError("the model is given as a web address", hint=f"use its ID: infctl serve {url[1]}")
+    if _OLLAMA_NAME.fullmatch(flag_model) and not os.path.exists(folder) and engine is Engine.SGLANG:
+        hint = "SGLang needs a folder or a Hugging Face ID, such as Qwen/Qwen3-8B"
+        raise UsageError(f"{flag_model!r} looks like the name of an Ollama model", hint=hint)
     if ("://" in flag_model and not repo_of(flag_model)) or (
         flag_model.endswith(".gguf") and not os.path.isdir(folder)
     ):
@@ -211,37 +236,6 @@ def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dic
         **{key: value for key, value in optional.items() if value},
         "engineArgs": rest,
     }
-
-
-def _placement(
-    arguments: SglangArguments, engine: Engine, device: str, replicas: int, ranks: int, notes: list[str]
-) -> dict[str, Any]:
-    """Return the pool's placement: which devices the replicas use. Raises ConfigError."""
-    if engine is Engine.SIM or device == "cpu":
-        return {"useGpus": False}
-    first = arguments.number("--base-gpu-id", 0, least=0)
-    step = arguments.number("--gpu-id-step", 1)
-    if device in ("", "cuda"):
-        sample = host.sample_gpus()
-        if sample.gpus:
-            visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-            caches = weight_cache.find_daemons(sample) if weight_cache.is_client(arguments.rest) else frozenset()
-            free, more = gpus.usable(sample, visible, replicas, ranks, first=first, step=step, allowed_pids=caches)
-            notes += more
-            return {"gpus": free}
-        if not Path("/dev/kfd").exists():  # AMD's GPUs are also `cuda` to SGLang
-            raise ConfigError(
-                f"no NVIDIA GPU was found: {sample.error_text or 'NVML lists none'}",
-                reason="NoGpu",
-                hint="add --device cpu to run SGLang on the CPU, or --engine sim to simulate it",
-            )
-    if (replicas, first, step) != (1, 0, 1):
-        raise ConfigError(
-            "--replicas, --base-gpu-id and --gpu-id-step need NVIDIA GPUs or --device cpu",
-            hint="write a Group for each replica, with its devices in spec.env, and run infctl apply",
-        )
-    notes.append("NVML does not see this machine's accelerators; serving without GPU health")
-    return {"useGpus": False, "maxPerNode": 1}  # a second engine would take the same devices
 
 
 def _environment(variables: Mapping[str, str], *, is_inherited: bool) -> tuple[dict[str, str], list[str]]:

@@ -91,6 +91,9 @@ async def serve(
                 url = (await cluster.launch(store, endpoints, [pool], groups)).gateway
                 published = (await store.range(cluster.keys.endpoints)).kvs
                 task = task_of(decode(EndpointRecord, published[0].value).role) if published else ""
+                for warning in await groups.list_warnings():
+                    if warning not in plan.notes:
+                        on_progress(f"warning: {warning}")
                 terminated = asyncio.Event()
                 if not detach:
                     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
@@ -276,11 +279,11 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         gateway += ["--config", str(layout.root / "gateway.json")]
     node: tuple[str, ...] = ("--inherit-env",)
     mounts = plan.document["spec"]["template"].get("mounts", [])
-    if plan.hub_cache or gpus or mounts or job_context():  # a daemon without a file starts sooner
+    if plan.hub_cache or gpus or mounts or plan.runtime != "auto" or job_context():  # without a file it starts sooner
         settings = {
-            "gpu": {"canary": "auto" if plan.warm_up else "off"},
+            "gpu": {"canary": "auto" if plan.warm_up else "off", **plan.gpu_settings},
             "hub": {"cacheDir": plan.hub_cache},
-            "images": {"allowedMounts": mounts},
+            "images": {"allowedMounts": mounts, "runtime": plan.runtime},
             "container": "session" if job_context() else "auto",  # a systemd unit would leave the job's limits
         }
         write_json(layout.root / "node.json", settings)
