@@ -72,8 +72,11 @@ def usable(
 
 
 def _used_share(device: Device) -> float:
-    part = device.mig or device.gpu
-    return (part.memory_used or 0) / part.memory_total if part.memory_total else 0.0
+    """An instance counts as full, because its size is not sampled."""
+    gpu = device.gpu
+    if device.mig:
+        return 1.0
+    return (gpu.memory_used or 0) / gpu.memory_total if gpu.memory_total else 0.0
 
 
 def _label(device: Device) -> str:
