@@ -100,11 +100,14 @@ async def test_standby_is_not_foreign_and_ends_for_a_reset(cluster: Cluster, gpu
     await cluster.apply_groups(["d"], tp=1, sim=FAST, gpus={"d": [7]}, standby=True)
     (endpoint,) = await cluster.ready("d")
     standby = await wait_standby(cluster, "d")
-    gpus.nvml.gpu(7, owner=f"{process_tree(standby)[-1].pid} {3 << 30}")
-    await wait_for_sample(cluster)
-    (await cluster.rank("d", 0)).kill()
-    (endpoint,) = await cluster.ready("d", above=endpoint.generation)
-    assert endpoint.launch == standby.launch
+    for in_container in (False, True):
+        pid = 4_000_000 if in_container else process_tree(standby)[-1].pid
+        gpus.nvml.gpu(7, owner=f"{pid} {3 << 30}")
+        await wait_for_sample(cluster)
+        (await cluster.rank("d", 0)).kill()
+        (endpoint,) = await cluster.ready("d", above=endpoint.generation)
+        assert endpoint.launch == standby.launch
+        standby = await wait_standby(cluster, "d", after=standby)
 
     processes = process_tree(await wait_standby(cluster, "d"))
     gpus.nvml.gpu(7, action=1, owner="")

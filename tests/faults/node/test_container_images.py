@@ -1,5 +1,6 @@
 """Simulated engines in podman: what they see, their faults, pulls and rollouts, and what is left of them."""
 
+import hashlib
 import json
 import os
 import socket
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from huggingface_hub.utils._shared_blobs import publish_blob_to_shared_store
 
 from infctl.store.image_records import ImageSpec
 from infctl_daemon.proc import procfs
@@ -277,3 +279,35 @@ def test_image_with_proxy_and_unusual_paths(tmp_path, podman):
         env = read_env(home.groups()["demo-0"]["pid"])
         assert not env["http_proxy"]
         listener.bind(f"{env['TMPDIR']}/tmp12345678")  # as SGLang does
+
+
+def write_hub_cache(cache):
+    """Return a snapshot as a download with the library's default settings leaves it."""
+    repository = cache / "models--org--demo"
+    snapshot = repository / "snapshots" / ("a" * 40)
+    (repository / "blobs").mkdir(parents=True)
+    model(snapshot)
+    for file in list(snapshot.iterdir()):
+        digest = hashlib.sha256(file.read_bytes()).hexdigest()
+        blob = file.rename(repository / "blobs" / digest)
+        file.symlink_to(f"../../blobs/{digest}")
+        size = blob.stat().st_size
+        assert publish_blob_to_shared_store(blob_path=str(blob), xet_hash=digest, cache_dir=cache, expected_size=size)
+    return snapshot
+
+
+async def test_image_reads_the_hub_cache_and_keeps_its_own(tmp_path, podman):
+    def run_inside(script):
+        return podman.run("exec", *podman.list_containers(), "sh", "-ec", script)
+
+    spec = {"image": IMAGE, "modelPath": str(write_hub_cache(tmp_path / "hub")), **SPEC}
+    folders = "$SGLANG_JIT_CACHE_DIR ~/.cache/huggingface $PYTHONPYCACHEPREFIX"
+    async with running(tmp_path / "c", ["a"], tp=1, **lenient_timers(tmp_path), **spec) as cluster:
+        (first,) = await cluster.ready("a")
+        run_inside(f"for folder in {folders}; do mkdir -p $folder; printf x >$folder/costly; done")
+        (await cluster.rank("a", 0)).kill()
+        await cluster.ready("a", above=first.generation)
+        assert (await watch(cluster.url, body(tokens=5))).done
+        assert run_inside(f"for folder in {folders}; do cat $folder/costly; done") == "xxx"
+        assert run_inside("find $PYTHONPYCACHEPREFIX -name 'scheduler*.pyc'")
+        assert run_inside("cat ~/prebuilt") == "of the image"

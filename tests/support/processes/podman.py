@@ -84,6 +84,7 @@ network_config_dir = "{folder}/networks"
         root.chmod(0o755)
         for folder in ("etc", "root", "tmp"):
             (root / folder).mkdir()
+        (root / "root/prebuilt").write_text("of the image")
         (root / "tmp").chmod(0o1777)
         (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")
         for link in ("bin", "sbin", "lib", "lib64"):

@@ -128,6 +128,11 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
         (f"{SIM} --replicas 0", "expected 1 to"),
         (f"{SIM} --ssl-keyfile k", "must be given together"),
         (f"{SIM} --enable-determ --speculative-algo EAGLE", "speculative decoding"),
+        ("llama3:8b", "an Ollama model"),
+        ("https://huggingface.co/org/model/tree/main", "infctl serve org/model\n"),
+        (f"{SIM} --replica 2", "use --replicas"),
+        (f"{SIM} --max_model_len=4096", "use --context-length"),
+        (f"{SIM} --runtime docker", "needs --image"),
         ("--tp 2", "no model is given"),
         ("./nowhere/model", "neither a folder nor"),
         (".", "not a folder with a config.json"),
@@ -216,7 +221,8 @@ def test_config_refuses_an_empty_key(serve, tmp_path, line):
 
 
 def test_proxy_fabric_and_compiler_variables(plan, monkeypatch):
-    names = {"FI_PROVIDER", "CPATH", "TILELANG_CACHE_DIR"}
+    names = {"FI_PROVIDER", "CPATH", "TILELANG_CACHE_DIR", "ROCM_QUICK_REDUCE_QUANTIZATION"}
+    names.add("SGLANG_USE_AITER_FP8_PER_TOKEN")
     for name in (*names, "https_proxy"):
         monkeypatch.setenv(name, "value")
     _, group, notes = plan(SIM)
@@ -233,3 +239,20 @@ def test_gguf_and_object_stores_are_refused(serve, model):
 def test_cpu_standby_gets_a_share_of_memory(plan):
     assert "--max-total-tokens" in plan(f"{CPU} --standby")[1]["engineArgs"]
     assert "--max-total-tokens" not in plan(CPU)[1]["engineArgs"]
+
+
+def test_a_busy_gpu_is_used_only_on_purpose(plan, gpus, monkeypatch):
+    gpus.configure(count=2)
+    gpus.gpu(0, total=32 << 30, used=20 << 30, owner=f"4242 {20 << 30}")
+    gpus.gpu(1, total=32 << 30, used=3 << 30, owner=f"4243 {3 << 30}")
+    assert indexes(plan("org/model")[0]) == [1]
+    assert "too few free GPUs" in plan("org/model --tp 2")[2]
+    assert indexes(plan("org/model --tp 2 --mem-fraction-static 0.3")[0]) == [0, 1]
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    assert indexes(plan("org/model")[0]) == [0]
+
+
+@pytest.mark.parametrize(("command", "hint"), [("stop", "serve --stop"), ("chat", "infctl serve MODEL")])
+def test_other_commands_point_to_serve(serve, capsys, command, hint):
+    assert run([command]) != 0
+    assert hint in capsys.readouterr().err

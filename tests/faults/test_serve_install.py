@@ -1,0 +1,59 @@
+"""`infctl serve --install` with real pip. Its index is a folder with a small "SGLang" that runs the simulator."""
+
+import os
+import socket
+import subprocess
+import sys
+import zipfile
+
+import httpx
+import pytest
+
+from infctl.adapters.etcd_binary import find_etcd
+from infctl_daemon.engine.sim.model import write_model
+from tests.faults.test_serve_on_gpus import SERVER
+from tests.support.clusters.serve import INFCTL, Home, serving
+from tests.support.gpu import nvml
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
+
+
+def write_wheel(folder):
+    with zipfile.ZipFile(folder / "sglang-1.0.1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("sglang/__init__.py", "")
+        wheel.writestr("sglang/launch_server.py", SERVER.replace("sys.executable", repr(sys.executable)))
+        wheel.writestr("sglang-1.0.1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sglang\nVersion: 1.0.1\n")
+        wheel.writestr("sglang-1.0.1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("sglang-1.0.1.dist-info/RECORD", "")
+
+
+def interrupt_installation(home):
+    """End the command while pip waits for its index."""
+    with socket.create_server(("127.0.0.1", 0)) as index:
+        index.settimeout(300)
+        env = home.env | {"PIP_FIND_LINKS": f"http://127.0.0.1:{index.getsockname()[1]}/"}
+        argv = [*INFCTL, "serve", "model", "--install"]
+        with subprocess.Popen(argv, env=env, cwd=home.folder) as command, index.accept()[0]:
+            command.terminate()
+            assert command.wait() == 143
+            assert not home.processes()
+
+
+def test_an_interrupted_installation_is_not_used_and_the_next_one_serves(tmp_path):
+    write_model(tmp_path / "model")
+    write_wheel(tmp_path)
+    home = Home(tmp_path, XDG_CACHE_HOME=str(tmp_path / "cache"), INFCTL_ETCD=str(find_etcd().path), SGLANG="")
+    home.env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "no_proxy": "*"}
+    home.env |= {"LD_LIBRARY_PATH": str(nvml.library().parent), **nvml.Scenario(tmp_path, count=1).env}
+
+    interrupt_installation(home)
+    (packages,) = tmp_path.glob("cache/infctl/sglang-1.0.1-cuda/lib/*/site-packages")
+    (packages / "sglang.py").touch()  # as if pip had come further
+    refused = home.run("serve", "model")
+    assert refused.returncode == 2 and "add --install" in refused.stderr
+
+    with serving(home, "model", "--install") as started:
+        assert "installing SGLang 1.0.1 for NVIDIA GPUs" in started.stderr
+        body = {"prompt": "The", "max_tokens": 2}
+        assert httpx.post(f"{home.url}/v1/completions", json=body, timeout=60, trust_env=False).status_code == 200
+    assert not (packages / "sglang.py").exists()

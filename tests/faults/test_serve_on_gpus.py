@@ -1,0 +1,88 @@
+"""`infctl serve` on GPU hosts as people have them. NVML is a stub, and a nightly "SGLang" runs the simulator."""
+
+import json
+import sys
+
+import httpx
+import pytest
+
+from infctl_daemon.engine.sim.model import write_model
+from tests.support.clusters.serve import Home, serving
+from tests.support.gpu import nvml
+from tests.unit.engine.test_version import install
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
+
+SERVER = """
+import json, os, sys
+with open("launch.new", "w") as file:
+    json.dump({"argv": sys.argv, "env": dict(os.environ)}, file)
+os.rename("launch.new", "launch.json")
+start = sys.argv.index("--uvicorn-access-log-exclude-prefixes")
+flags = [*sys.argv[1:start], *sys.argv[start + 4 :], "--random-seed=42", "--max-running-requests=2048"]
+os.execv(sys.executable, [sys.executable, "-m", "infctl_daemon.engine.sim", *flags])
+"""
+VARIABLES = {"A_VENDORS_OWN": "1", "HF_TOKEN": "hf_private", "ALL_PROXY": "http://me:private@127.0.0.1:9"}
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("home")
+    write_model(folder / "model")
+    install(folder, "0.0.0.dev1+gabc")
+    (folder / "sglang/__init__.py").write_text("")
+    (folder / "sglang/launch_server.py").write_text(SERVER)
+    gpus = nvml.Scenario(folder, count=3)
+    gpus.gpu(0, total=32 << 30, used=30 << 30, owner=f"4000000 {30 << 30}")
+    gpus.gpu(1, total=32 << 30, used=3 << 30, owner=f"4000001 {3 << 30}", ecc_mode=0)
+    home = Home(folder, PYTHONPATH=str(folder), LD_LIBRARY_PATH=str(nvml.library().parent), **gpus.env, **VARIABLES)
+    flags = ("--tp=2", "--standby", "--python", sys.executable, "--sim-plugin=forgetful", "--sim-decode-seconds=0.02")
+    with serving(home, "model", *flags) as started:
+        home.notes = started.stderr
+        home.launch = json.loads((folder / "launch.json").read_text())
+        yield home
+
+
+@pytest.mark.parametrize(
+    "note",
+    [
+        "GPU 1 is shared",
+        "cannot watch for memory errors",
+        "lower --mem-fraction-static by 0.05",
+        "warning: cannot tell the version of SGLang",
+        "penalties: not restored",
+    ],
+)
+def test_it_says_what_is_weaker(home, note):
+    assert home.notes.count(note) == 1, home.notes
+
+
+def test_the_engine_gets_indexes_and_the_spec_uuids(home):
+    assert home.launch["env"]["CUDA_VISIBLE_DEVICES"] == "1,2"
+    (group,) = json.loads(home.infctl("get", "groups", "-o", "json"))["items"]
+    assert [gpu[:4] for gpu in group["spec"]["hosts"][0]["gpus"]] == ["GPU-"] * 2
+
+
+def test_the_engine_chooses_its_limit(home):
+    assert "--max-running-requests" not in home.launch["argv"]
+    (endpoint,) = json.loads(home.infctl("get", "endpoints", "-o", "json"))["items"]
+    assert endpoint["status"]["maxRunning"] == 2048
+
+
+def test_the_engine_inherits_everything_and_no_secret_is_stored(home):
+    assert VARIABLES.items() <= home.launch["env"].items()
+    assert "127.0.0.1" in home.launch["env"]["no_proxy"]
+    for file in (home.folder / "state").rglob("*"):
+        if file.is_file() and file.suffix in (".log", ".wal", ".json"):
+            assert [secret for secret in (b"hf_private", b"me:private") if secret in file.read_bytes()] == [], file
+
+
+def test_a_stream_survives_a_crash_on_the_shared_gpu(home):
+    scheduler = home.scheduler("model-0")
+    body = {"text": "The", "sampling_params": {"max_new_tokens": 200, "ignore_eos": True}, "stream": True}
+    with httpx.stream("POST", f"{home.url}/generate", json=body, timeout=120, trust_env=False) as response:
+        events = (line for line in response.iter_lines() if line.startswith("data: {"))
+        next(events)
+        scheduler.kill()
+        *_, last = events
+    assert len(json.loads(last.removeprefix("data: "))["output_ids"]) == 200
