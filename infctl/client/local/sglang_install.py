@@ -139,15 +139,17 @@ class _Installation:
                     try:
                         process.wait(_PROGRESS_SECONDS)
                     except subprocess.TimeoutExpired:
-                        self._report(self._read_last_lines(1).strip()[:80])
+                        steps = [line for line in self._read_log() if line[:1].isalpha()]  # pip indents details
+                        self._report(steps[-1][:80] if steps else "creating its environment")
             finally:
                 process.kill()
                 process.wait()
         if process.returncode:
-            raise InstallFailed(f"cannot install SGLang:\n{self._read_last_lines(8)}\nfull log: {self._log}")
+            ending = "\n".join(self._read_log()[-8:])
+            raise InstallFailed(f"cannot install SGLang:\n{ending}\nfull log: {self._log}")
 
-    def _read_last_lines(self, count: int) -> str:
-        return "\n".join(self._log.read_text(errors="replace").strip().splitlines()[-count:])
+    def _read_log(self) -> list[str]:
+        return self._log.read_text(errors="replace").strip().splitlines()
 
     def _report(self, activity: str) -> None:
         """Raises InstallFailed at the deadline."""

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.sglang, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[3]
 GPU_SIZES = (16, 180)  # GiB
-# The flags of command lines in SGLang's manual and in public guides, without their models.
+# The flags of command lines in SGLang's manual and in public guides, without their models and in 1.0.1 spelling.
 LINES = [
     "--port 30000",
     "--tp 8",
@@ -29,7 +29,7 @@ LINES = [
     "--tool-call-parser pythonic --tp 1 --log-level warning",
     "--mem-fraction-static 0.9 --max-running-requests 256 --chunked-prefill-size 8192",
     "--mem-fraction-static 0.8 --dp-size 8 --chunked-prefill-size 2048 --disable-radix-cache",
-    "--tp 8 --dp 8 --enable-dp-attention --trust-remote-code",
+    "--tp 8 --attn-dp-size 8 --trust-remote-code",
     "--speculative-algorithm NGRAM --speculative-num-draft-tokens 16",
 ]
 
