@@ -45,6 +45,10 @@ def test_an_interrupted_installation_is_not_used_and_the_next_one_serves(tmp_pat
     home = Home(tmp_path, XDG_CACHE_HOME=str(tmp_path / "cache"), INFCTL_ETCD=str(find_etcd().path), SGLANG="")
     home.env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "no_proxy": "*"}
     home.env |= {"LD_LIBRARY_PATH": str(nvml.library().parent), **nvml.Scenario(tmp_path, count=1).env}
+    home.env["PIP_TARGET"] = str(tmp_path / "elsewhere")
+    (tmp_path / "sglang").mkdir()  # as a clone
+    assert "too few free GPUs" in home.run("serve", "model", "--tp=8", "--install").stderr
+    assert not list(tmp_path.glob("cache/infctl/sglang*"))
 
     interrupt_installation(home)
     (packages,) = tmp_path.glob("cache/infctl/sglang-1.0.1-cuda/lib/*/site-packages")

@@ -36,7 +36,7 @@ FEATURES = {
 _QUERY = f"""
 import importlib.metadata, importlib.util, pathlib, re, sys
 package = importlib.util.find_spec("sglang")
-if package is None:
+if package is None or package.origin is None:
     sys.exit({NOT_INSTALLED})
 features = [
     name

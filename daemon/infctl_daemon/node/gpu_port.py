@@ -12,7 +12,7 @@ class GpuPort(Protocol):
     async def refuse(self, spec: GroupSpec, *, faults_only: bool = False) -> str:
         """Return why the group cannot start on this host's GPUs now, or ""."""
 
-    def as_indexes(self, names: Sequence[str]) -> list[str]:
+    def as_indexes(self, names: Sequence[str], *, in_image: bool) -> list[str]:
         """Return indexes for GPUs where that is safe. With UUIDs, SGLang 0.5 loses its fast all-reduce."""
 
     def refuse_standby(self, spec: GroupSpec) -> str:
@@ -38,7 +38,7 @@ class NoGpus:
     async def refuse(self, spec: GroupSpec, *, faults_only: bool = False) -> str:
         return ""
 
-    def as_indexes(self, names: Sequence[str]) -> list[str]:
+    def as_indexes(self, names: Sequence[str], *, in_image: bool) -> list[str]:
         return list(names)
 
     def refuse_standby(self, spec: GroupSpec) -> str:

@@ -13,7 +13,8 @@ from infctl.client.local.sglang_install import SGLANG_VERSION, is_installed
 from infctl.config.context import cache_home
 
 _CHECK_TIMEOUT_S = 30.0
-_HAS_SGLANG = "import importlib.util, sys; sys.exit(importlib.util.find_spec('sglang') is None)"
+# A mere folder of that name in the working directory, such as a clone, has no origin.
+_HAS_SGLANG = "import importlib.util, sys; sys.exit(not getattr(importlib.util.find_spec('sglang'), 'origin', None))"
 
 
 def wanted_version() -> str:

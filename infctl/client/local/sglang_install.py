@@ -25,6 +25,7 @@ NEEDED_GB = 12  # the CPU build takes 7 GB, and pip holds the downloads until it
 
 _STAMP = ".infctl-recipe"
 _UNFINISHED = ".infctl-unfinished"
+_PIP_DESTINATIONS = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT")
 _DEADLINE = 3 * 3600.0  # for 4 GB at 3 Mbit/s
 _PROGRESS_SECONDS = 5.0  # as while an engine loads
 # SGLang has no wheel for CPUs, and its own requirements bring CUDA kernels that do not load there.
@@ -123,14 +124,18 @@ class _Installation:
         self._run(self._python, "-c", "import torch, transformers, sgl_kernel")
 
     def finish(self, digest: str) -> None:
+        if not any(self._folder.glob("lib/python*/site-packages/sglang/launch_server.py")):
+            hint = "remove target, prefix and root from pip's configuration"
+            raise InstallFailed(f"pip has not put SGLang into {self._folder}", hint=hint)
         (self._folder / _STAMP).write_text(f"{digest}\n")
         (self._folder / _UNFINISHED).unlink(missing_ok=True)
 
     def _run(self, *argv: str) -> None:
         """The command inherits the lock, so that nobody else begins while it outlives us."""
         with open(self._log, "ab") as log, tempfile.TemporaryDirectory(dir=self._folder) as temporary:
+            env = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
             # /tmp is often too small, and pip would count what is on PYTHONPATH as installed
-            env = os.environ | {"TMPDIR": temporary, "PYTHONPATH": "", "PYTHONUNBUFFERED": "1"}
+            env |= {"TMPDIR": temporary, "PYTHONPATH": "", "PYTHONUNBUFFERED": "1"}
             process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, pass_fds=[self._lock]
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import NamedTuple
 
 from infctl.domain.errors import ConfigError
@@ -32,13 +33,14 @@ def usable(
     allowed_pids: frozenset[int] = frozenset(),
     has_memory_fraction: bool = False,
 ) -> Choice:
-    """Choose the free GPUs, and partly used ones if those are too few. Raises ConfigError.
+    """Choose the free GPUs, and partly used ones if those are too few or have less room. Raises ConfigError.
 
     `visible` is CUDA_VISIBLE_DEVICES; `first` and `step` are SGLang's `--base-gpu-id` and `--gpu-id-step`.
     """
     gpus = devices.list_devices(sample.gpus)
     if visible is not None:
-        gpus = [_named(sample, name.strip()) for name in visible.split(",") if name]
+        names = takewhile(lambda name: name != "-1", map(str.strip, visible.split(",")))  # CUDA stops there
+        gpus = [_named(sample, name) for name in names if name]
     free: list[Device] = []
     in_use: list[tuple[Device, str]] = []
     notes = []
@@ -50,14 +52,13 @@ def usable(
         else:
             free.append(gpu)
     needed = replicas * ranks
-    is_shared = len(free) < needed
     is_intended = visible is not None or has_memory_fraction
-    for gpu, use in sorted(in_use, key=lambda entry: _used_share(entry[0])):
-        if len(free) < needed and (is_intended or _used_share(gpu) <= MAX_USED_SHARE):
-            free.append(gpu)
-            notes.append(f"GPU {_label(gpu)} is shared: {use}")
-        else:
-            notes.append(f"GPU {_label(gpu)} is skipped: {use}")
+    shareable = [gpu for gpu, _ in in_use if is_intended or _used_share(gpu) <= MAX_USED_SHARE]
+    roomiest = sorted([*free, *shareable], key=_free_bytes, reverse=True)[:needed]
+    is_shared = any(gpu in shareable for gpu in roomiest)
+    if is_shared:
+        free = roomiest
+    notes += [f"GPU {_label(gpu)} is {'shared' if gpu in free else 'skipped'}: {use}" for gpu, use in in_use]
     free.sort(key=gpus.index)
     if len(free) < needed:
         raise ConfigError(
@@ -69,6 +70,10 @@ def usable(
     if len(free) > needed:
         notes.append(f"{len(free) - needed} of {len(free)} free GPUs stay idle; raise --replicas or --tp to use them")
     return Choice([gpu.name for gpu in free], notes, is_shared)
+
+
+def _free_bytes(device: Device) -> float:
+    return (device.gpu.memory_total or 0) * (1 - _used_share(device))
 
 
 def _used_share(device: Device) -> float:

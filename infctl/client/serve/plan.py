@@ -89,6 +89,7 @@ def make_plan(
     env, skipped = _environment(os.environ, is_inherited=not (dry_run or has_image))
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
+    ranks = _count_ranks(arguments)
     may_use_cuda = engine is Engine.SGLANG and device in ("", "cuda")
     sample = host.sample_gpus() if may_use_cuda else NodeSample(at=0.0)
     hardware = host.detect_hardware(sample) if may_use_cuda else device
@@ -97,6 +98,8 @@ def make_plan(
             python = host.find_python(python, hardware) if engine is Engine.SGLANG else sys.executable
     except ConfigError as error:
         if not dry_run:
+            if hardware == "cuda":  # too few GPUs would make an installation useless
+                place(arguments, sample, hardware, replicas, ranks, standby=standby)
             raise
         notes.append(f"{error.message}; check spec.python")
         python = os.path.abspath(python or sys.executable)
@@ -106,7 +109,6 @@ def make_plan(
         if not shutil.which("g++"):  # the sampler would crash when it compiles
             env.setdefault("TORCHDYNAMO_DISABLE", "1")
     spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
-    ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
     placement = Placement({"useGpus": False})
     try:
         if engine is Engine.SGLANG and device != "cpu":
@@ -205,6 +207,11 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
     )
 
 
+def _count_ranks(arguments: SglangArguments) -> int:
+    sizes = _sizes(arguments, cpu=False, shares_memory=False)
+    return int(sizes["tensorParallel"] * sizes["pipelineParallel"] * sizes["dataParallel"])
+
+
 def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dict[str, Any]:
     """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
     number = arguments.number
@@ -243,7 +250,7 @@ def _environment(variables: Mapping[str, str], *, is_inherited: bool) -> tuple[d
     env = {}
     notes = []
     for name, value in sorted(variables.items()):
-        if value and name.lower() in engine_env.PROXIES and not is_inherited:
+        if value and name.lower() in (*engine_env.PROXIES, "hf_token") and not is_inherited:
             notes.append(f"{name} is not passed to the engine: download a draft model or an adapter first")
         if not _FOR_ENGINE.fullmatch(name) or name in _READ_BY_INFCTL:
             continue

@@ -65,7 +65,7 @@ class ResponsesPart(Part):
 
 MAX_IMAGE_COUNT = 10_000
 MAX_IMAGE_BYTES = 96 << 20  # in base64, all that the choices of one request may send to workers
-MAX_FETCH_SECONDS = 600
+MAX_FETCH_SECONDS = 600  # the openai client has given up on its request by then
 
 
 class ImagesPart(Part):

@@ -115,8 +115,9 @@ def problems(text: str) -> list[str]:
     return lines_of(caught.value)
 
 
-def test_caps_are_required() -> None:
-    assert problems(GROUP)[1:] == []
+def test_caps_are_optional() -> None:
+    (group,) = load_documents([("g.yaml", GROUP)])
+    assert (group.document.spec.max_running, group.document.spec.max_queued) == (0, 1024)
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from infctl.domain.gpu.xid.decode import Rule
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.argv import uses_gpus
+from infctl_daemon.gpu.pci import nvidia_gpus
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu import findings_store
 from infctl_daemon.node.gpu.actions import GpuActions
@@ -192,10 +193,12 @@ class GpuWatch:
                 standby_pids.setdefault(pci, set()).update(launch.tree.pids() if launch.tree else ())
         return self._admission.refuse(spec, standby_pids, faults_only=faults_only)
 
-    def as_indexes(self, names: Sequence[str]) -> list[str]:
+    def as_indexes(self, names: Sequence[str], *, in_image: bool) -> list[str]:
         sample = self._sources.last
         has_fault = any(finding.fault_class.holds for finding in self.state.open.values())
         if sample is None or has_fault or self.state.silent or not self.state.monitor_up:
+            return list(names)
+        if in_image and len(nvidia_gpus()) > len(sample.gpus):  # a job hides some from us, but not from Docker
             return list(names)
         return as_indexes(sample.gpus, names)
 

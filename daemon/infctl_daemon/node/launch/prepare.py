@@ -120,7 +120,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         host=launch.node_rank,
         leader=launch.plan.leader if launch.plan else "",
         tls=tls.flags if tls else (),
-        gpus=context.gpus.as_indexes(spec.placement[launch.node_rank].gpus),
+        gpus=context.gpus.as_indexes(spec.placement[launch.node_rank].gpus, in_image=bool(spec.image)),
         features=build.features,
         is_embedding=launch.model.is_embedding,
         warn=warn,

@@ -248,8 +248,15 @@ def test_a_busy_gpu_is_used_only_on_purpose(plan, gpus, monkeypatch):
     assert indexes(plan("org/model")[0]) == [1]
     assert "too few free GPUs" in plan("org/model --tp 2")[2]
     assert indexes(plan("org/model --tp 2 --mem-fraction-static 0.3")[0]) == [0, 1]
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,-1,1")
     assert indexes(plan("org/model")[0]) == [0]
+
+
+def test_a_large_gpu_with_a_desktop_beats_a_small_idle_one(plan, gpus):
+    gpus.configure(count=2)
+    gpus.gpu(0, total=4 << 30, used=0)
+    gpus.gpu(1, total=32 << 30, used=3 << 30, owner=f"4243 {3 << 30}")
+    assert indexes(plan("org/model")[0]) == [1]
 
 
 @pytest.mark.parametrize(("command", "hint"), [("stop", "serve --stop"), ("chat", "infctl serve MODEL")])

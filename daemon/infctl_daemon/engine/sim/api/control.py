@@ -21,7 +21,7 @@ from infctl_daemon.engine.sim.lora import Adapters, LoraError
 
 _MODES = ("abort", "retract", "in_place")
 _PAUSE_POLL_SECONDS = 1.0
-_IDLE_POLL_SECONDS = 0.05
+_IDLE_POLL_SECONDS = 0.05  # a few decode steps
 
 
 class Gate:
