@@ -42,7 +42,7 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
         return []
     if limit and crashes[-1].load >= NEAR_LIMIT * limit:
         return [crashes[-1]]
-    candidates = list(filter(follows_load, crashes))
+    candidates = list(filter(follows_load, _without_explained_kills(crashes)))
     for needed, evidence in (
         (MIN_MEMORY_CRASHES, [crash for crash in candidates if crash.is_out_of_memory]),
         (MIN_CRASHES, [crash for crash in candidates if crash.load >= MIN_LOAD]),
@@ -51,6 +51,17 @@ def find_evidence(crashes: Sequence[Crash], sustained: int, groups: int, limit: 
         if crashes[-1] in evidence and len(evidence) >= max(needed, CRASHED_SHARE * groups):
             return evidence
     return []
+
+
+def _without_explained_kills(crashes: Sequence[Crash]) -> list[Crash]:
+    """Whoever kills an engine that has few requests may have killed the busy ones before it, too."""
+    remaining: list[Crash] = []
+    for crash in crashes:
+        if crash.was_killed and crash.load < MIN_LOAD:
+            remaining = [earlier for earlier in remaining if not earlier.was_killed]
+        else:
+            remaining.append(crash)
+    return remaining
 
 
 def lower_limit(crash_load: int, sustained: int) -> int:
