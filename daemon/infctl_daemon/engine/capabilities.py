@@ -103,7 +103,9 @@ class _Probes:
 
     async def grammar(self) -> bool:
         if not self._is_decode:
-            return "~" not in (await self._replay(_MARKED, 1, regex="~[a-z]{8}", ignore_eos=False)).text
+            # twice, because a grammar from SGLang's cache passes another hook than a new one
+            results = [await self._replay(_MARKED, 1, regex="~[a-z]{8}", ignore_eos=False) for _ in range(2)]
+            return all("~" not in result.text for result in results)
         try:  # no grammar is sure to accept a made-up token, so expect carried ones to be refused
             await self._replay(_MARKED, 1, regex="[a-z]{8}", ignore_eos=False)
         except Rejected as error:

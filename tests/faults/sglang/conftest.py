@@ -12,6 +12,7 @@ def smollm_cluster(tmp_path_factory):
     home = Home(tmp_path_factory.mktemp("smollm"))
     python = fast_python(home.folder / "sglang", fork=True)
     flags = ("--replicas", "2", "--device", "cpu", "--dtype", "float32", "--warm-up", "--python", str(python))
+    flags += ("--max-running-requests", "32")  # so that a small batch exceeds it
     with serving(home, REAL_MODEL, *flags, "--tool-call-parser", "qwen", "--enable-metrics"):
         yield home
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from infctl.domain.engine.flags import value_of
-from tests.support.engines.real_engine import SGLANG_PYTHON
+from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang_1
 from tests.support.not_served import has_reason
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
@@ -33,6 +33,7 @@ EXAMPLES = [
 
 @pytest.fixture
 def gateway(smollm):
+    need_sglang_1()  # 0.5 does not list its routes for clients
     with httpx.Client(base_url=smollm.url, trust_env=False, timeout=300) as http:
         yield http
 
@@ -40,6 +41,7 @@ def gateway(smollm):
 @pytest.fixture
 def engine(smollm):
     """The first group's engine, with the key that relayed requests carry."""
+    need_sglang_1()
     argv = psutil.Process(smollm.groups()["smollm2-0"]["pid"]).cmdline()
     key = yaml.safe_load(Path(value_of(argv, "--config")).read_text())["api-key"]
     url = f"http://127.0.0.1:{value_of(argv, '--port')}"
