@@ -60,6 +60,7 @@ class OwnershipCheck:
         paused_seconds = self._context.now() - self._last_seen.awake_until + self._max_pause
         self._last_seen.awake_until = self._context.now() + self._max_pause
         self._last_seen.woke_at = self._context.now()
+        self._context.pauses += 1
         streams = [stream for stream in self._registry.streams.values() if stream.buffer is None]
         log.warning("gateway.stood_still", seconds=round(paused_seconds, 1), streams=len(streams))
         for stream in streams:

@@ -50,6 +50,16 @@ class RemoteCanceller:
 
     async def cancel(self, request_id: str, principal: Principal, *, after_outage: bool = False) -> dict[str, str]:
         """Cancel the stream and return the response body, `{id, state}`. Raises ClientError."""
+        pauses = self._context.pauses
+        try:
+            return await self._cancel_in_time(request_id, principal, after_outage)
+        except ClientError:
+            if self._context.pauses == pauses:
+                raise
+        # We stood still meanwhile, so the timeout says nothing about the owner or the store.
+        return await self._cancel_in_time(request_id, principal, after_outage)
+
+    async def _cancel_in_time(self, request_id: str, principal: Principal, after_outage: bool) -> dict[str, str]:
         try:
             async with asyncio.timeout(CANCEL_TIMEOUT):
                 return await self._cancel(request_id, principal, after_outage)
