@@ -1,5 +1,6 @@
 """A cancel races with the writes of an owner that has lost its registration."""
 
+from contextlib import nullcontext
 from unittest.mock import AsyncMock
 
 import pytest
@@ -9,6 +10,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.auth.principal import ANYONE
+from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume import remote_cancel
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from tests.support.clusters.in_process import in_process
@@ -49,3 +51,19 @@ async def test_a_confirmed_cancel_succeeds_although_the_store_then_fails(monkeyp
         await gateway.store.put(Keys().gateway("unregistered"), b"{}")
         canceller = RemoteCanceller(gateway.context, gateway.engines, gateway.store, gateway.request_store)
         assert (await canceller.cancel(ID, ANYONE))["state"] == "CANCELLED"
+
+
+@pytest.mark.parametrize("pauses", [0, 1])
+async def test_a_timeout_counts_only_if_the_gateway_was_running(monkeypatch, pauses):
+    async with in_process() as gateway:
+
+        async def time_out_once(*_):
+            monkeypatch.undo()
+            gateway.context.pauses += pauses
+            raise TimeoutError
+
+        monkeypatch.setattr(remote_cancel, "read_streams", time_out_once)
+        await gateway.store.put(KEY, make_record("DECODING"))
+        canceller = RemoteCanceller(gateway.context, gateway.engines, gateway.store, gateway.request_store)
+        with nullcontext() if pauses else pytest.raises(ClientError, match="did not confirm"):
+            assert (await canceller.cancel(ID, ANYONE))["state"] == "CANCELLED"
