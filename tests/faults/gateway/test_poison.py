@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -118,6 +119,15 @@ async def test_only_replica_outlasts_two_poison_requests(tmp_path):
         assert (await watch(cluster.url, body(tokens=4))).error is None
         await wait_for_finding(cluster, "poison", may_be_over=True)
         await wait_until_clean(cluster)
+
+
+async def test_suspect_waits_for_the_group_that_it_has_failed(tmp_path):
+    """Its third crash uses up one group's restart budget. A fourth on the other would fail the whole pool."""
+    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1}
+    async with running(tmp_path, tp=1, sim=SIM, restart=restart) as cluster:
+        assert (await watch(cluster.url, BAD_REQUEST, timeout=200)).error["type"] == "poison"
+        crashes = Counter(notice.group for notice in await cluster.faults())
+        assert sorted(crashes.values()) == [1, 3]
 
 
 async def test_suspect_is_not_tried_while_etcd_is_down(tmp_path):

@@ -167,8 +167,13 @@ class Trials(StreamObserver):
             if endpoint.model == model
         ]
         group = self.launches.groups.get(suspect.group)
-        is_coming = self._may_wait(stream) and self.launches.is_coming(model)
+        is_coming = self._may_wait(stream) and self._is_group_coming(stream)
         return find_barred(suspect, engines, self.count_untried(), group.role if group else "", is_coming=is_coming)
+
+    def _is_group_coming(self, stream: Stream) -> bool:
+        """A suspect's own crashes may have failed the group that is reserved for it, which is then tried again."""
+        status = self.launches.group_status.get(self._reserved.get(stream, ""))
+        return bool(status and status.retry_at) or self.launches.is_coming(stream.job.request.model)
 
     def _awaits_etcd(self, stream: Stream) -> bool:
         """Without etcd a crash has no notice, so it proves nothing, and the engine is not restarted."""
@@ -186,7 +191,7 @@ class Trials(StreamObserver):
         model = stream.job.request.model
         if not self._may_wait(stream):
             return False
-        if self._awaits_etcd(stream) or (marks >= MARKS_FOR_ISOLATION and self.launches.is_coming(model)):
+        if self._awaits_etcd(stream) or (marks >= MARKS_FOR_ISOLATION and self._is_group_coming(stream)):
             return True
         if not self.launches.has_worker(model):
             return False
