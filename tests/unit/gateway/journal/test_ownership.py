@@ -37,7 +37,7 @@ class Gateway:
         self.stream.subscribe(self.reader.part)
         self.stream.fence = Fence(KEY, "a", 7, 1, lambda term: self.stream.feed(ev.TermSeen(term)))
         self.last_seen = SimpleNamespace(awake_until=3.0, on_wake=None)
-        gateway_context = context(now=lambda: self.time, limits=SimpleNamespace(lease_ttl=10.0))
+        gateway_context = context(now=lambda: self.time, limits=SimpleNamespace(lease_ttl=10.0), pauses=0)
         registry = SimpleNamespace(streams={"r1": self.stream})
         lease = SimpleNamespace(holds=holds)
         self.ownership = OwnershipCheck(gateway_context, registry, self.last_seen, JournalWriter(self.store), lease)
