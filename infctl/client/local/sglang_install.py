@@ -21,7 +21,7 @@ from pathlib import Path
 from infctl.domain.errors import InfctlError
 
 SGLANG_VERSION = "1.0.1"
-NEEDED_GB = 12  # the CPU build takes 7 GB, and pip holds the downloads until it ends
+NEEDED_GB = 8  # the CPU build takes 7 GB; with less room, pip would only fill the disk
 
 _STAMP = ".infctl-recipe"
 _UNFINISHED = ".infctl-unfinished"
