@@ -37,9 +37,20 @@ def breaks(released, current):
             if fact not in current_facts and not fact.startswith(REQUIRES)
         ]
         breaking_changes += [
-            f"{subject}: now {fact}" for fact in current_facts if fact not in facts and fact.startswith(REQUIRES)
+            f"{subject}: now {fact}"
+            for fact in current_facts
+            if fact.startswith(REQUIRES) and not _was_met(fact, facts)
         ]
     return breaking_changes
+
+
+def _was_met(requirement, released_facts):
+    """A value that met a higher minimum also meets a lower one."""
+    prefix = "requires minimum "
+    if not requirement.startswith(prefix):
+        return requirement in released_facts
+    minimums = [float(fact.removeprefix(prefix)) for fact in released_facts if fact.startswith(prefix)]
+    return any(minimum >= float(requirement.removeprefix(prefix)) for minimum in minimums)
 
 
 def capture_self(target, call):

@@ -106,3 +106,9 @@ def test_programs_can_still_be_started_by_name():
 )
 def test_only_additions_count_as_compatible(current, compatible):
     assert (breaks({"get": ["requires kind"], "get -o": ["choice json"]}, current) == []) is compatible
+
+
+def test_a_minimum_may_fall_but_not_rise():
+    low, high = ({"size": [f"requires minimum {minimum}"]} for minimum in (0, 1))
+    assert not breaks(high, low)
+    assert breaks(low, high) == ["size: now requires minimum 1"]
