@@ -69,6 +69,7 @@ test-soak: $(STAMP) ## Run one short round of the soak with a fixed seed, and th
 test-long: $(STAMP) sglang mooncake podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m 'long and not root' $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest -m 'not long' -n 2 tests/property
+	$(BIN)/infctl drill run freeze-etcd --fresh --engine sglang
 
 .PHONY: test-root
 test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces

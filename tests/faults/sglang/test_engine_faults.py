@@ -189,6 +189,7 @@ async def test_one_rank_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     assert response.gap_over(moment) < MAX_GAP_S
 
 
+@pytest.mark.long
 async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> None:
     """SGLang itself takes no notice of such an end (0.5.23): its streams would hang."""
     rank = await cluster.rank("b", 1)
@@ -209,6 +210,7 @@ async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> 
     assert response.gap_over(moment) < MAX_GAP_S
 
 
+@pytest.mark.long
 async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     main = (await cluster.tree("a"))[0]
     async with stream_through_fault(cluster, "a", "b", "The main process is killed and the stream") as (

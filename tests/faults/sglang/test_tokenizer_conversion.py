@@ -67,6 +67,7 @@ def convert(model, python=SGLANG_PYTHON, **env):
     return asyncio.run(tokenizer_for(spec, model.parent / "converted", env, None))
 
 
+@pytest.mark.long
 def test_tekken_is_converted_once(model):
     shutil.copy(
         next(SGLANG_PYTHON.parents[1].glob("lib/*/site-packages/mistral_common/data/tekken_*.json")),
