@@ -15,11 +15,9 @@ from infctl_engine.replay import Hooks, Original, log
 PACKAGE = "sglang.srt"
 NEEDED_BY: dict[str, Hooks] = {}  # the hooks of each capability that no quick probe can prove
 
-_signature = cache(inspect.signature)
-
 
 def _positional_names(function: Original) -> list[str]:
-    parameters = _signature(function).parameters.values()
+    parameters = inspect.signature(function).parameters.values()
     return [parameter.name for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD]
 
 

@@ -79,9 +79,8 @@ class _Probes:
             return True
         expected = await self._engine.generate(prompt, tokens, self._next_id(), DEADLINE)
         text = "".join(piece for _, piece in streamed_deltas(deltas))
-        return ids == expected.ids and _strip_markup(text) in _strip_markup(
-            expected.text
-        )  # a parser may hold text back
+        text_agrees = _strip_markup(text) in _strip_markup(expected.text)  # a parser may hold text back
+        return ids == expected.ids and text_agrees
 
     async def chat(self) -> bool:
         """The prompt is given as ids, because a model need not have a chat template."""

@@ -69,7 +69,7 @@ class GatewayContext:
         self.open_migrations = 0  # `migrate` intents that wait for their streams
         self.recoveries: list[Recovery] = []  # ours, for peers to measure their bystanders
         self.problems = RecentCounts()  # by "<launch> <kind>"
-        self.pauses = 0  # how often this process has stood still
+        self.pauses = 0  # how often this process has been paused
         self.stopping = False
         self.drained = False
         self.replaced_by = ""  # the name of the process that has taken our ports

@@ -56,7 +56,7 @@ class RemoteCanceller:
         except ClientError:
             if self._context.pauses == pauses:
                 raise
-        # We stood still meanwhile, so the timeout says nothing about the owner or the store.
+        # This process was paused meanwhile, so the timeout says nothing about the owner or the store.
         return await self._cancel_in_time(request_id, principal, after_outage)
 
     async def _cancel_in_time(self, request_id: str, principal: Principal, after_outage: bool) -> dict[str, str]:
