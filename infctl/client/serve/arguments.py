@@ -63,7 +63,7 @@ _TAKEN = {
     *("--model-path", "--served-model-name", "--weight-version", "--context-length", "--config"),
     *("--host", "--port", "--api-key", "--admin-api-key", "--ssl-certfile", "--ssl-keyfile"),
     *("--tp-size", "--pp-size", "--dp-size", "--ep-size", "--base-gpu-id", "--gpu-id-step"),
-    *("--max-running-requests", "--max-queued-requests"),
+    *("--max-running-requests", "--max-running-requests-cap", "--max-queued-requests"),
     *(*_SWITCHES, *_NEEDLESS, *_ONLY_DEFAULT),
 }
 # Mistakes that SGLang would report only after a download and its imports. All but the first are vLLM's flags.

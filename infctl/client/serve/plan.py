@@ -24,7 +24,7 @@ from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
 from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
-from infctl.domain.engine.settings import DEFAULT_MAX_QUEUED
+from infctl.domain.engine.settings import ASSUMED_MAX_RUNNING, DEFAULT_MAX_QUEUED
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.gpu.sample import NodeSample
 
@@ -226,9 +226,13 @@ def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dic
         if shares_memory:  # one engine would claim most of the free memory
             defaults["--max-total-tokens"] = [_CPU_TOKENS]
         rest += [word for flag, value in defaults.items() if value_of(rest, flag) is None for word in (flag, *value)]
+    # As the limit, a high cap would enlarge the memory plan. 48 is SGLang's own default with speculative decoding.
+    is_speculative = value_of(rest, "--speculative-algorithm") is not None
+    highest = 48 if is_speculative else ASSUMED_MAX_RUNNING * attention_ranks(rest)
+    cap = min(number("--max-running-requests-cap", 0), highest)
     optional = {
         # SGLang's limits are for each data-parallel replica, a group's for all of them
-        "maxRunning": number("--max-running-requests", 0) * dp,
+        "maxRunning": number("--max-running-requests", cap) * dp,
         "expertParallel": number("--ep-size", 0),
         "contextLength": number("--context-length", 0),
         "deterministic": "--enable-deterministic-inference" in arguments.taken,

@@ -41,6 +41,7 @@ RESERVED = {
     "--disaggregation-mode": "use spec.role",
     "--disaggregation-bootstrap-port": "each launch picks it from the group's port range",
     "--max-running-requests": "use spec.maxRunning",
+    "--max-running-requests-cap": "use spec.maxRunning",
     "--max-queued-requests": "use spec.maxQueued",
     "--config": "the daemon writes its own config file, which holds the keys",
     "--api-key": "each launch gets a new key, which is never passed as an argument",

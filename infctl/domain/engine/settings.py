@@ -63,9 +63,7 @@ def running_limit(settings: Settings, replicas: int) -> int:
     limits = [
         _read_int(rank, "effective_max_running_requests_per_dp") for rank in settings.get("internal_states") or ()
     ]
-    total = min(limits, default=0) * max(len(limits), replicas)
-    cap = _read_int(settings, "max_running_requests_cap") * replicas
-    return min(total, cap or total)
+    return min(limits, default=0) * max(len(limits), replicas)
 
 
 def choose_max_running(configured: int, reported: int = 0) -> int:

@@ -263,3 +263,9 @@ def test_a_large_gpu_with_a_desktop_beats_a_small_idle_one(plan, gpus):
 def test_other_commands_point_to_serve(serve, capsys, command, hint):
     assert run([command]) != 0
     assert hint in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("cap", "expected"), [(8, 8), (4096, 256)])
+def test_a_cap_works_with_engines_that_lack_the_flag(plan, cap, expected):
+    _, group, _ = plan(f"{SIM} --max-running-requests-cap {cap}")
+    assert (group["maxRunning"], group["engineArgs"]) == (expected, [])
