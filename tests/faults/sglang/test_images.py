@@ -121,8 +121,10 @@ async def test_a_moved_chat_finds_its_slices_in_the_cache(cluster, http):
                 ids += json.loads(line[6:])["choices"][0].get("token_ids") or ()
     assert ids == whole["choices"][0]["token_ids"]
     context = whole["usage"]["prompt_tokens"] + HELD_AT
-    assert await moves.count("b", "total_prefill_steps") - steps >= 2
-    assert context <= await moves.prefilled("b") - prefilled < context + 128, "each token once, and perhaps a canary"
+    slices = await moves.count("b", "total_prefill_steps") - steps
+    assert slices >= 2
+    least = context - slices  # SGLang caches the token that a slice generates, and it may be the next one
+    assert least <= await moves.prefilled("b") - prefilled < context + 128, "each token once, and perhaps a canary"
 
 
 async def test_a_chat_with_media_survives_a_killed_scheduler(cluster, http):
