@@ -5,15 +5,31 @@ A hook names its parameters as SGLang does, apart from the object of a method. I
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import pkgutil
+import tempfile
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from infctl_engine.replay import Hooks, Original, log
 
 PACKAGE = "sglang.srt"
-NEEDED_BY: dict[str, Hooks] = {}  # the hooks of each capability that no quick probe can prove
+NEEDED_BY: dict[str, Hooks] = {}  # the hooks of each capability whose requests get no receipt
+
+
+def failure_marker(folder: Path, capability: str) -> Path:
+    """Return the file, in the launch's temporary directory, which says that a hook of the capability has failed."""
+    return folder / f"infctl-failed-{capability}"
+
+
+def _report_failure(hook: Original) -> None:
+    log.exception("infctl: the hook %s has failed", hook.__name__)
+    for capability, hooks in NEEDED_BY.items():
+        if hook in hooks.values():
+            with contextlib.suppress(OSError):
+                failure_marker(Path(tempfile.gettempdir()), capability).touch()
 
 
 def _positional_names(function: Original) -> list[str]:
@@ -75,7 +91,7 @@ def guard(hook: Original) -> Original:
                 raise
             if not has_logged:  # it may fail at every step
                 has_logged = True
-                log.exception("infctl: the hook %s has failed", hook.__name__)
+                _report_failure(hook)
         return results[-1] if results else original(*args, **kwargs)
 
     return run

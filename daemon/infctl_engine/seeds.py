@@ -5,9 +5,25 @@ The noise is a hash of seed, position and token id. A replay keeps the positions
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from infctl_engine.replay import Hooks, Original
+
+PROBE_PREFIX = "probe-"  # of the ids of the daemon's probes
+
+
+def _skip_compiler_for_probe(info: Any) -> contextlib.AbstractContextManager[Any]:
+    """The seeded sampler compiles for many seconds, which a launch without a warm-up must not wait for."""
+    if not getattr(info, "infctl_is_probe", False):
+        return contextlib.nullcontext()
+    import torch
+
+    return torch.compiler.set_stance("force_eager")  # type: ignore[no-any-return]
+
+
+def _is_probe(batch: Any) -> bool:
+    return any(req.rid.startswith(PROBE_PREFIX) for req in batch.reqs[:1])
 
 
 def prepare_forward(original: Original, cls: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
@@ -15,6 +31,7 @@ def prepare_forward(original: Original, cls: Any, batch: Any, *args: Any, **kwar
     forward = original(cls, batch, *args, **kwargs)
     info = forward.sampling_info
     if info is not None and not info.is_all_greedy and info.sampling_seed is None:
+        info.infctl_is_probe = _is_probe(batch)
         info.infctl_seeds = batch.spec_algorithm.is_none() and {
             row: req.sampling_params.sampling_seed
             for row, req in enumerate(batch.reqs)
@@ -29,7 +46,8 @@ def sample(
     """Draw the seeded rows again. SGLang's own seeded path would seed all rows, and asserts on min_p."""
     if not (seeds := getattr(sampling_info, "infctl_seeds", None)):
         return original(sampler, probs, sampling_info, positions, *args, **kwargs)
-    rows, tokens = _draw(seeds, probs, sampling_info, positions)
+    with _skip_compiler_for_probe(sampling_info):
+        rows, tokens = _draw(seeds, probs, sampling_info, positions)
     result = original(sampler, probs, sampling_info, positions, *args, **kwargs)
     result[0][rows] = tokens.to(result[0].dtype)
     return result
@@ -59,6 +77,7 @@ def note_filters(original: Original, cls: Any, batch: Any, *args: Any, **kwargs:
     if info is not None and info.sampling_seeds is not None:
         from sglang.srt.sampling.sampling_params import TOP_K_ALL
 
+        info.infctl_is_probe = _is_probe(batch)
         rows = (req.sampling_params for req in batch.reqs)
         info.infctl_all_filtered = all(row.top_k != TOP_K_ALL or row.top_p < 1 or row.min_p > 0 for row in rows)
     return forward
@@ -72,7 +91,8 @@ def redraw_unfiltered(
     Once any row of a batch is greedy or has a filter, it hashes each token's rank instead of its id, in all rows.
     """
     info = sampling_info
-    result = original(sampler, probs, info, positions, *args, **kwargs)
+    with _skip_compiler_for_probe(info):
+        result = original(sampler, probs, info, positions, *args, **kwargs)
     if info.sampling_seeds is None or not info.facts.truncates or info.facts.max_top_k is not None:
         return result
     if getattr(info, "infctl_all_filtered", False):

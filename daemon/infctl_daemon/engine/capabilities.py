@@ -21,6 +21,7 @@ from infctl.store.records import GroupSpec
 from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
 from infctl_engine.protocol import streamed_deltas
+from infctl_engine.seeds import PROBE_PREFIX
 
 DEADLINE = 60.0
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
@@ -47,7 +48,7 @@ class _Probes:
         self._is_decode = spec.role == Role.DECODE  # on its own, it makes up the first token
         self._numbers = itertools.count()
         self.proved: list[str] = []
-        self.prefix = f"probe-{os.urandom(8).hex()}"
+        self.prefix = PROBE_PREFIX + os.urandom(8).hex()
 
     def _next_id(self) -> str:
         return f"{self.prefix}-{next(self._numbers)}"
@@ -113,12 +114,24 @@ class _Probes:
             return "carried tokens" in error.message
         return False
 
+    async def thinking_budget(self) -> bool:
+        """With a budget of one token, the second ends the reasoning against any bias. So must a replay's first."""
+        if self._spec.role != Role.UNIFIED:  # alone it cannot generate both; SGLang counts them in the grammar object
+            return "grammar" in self.proved
+        fields = {"max_thinking_tokens": 1, "require_reasoning": True}
+        sampling: dict[str, Any] = {"logit_bias": {str(PROMPT[0]): 100}}
+        whole = await self._engine.generate(PROMPT, 2, self._next_id(), DEADLINE, sampling=sampling, fields=fields)
+        sampling["custom_params"] = {"infctl_k": 1}
+        prompt = [*PROMPT, whole.ids[0]]
+        rest = await self._engine.generate(prompt, 1, self._next_id(), DEADLINE, sampling=sampling, fields=fields)
+        return rest.receipt == 1 and rest.ids == whole.ids[1:]
+
     async def seed(self) -> bool:
         """At this temperature every token is as likely as any other."""
         if problem := await self._engine.hook_problem("seed", DEADLINE):
             raise Rejected(problem)
-        if not self._spec.health.warmup:  # the seeded sampler compiles for many seconds, which it wants to avoid
-            return FRAMES in self.proved  # without its routes, the plugin could not have named a problem
+        if FRAMES not in self.proved:
+            raise Rejected("its hooks cannot be checked without the plugin's routes")
         first, second = [await self._generate(PROMPT, temperature=1e6, sampling_seed=1) for _ in range(2)]
         return first.ids[-1] == second.ids[-1]
 
@@ -154,6 +167,8 @@ async def prove(
         ("penalties", probes.penalties, "penalties"),
         ("grammar", probes.grammar, "grammar"),
     ]
+    if value_of(spec.engine_args, "--enable-strict-thinking") is not None:
+        planned_probes.append(("thinking_budget", probes.thinking_budget, "grammar"))
     if value_of(spec.engine_args, "--speculative-algorithm") is None:
         planned_probes.append(("seed", probes.seed, "seeded sampling"))
     try:
@@ -170,8 +185,6 @@ async def prove(
         problems.append(_UNFINISHED)
         with contextlib.suppress(NotReady):
             await engine.abort(probes.prefix)
-    if "grammar" in proved and value_of(spec.engine_args, "--enable-strict-thinking") is not None:
-        proved.append("thinking_budget")  # SGLang counts it in the grammar object
     return sorted(proved), "; ".join(problems)
 
 

@@ -10,6 +10,7 @@ import yaml
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl_engine import kv_running, media, penalties, prefill_rate, publish_times, replay, seeds, startup
 from tests.faults.sglang.test_engine_faults import START_S
+from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import running
 from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang_1
 
@@ -57,7 +58,7 @@ def rename(overlay, name):
     edit(overlay, name, rf"\b{name}\b", f"{name}2")
 
 
-async def assert_serves_without(overlay, lost):
+async def assert_serves_without(overlay, lost, lost_later=""):
     folder = overlay.parent / "cluster"
     sglang = profile(Engine.SGLANG, Layout(folder))
     env = sglang.env | fast_start()
@@ -81,6 +82,15 @@ async def assert_serves_without(overlay, lost):
             served = await client.post(f"{cluster.url}/generate", json=body)
             assert len(served.json()["output_ids"]) == 20
             assert served.json()["output_ids"] == direct.json()["output_ids"]
+        if lost_later:
+            body["sampling_params"]["top_p"] = 0.5
+            assert (await client.post(f"{cluster.url}/generate", json=body)).status_code == 200
+
+            async def is_lost():
+                return lost_later not in (await cluster.endpoint("a")).capabilities
+
+            await until(is_lost, f"the loss of {lost_later}", 60)
+            assert f"{lost_later}: a hook has failed" in (await cluster.endpoint("a")).plugin_problem
         assert not await cluster.faults()
 
 
@@ -90,7 +100,8 @@ async def test_another_default_keywords_and_a_moved_import(overlay):
     by_keyword = "self._sample_from_probs(probs, sampling_info=sampling_info, positions=positions,"
     edit(overlay, "_sample_from_probs", call, f"{by_keyword} simple_sampling_case=")
     rename(overlay, "tool_close_token_ids")
-    await assert_serves_without(overlay, {"chat"})
+    rename(overlay, "max_top_k")  # the hook reads it only in a batch with a filter
+    await assert_serves_without(overlay, {"chat"}, lost_later="seed")
 
 
 @pytest.mark.long

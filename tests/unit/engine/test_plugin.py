@@ -125,19 +125,6 @@ def test_sglangs_own_exception_passes_a_hook():
     original.assert_called_once()
 
 
-@pytest.mark.parametrize(("top_ps", "draws"), [((0.9, 0.8), 0), ((0.9, 1), 1)])
-def test_only_a_batch_with_an_unfiltered_row_is_drawn_again(monkeypatch, top_ps, draws):
-    sampler = Mock()
-    monkeypatch.setitem(sys.modules, "sglang.srt.layers.sampler", sampler)
-    monkeypatch.setitem(sys.modules, "sglang.srt.sampling.sampling_params", Mock(TOP_K_ALL=-1))
-    info = SimpleNamespace(sampling_seeds=[1, 2], facts=Mock(max_top_k=None), sampling_mask_batch_indices=None)
-    vars(info).update(top_ks=-1, top_ps=1, min_ps=0)
-    batch = Mock(reqs=[Mock(sampling_params=Mock(top_k=-1, top_p=top_p, min_p=0)) for top_p in top_ps])
-    seeds.note_filters(lambda *_: Mock(sampling_info=info), None, batch)
-    seeds.redraw_unfiltered(lambda *_: [Mock()], None, None, info, None)
-    assert sampler.sampling_from_probs_torch.call_count == draws
-
-
 def test_flashinfer_can_link_beside_read_only_kernels(tmp_path):
     installed = tmp_path / "flashinfer_cubin/cubins"
     installed.mkdir(parents=True)

@@ -337,6 +337,7 @@ class GroupExecutor(BaseExecutor[GroupEffect, GroupEvent]):
         self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_status_change())
         self._watches.start(self._health.run())
         self._watches.start(self._expire_verdicts())
+        self._watches.start(self.first_use.watch_hooks(launch, lambda: self._post(ev.EndpointChanged(launch.name))))
         self._watches.start(
             self.first_use.keep_rechecking(
                 launch,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import Callable
 
@@ -23,7 +24,10 @@ from infctl_daemon.engine import capabilities
 from infctl_daemon.engine.warmup import FEATURES, STEPS, Warmup
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import features, lifecycle
+from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.runtime.ticker import next_tick
+from infctl_engine.hooks import failure_marker
 
 FAILURES_TO_BLAME = 2
 RECHECK_POLICY = RestartPolicy(first_delay=5.0, max_delay=MAX_RETRY)  # interrupted streams are replayed first
@@ -141,6 +145,18 @@ class FirstUse:
             is_blamed = self._has_verdict or capabilities.is_blamed(launch.plugin_problem)
             is_safe = not is_blamed or self._may_be_accident or await self._has_peer_passed(launch)
             if is_safe and await self._recheck(launch):
+                await lifecycle.record(self._context, launch)
+                publish()
+
+    async def watch_hooks(self, launch: Launch, publish: Callable[[], None]) -> None:
+        """Take a capability from a launch in which one of its hooks has failed. The next launch tries it again."""
+        folder = temporary_of(self._context, launch.name)
+        while True:
+            await next_tick(features.REPORT_SECONDS)
+            if lost := [name for name in launch.capabilities if os.access(failure_marker(folder, name), os.F_OK)]:
+                problem = f"{', '.join(lost)}: a hook has failed; search the engine's log for infctl"
+                launch.capabilities = [name for name in launch.capabilities if name not in lost]
+                launch.plugin_problem = "; ".join(filter(None, (launch.plugin_problem, problem)))
                 await lifecycle.record(self._context, launch)
                 publish()
 
