@@ -14,6 +14,7 @@ from infctl_daemon.engine.sim.model import write_model
 from tests.faults.test_serve_on_gpus import SERVER
 from tests.support.clusters.serve import INFCTL, Home, serving
 from tests.support.gpu import nvml
+from tests.support.processes.terminal import Terminal
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
@@ -44,10 +45,17 @@ def test_an_interrupted_installation_is_not_used_and_the_next_one_serves(tmp_pat
     write_wheel(tmp_path)
     home = Home(tmp_path, XDG_CACHE_HOME=str(tmp_path / "cache"), INFCTL_ETCD=str(find_etcd().path), SGLANG="")
     home.env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "no_proxy": "*"}
-    home.env |= {"LD_LIBRARY_PATH": str(nvml.library().parent), **nvml.Scenario(tmp_path, count=1).env}
+    gpus = nvml.Scenario(tmp_path, count=1)
+    home.env |= {"LD_LIBRARY_PATH": str(nvml.library().parent), **gpus.env}
     home.env["PIP_TARGET"] = str(tmp_path / "elsewhere")
     (tmp_path / "sglang").mkdir()  # as a clone
     assert "too few free GPUs" in home.run("serve", "model", "--tp=8", "--install").stderr
+    gpus.configure(driver="550.54.15")
+    assert "need NVIDIA driver 580" in home.run("serve", "model", "--install").stderr
+    gpus.forget("driver")
+    with Terminal([*INFCTL, "serve", str(tmp_path / "model")], home.env) as terminal:
+        terminal.answer("[y/N]", "n")
+        assert terminal.end()[0] == 2
     assert not list(tmp_path.glob("cache/infctl/sglang*"))
 
     interrupt_installation(home)

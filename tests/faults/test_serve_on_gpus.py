@@ -1,5 +1,6 @@
 """`infctl serve` on GPU hosts as people have them. NVML is a stub, and a nightly "SGLang" runs the simulator."""
 
+import contextlib
 import json
 import sys
 
@@ -25,21 +26,27 @@ os.execv(sys.executable, [sys.executable, "-m", "infctl_daemon.engine.sim", *fla
 VARIABLES = {"A_VENDORS_OWN": "1", "HF_TOKEN": "hf_private", "ALL_PROXY": "http://me:private@127.0.0.1:9"}
 
 
-@pytest.fixture(scope="module")
-def home(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("home")
+@contextlib.contextmanager
+def launch_on_gpus(folder, gpus, *flags):
     write_model(folder / "model")
     install(folder, "0.0.0.dev1+gabc")
     (folder / "sglang/__init__.py").write_text("")
     (folder / "sglang/launch_server.py").write_text(SERVER)
+    home = Home(folder, PYTHONPATH=str(folder), LD_LIBRARY_PATH=str(nvml.library().parent), **gpus.env, **VARIABLES)
+    with serving(home, "model", "--python", sys.executable, *flags) as started:
+        home.notes = started.stderr
+        home.launch = json.loads((folder / "launch.json").read_text())
+        yield home
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("home")
     gpus = nvml.Scenario(folder, count=3)
     gpus.gpu(0, total=32 << 30, used=30 << 30, owner=f"4000000 {30 << 30}")
     gpus.gpu(1, total=32 << 30, used=3 << 30, owner=f"4000001 {3 << 30}", ecc_mode=0)
-    home = Home(folder, PYTHONPATH=str(folder), LD_LIBRARY_PATH=str(nvml.library().parent), **gpus.env, **VARIABLES)
-    flags = ("--tp=2", "--standby", "--python", sys.executable, "--sim-plugin=forgetful", "--sim-decode-seconds=0.02")
-    with serving(home, "model", *flags) as started:
-        home.notes = started.stderr
-        home.launch = json.loads((folder / "launch.json").read_text())
+    flags = ("--tp=2", "--standby", "--sim-plugin=forgetful", "--sim-decode-seconds=0.02")
+    with launch_on_gpus(folder, gpus, *flags) as home:
         yield home
 
 
@@ -51,6 +58,7 @@ def home(tmp_path_factory):
         "lower --mem-fraction-static by 0.05",
         "warning: cannot tell the version of SGLang",
         "penalties: not restored",
+        "KV events",
     ],
 )
 def test_it_says_what_is_weaker(home, note):

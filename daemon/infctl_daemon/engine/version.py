@@ -33,6 +33,11 @@ FEATURES = {
     "kv_events": ("disaggregation/kv_events.py", r"^    bind: "),
     "kv_store": ("mem_cache/hicache_storage.py", r"l3_page_span"),
 }
+_OPTIONAL_FEATURES = {
+    "local_media_flag": "the flag that forbids local media files",
+    "kv_events": "KV events",
+    "kv_store": "the KV store",
+}
 _QUERY = f"""
 import importlib.metadata, importlib.util, pathlib, re, sys
 package = importlib.util.find_spec("sglang")
@@ -121,13 +126,15 @@ def _check_supported(spec: GroupSpec, python: str, answer: _Answer, warn: Callab
             "older ones check no API key and lose aborts; upgrade SGLang or remove the flag",
             reason="EngineTooOld",
         )
+    missing = [name for feature, name in _OPTIONAL_FEATURES.items() if feature not in answer.features]
+    advice = f"it runs without {', '.join(missing)}; {SUPPORTED}" if missing else SUPPORTED
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
-        warn(f"cannot tell the version of SGLang in {python}; {SUPPORTED}")
+        warn(f"cannot tell the version of SGLang in {python}; {advice}")
         return Build((), answer.features)
     if version < OLDEST and "ready" not in answer.features:
         raise StartFailed(f"SGLang {text} in {python} is too old; {SUPPORTED}", reason="EngineTooOld")
     if not TESTED[0] <= version <= TESTED[1]:
-        warn(f"SGLang {text} in {python} is {'newer' if version > TESTED[1] else 'older'} than tested; {SUPPORTED}")
+        warn(f"SGLang {text} in {python} is {'newer' if version > TESTED[1] else 'older'} than tested; {advice}")
     return Build(version, answer.features)
 
 

@@ -223,6 +223,8 @@ class Images:
             os.chown(self._cache, self._user.uid, self._user.gid)
         defaults = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
         image_cache = f"{CACHE_DIR}/{image.cache_folder}"
+        if self._user is not None:  # root may have run this image before
+            image_cache = f"{CACHE_DIR}/user-{self._user.uid}/{image.cache_folder}"
         caches = {
             "SGLANG_CACHE_DIR": f"{CACHE_DIR}/.cache/sglang",
             "SGLANG_JIT_CACHE_DIR": f"{image_cache}/.cache/sglang/jit",

@@ -16,6 +16,7 @@ from infctl.domain.gpu.sample import NodeSample
 
 _DEADLINE = 30.0
 _FIND_HINT = "activate SGLang's environment, or name its interpreter with --python; --engine sim needs no SGLang"
+_OLDEST_DRIVER = 580  # for CUDA 13, which SGLang's wheels use
 _PID_NAMESPACE = "/proc/self/ns/pid"
 _HOST_PID_NAMESPACE = 0xEFFFFFFC  # the kernel's fixed inode for it
 
@@ -52,6 +53,18 @@ def find_python(requested_python: str, hardware: str) -> str:
     if hardware in ("cpu", "cuda") and not requested_python and not os.environ.get("INFCTL_SGLANG_ENV"):
         raise SglangMissing(message, for_cpu=hardware == "cpu")
     raise ConfigError(message, reason=SglangMissing.reason, hint=_FIND_HINT)
+
+
+def check_driver(sample: NodeSample) -> None:
+    """Raise ConfigError if the build that infctl installs could not run on this host's NVIDIA driver."""
+    major = sample.driver.partition(".")[0]
+    has_compatibility_package = "compat" in os.environ.get("LD_LIBRARY_PATH", "")
+    if major.isdecimal() and int(major) < _OLDEST_DRIVER and not has_compatibility_package:
+        raise ConfigError(
+            f"SGLang is not installed, and its wheels need NVIDIA driver {_OLDEST_DRIVER}, not {sample.driver}",
+            reason=SglangMissing.reason,
+            hint="upgrade the driver, or name a build for CUDA 12 with --python or --image",
+        )
 
 
 def detect_hardware(sample: NodeSample) -> str:

@@ -100,6 +100,8 @@ def make_plan(
         if not dry_run:
             if hardware == "cuda":  # too few GPUs would make an installation useless
                 place(arguments, sample, hardware, replicas, ranks, standby=standby)
+                if isinstance(error, host.SglangMissing):
+                    host.check_driver(sample)
             raise
         notes.append(f"{error.message}; check spec.python")
         python = os.path.abspath(python or sys.executable)

@@ -9,9 +9,13 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from infctl.adapters import weight_cache
 from infctl.adapters.weight_cache import MODULE
+from infctl.client.serve.host import sample_gpus
+from tests.support.clients.stream_client import until
 from tests.support.clusters.cluster import Cluster, running
 from tests.support.clusters.standby import process_tree, wait_gone, wait_standby
+from tests.support.gpu import nvml
 from tests.support.gpu.gpu_cluster import (
     FAST,
     SPEC,
@@ -113,3 +117,20 @@ async def test_standby_is_not_foreign_and_ends_for_a_reset(cluster: Cluster, gpu
     gpus.nvml.gpu(7, action=1, owner="")
     await gpu_is(cluster, 7, "reset")
     await wait_gone(processes)
+
+
+async def test_a_weight_cache_in_a_container_is_recognised_by_its_open_device(tmp_path, monkeypatch):
+    scenario = nvml.Scenario(tmp_path, count=1)
+    scenario.gpu(0, owner=f"4000000 {30 << 30}")
+    for name, value in (scenario.env | {"LD_LIBRARY_PATH": str(nvml.library().parent)}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(weight_cache, "GPU_DEVICES", str(tmp_path / "nvidia"))
+    sample = sample_gpus()
+    assert not weight_cache.find_daemons(sample)
+    with open(tmp_path / "nvidia0", "w") as device:
+        argv = ("sh", "-c", "read line", MODULE)
+        daemon = await asyncio.create_subprocess_exec(*argv, stdin=asyncio.subprocess.PIPE, stdout=device)
+    try:
+        await until(lambda: weight_cache.find_daemons(sample) == {4_000_000}, 10, "the daemon is found")
+    finally:
+        await daemon.communicate(b"\n")

@@ -89,7 +89,7 @@ async def assert_serves_without(overlay, lost, lost_later=""):
             async def is_lost():
                 return lost_later not in (await cluster.endpoint("a")).capabilities
 
-            await until(is_lost, f"the loss of {lost_later}", 60)
+            await until(is_lost, 60, f"the loss of {lost_later}")
             assert f"{lost_later}: a hook has failed" in (await cluster.endpoint("a")).plugin_problem
         assert not await cluster.faults()
 

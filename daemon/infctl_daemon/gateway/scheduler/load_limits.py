@@ -47,6 +47,7 @@ class _Evidence:
     sustained_at: dict[int, float] = field(default_factory=dict)  # by load: when an engine last ran it for a while
     record: LoadLimitRecord | None = None
     served_seconds: float = 0.0  # under that record
+    max_running: int = 0  # as an engine has reported it; further requests only wait there
 
     def expire(self, now: float) -> None:
         self.crashes = [crash for crash in self.crashes if now - crash.at < EVIDENCE_SECONDS]
@@ -80,7 +81,7 @@ class LoadLimits:
         poisoned = self.history.list_poisoned_launches()
         is_out_of_memory = notice.reason in (Cause.OUT_OF_MEMORY, Cause.DEVICE_OUT_OF_MEMORY)
         evidence.crashes = [crash for crash in evidence.crashes if crash.launch not in poisoned]
-        running = min(load, group.max_running or load)
+        running = min(load, group.max_running or evidence.max_running or load)
         is_kill = was_killed(notice.reason, notice.precedence)
         evidence.crashes.append(Crash(notice.launch, self.context.now(), running, is_out_of_memory, is_kill))
         sustained = max(evidence.sustained_at, default=0)
@@ -130,8 +131,10 @@ class LoadLimits:
                 continue
             samples = self._samples[launch] = previous.get(launch) or deque(maxlen=SUSTAINED_TICKS)
             samples.append(running)
+            evidence = self._evidence[_name_limit(group)]
+            evidence.max_running = endpoint.max_running
             if len(samples) == SUSTAINED_TICKS:
-                self._evidence[_name_limit(group)].sustained_at[min(samples)] = now
+                evidence.sustained_at[min(samples)] = now
         for name, evidence in list(self._evidence.items()):
             evidence.expire(now)
             if not (evidence.crashes or evidence.sustained_at or name in self.verdicts.records):

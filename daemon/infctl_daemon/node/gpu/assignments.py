@@ -99,7 +99,9 @@ class GpuAssignments:
     def _find_unnamed(self, launch: Launch, sample: NodeSample | None) -> tuple[str, ...]:
         gpus = sample.gpus if sample is not None else ()
         pids = {process.ident.pid for process in launch.tree.living} if launch.tree else set()
-        owned = {gpu.pci for gpu in gpus if _owner_pids(gpu) & pids} | set(self._resolved.get(launch.name, ()))
+        owned = {gpu.pci for gpu in gpus if devices.list_owner_pids([gpu]) & pids} | set(
+            self._resolved.get(launch.name, ())
+        )
         if owned:
             self._resolved[launch.name] = tuple(sorted(owned))
             return self._resolved[launch.name]
@@ -121,8 +123,3 @@ def _rank_pids(launch: Launch) -> list[int]:
         process.ident.pid
         for process in sorted(ranks, key=lambda process: [int(n) for n in _NUMBERS.findall(process.title)])
     ]
-
-
-def _owner_pids(gpu: GpuSample) -> set[int]:
-    mig = [owner for instance in gpu.mig_instances or () for owner in instance.owners or ()]
-    return {owner.pid for owner in (*(gpu.owners or ()), *mig)}
