@@ -14,15 +14,22 @@ import json
 import os
 from pathlib import Path
 
-from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd
+from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.etcd.admin import EtcdAdmin
+from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd, peer_socket_url
 from infctl.adapters.free_port import free_ports
+from infctl.adapters.socket_folder import close_socket_folder, open_socket_folder
 from infctl.domain.errors import ConfigError
 
 SIZES = (1, 3)
+_HAS_PEER_SOCKETS = "peer-sockets"
 
 
 class EmbeddedCluster:
-    """Members are named in the order of their endpoints: `etcd`, or `etcd-1` to `etcd-3`."""
+    """Members are named in the order of their endpoints: `etcd`, or `etcd-1` to `etcd-3`.
+
+    A `private` cluster listens on Unix sockets that only its user can reach.
+    """
 
     def __init__(
         self,
@@ -31,11 +38,13 @@ class EmbeddedCluster:
         *,
         binary: str | os.PathLike[str] | None = None,
         unsafe_no_fsync: bool = False,
+        private: bool = False,
     ) -> None:
         if size not in SIZES:
             raise ConfigError(f"cannot run {size} etcd members", hint="use 1, or 3 to tolerate the loss of one")
         self.dir = Path(folder).absolute()
         self.size = size
+        self._is_private = private
         self._binary = binary
         self._unsafe_no_fsync = unsafe_no_fsync
         self.members: dict[str, EmbeddedEtcd] = {}
@@ -59,7 +68,33 @@ class EmbeddedCluster:
         """Start the members that are not running, and wait for a quorum. Raises like `EmbeddedEtcd.start`."""
         if not self.members:
             self._add_members(self._choose_ports())
+        if self._is_private and all(member.socket for member in self.running.values()):
+            self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            folder = open_socket_folder(self.dir)
+            for member in self.members.values():
+                member.socket_folder = folder
+            if self.size > 1 and not (self.dir / _HAS_PEER_SOCKETS).exists():
+                await self._move_peers_to_sockets(timeout)
+        return await self._start_members(timeout)
+
+    async def _move_peers_to_sockets(self, timeout: float) -> None:
+        """Data of releases up to 0.3.0 knows the peers by their ports, and only a running cluster can change that."""
+        if any(self.dir.glob("*/data")):
+            store = EtcdStore([member.endpoint for member in await self._start_members(timeout, keep_ports=True)])
+            try:
+                admin = EtcdAdmin(store)
+                for member in await admin.members():
+                    await admin.update_member(member.id, peer_socket_url(member.name))
+                await self._start_members(timeout)  # each has applied the changes once it serves a read
+            finally:
+                await store.close()
+                await self._stop_members(timeout)
+        (self.dir / _HAS_PEER_SOCKETS).touch()
+
+    async def _start_members(self, timeout: float, *, keep_ports: bool = False) -> list[RunningEtcd]:
         members = list(self.members.values())
+        for member in members:
+            member.keeps_peer_port = keep_ports
         outcomes = await asyncio.gather(*(member.start(timeout) for member in members), return_exceptions=True)
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         if errors:
@@ -68,10 +103,13 @@ class EmbeddedCluster:
         return [outcome for outcome in outcomes if isinstance(outcome, RunningEtcd)]
 
     async def stop(self, timeout: float = 10.0) -> list[str]:
-        """Stop all members and return the names of those that were running.
+        """Stop all members and return the names of those that were running."""
+        stopped = await self._stop_members(timeout)
+        close_socket_folder(self.dir)
+        return stopped
 
-        Stop them one at a time: a leader waits for seconds to transfer leadership if the others exit with it.
-        """
+    async def _stop_members(self, timeout: float) -> list[str]:
+        """Stop them one at a time: a leader waits for seconds to transfer leadership if the others exit with it."""
         members = {name: member for name, member in self.members.items() if member.dir.exists()}
         return [name for name, member in members.items() if await member.stop(timeout)]
 

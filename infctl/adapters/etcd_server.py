@@ -48,10 +48,11 @@ class RunningEtcd:
     client_port: int
     peer_port: int
     version: str
+    socket: str = ""  # it then has no ports
 
     @property
     def endpoint(self) -> str:
-        return f"127.0.0.1:{self.client_port}"
+        return f"unix:{self.socket}" if self.socket else f"127.0.0.1:{self.client_port}"
 
     @property
     def alive(self) -> bool:
@@ -62,6 +63,7 @@ class EmbeddedEtcd:
     """One member on 127.0.0.1. A port of 0 means the one last used in this directory, or else a free one.
 
     Once started, an instance restarts only on the same client port, because its clients know no other.
+    With `socket_folder`, it listens only there; with `keeps_peer_port`, also on the port that its peers still know.
     """
 
     def __init__(
@@ -85,6 +87,8 @@ class EmbeddedEtcd:
         self._unsafe_no_fsync = unsafe_no_fsync
         self.binary: EtcdBinary | None = None
         self.attached = False
+        self.socket_folder: Path | None = None
+        self.keeps_peer_port = False
 
     @property
     def log_path(self) -> Path:
@@ -197,42 +201,56 @@ class EmbeddedEtcd:
         for warning in set(binary.warnings) - _warned:
             _log.warning("%s", warning)
             _warned.add(warning)
-        if self._client_port and not is_free(self._client_port):
-            hint = "find it with ss -ltnp"
-            raise StartFailed(f"another program uses etcd's port {self._client_port}", reason="PortTaken", hint=hint)
-        # the peers' ports are taken, although they look free until their members start
-        peers = tuple((self._cluster or {}).values()) or (self._peer_port or 0,)
-        client_port = self._client_port or free_port(saved.get("client_port"), other_than=peers)
-        peer_port = self._peer_port or free_port(saved.get("peer_port"), other_than=(client_port,))
+        peers = self._cluster or {self._name: 0}
+        if self.socket_folder:
+            client_port = peer_port = 0
+            socket = str(self.socket_folder / f"{self._name}:0")
+            client_url = f"unix://{self._name}:0"  # etcd 3.4 takes only names of this form, in its working directory
+            peer_urls = {name: peer_socket_url(name) for name in peers}
+        else:
+            client_port, peer_port = self._choose_ports(saved)
+            socket = ""
+            client_url = f"http://127.0.0.1:{client_port}"
+            peer_urls = {name: f"http://127.0.0.1:{port or peer_port}" for name, port in peers.items()}
         # before it can touch the data: a newer minor may change the files and die before it is ready
-        self._write_json(
-            "etcd.json", {"version": binary.version_text, "client_port": client_port, "peer_port": peer_port}
-        )
+        addresses = {"client_port": client_port, "peer_port": peer_port, "socket": socket}
+        self._write_json("etcd.json", {"version": binary.version_text, **addresses})
         argv = command(
             binary,
             name=self._name,
             data_dir=self.dir / "data",
-            client_url=f"http://127.0.0.1:{client_port}",
-            peer_url=f"http://127.0.0.1:{peer_port}",
-            cluster={
-                name: f"http://127.0.0.1:{port}" for name, port in (self._cluster or {self._name: peer_port}).items()
-            },
+            client_url=client_url,
+            peer_url=peer_urls[self._name],
+            cluster=peer_urls,
             unsafe_no_fsync=self._unsafe_no_fsync,
         )
+        if self.keeps_peer_port:
+            argv[argv.index("--listen-peer-urls") + 1] += f",http://127.0.0.1:{self._peer_port}"
         with open(self.log_path, "wb") as log:
             process = subprocess.Popen(
                 argv,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=self.dir,
+                cwd=self.socket_folder or self.dir,
                 pass_fds=(lock,),
                 start_new_session=True,  # it outlives this process and its terminal, until stop()
             )
         process.returncode = 0  # we wait for it by pid; Popen would complain of a child that outlives the object
-        running = RunningEtcd(process.pid, start_ticks(process.pid) or 0, client_port, peer_port, binary.version_text)
+        running = RunningEtcd(
+            process.pid, start_ticks(process.pid) or 0, client_port, peer_port, binary.version_text, socket
+        )
         self._write_json(self.pid_path.name, asdict(running))
         return running
+
+    def _choose_ports(self, saved: Mapping[str, Any]) -> tuple[int, int]:
+        if self._client_port and not is_free(self._client_port):
+            hint = "find it with ss -ltnp"
+            raise StartFailed(f"another program uses etcd's port {self._client_port}", reason="PortTaken", hint=hint)
+        # the peers' ports are taken, although they look free until their members start
+        peers = tuple((self._cluster or {}).values()) or (self._peer_port or 0,)
+        client_port = self._client_port or free_port(saved.get("client_port"), other_than=peers)
+        return client_port, self._peer_port or free_port(saved.get("peer_port"), other_than=(client_port,))
 
     async def _wait_ready(self, running: RunningEtcd, deadline: float) -> None:
         loop = asyncio.get_running_loop()
@@ -242,7 +260,7 @@ class EmbeddedEtcd:
             while loop.time() < deadline:
                 if not running.alive:
                     raise StartFailed(f"etcd exited during start-up: {self._log_tail()}", reason="EtcdStartFailed")
-                if await _is_healthy(running.client_port, deadline - loop.time()):
+                if await _is_healthy(running, deadline - loop.time()):
                     try:
                         await store.get("ready", timeout=max(0.1, min(2.0, deadline - loop.time())))
                         return
@@ -266,7 +284,12 @@ class EmbeddedEtcd:
                     ticks = start_ticks(int(proc_dir.name))
                     if ticks is not None and proc_dir.stat().st_uid == os.geteuid():
                         return RunningEtcd(
-                            int(proc_dir.name), ticks, saved["client_port"], saved["peer_port"], saved["version"]
+                            int(proc_dir.name),
+                            ticks,
+                            saved["client_port"],
+                            saved["peer_port"],
+                            saved["version"],
+                            saved.get("socket", ""),
                         )
         return None
 
@@ -291,6 +314,10 @@ class EmbeddedEtcd:
             file.flush()
             os.fsync(file.fileno())
         os.replace(temporary, self.dir / name)
+
+
+def peer_socket_url(name: str) -> str:
+    return f"unix://{name}:1"
 
 
 def _reap(pid: int) -> None:
@@ -325,11 +352,14 @@ async def _wait_for_exit(pidfd: int, timeout: float) -> bool:
         loop.remove_reader(pidfd)
 
 
-async def _is_healthy(port: int, timeout: float) -> bool:
+async def _is_healthy(running: RunningEtcd, timeout: float) -> bool:
     """Check that GET /health returns 200."""
     try:
         async with asyncio.timeout(max(0.1, min(2.0, timeout))):
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            if running.socket:
+                reader, writer = await asyncio.open_unix_connection(running.socket)
+            else:
+                reader, writer = await asyncio.open_connection("127.0.0.1", running.client_port)
             try:
                 writer.write(b"GET /health HTTP/1.0\r\nHost: localhost\r\n\r\n")
                 status = await reader.readline()

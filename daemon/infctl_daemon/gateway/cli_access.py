@@ -37,6 +37,9 @@ def add_access_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--open-operator-routes", action="store_true", default=None, help="let every client flush caches and profile"
     )
+    parser.add_argument(
+        "--owner-only", action="store_true", help="let only this user and root use admin and peer ports on 127.0.0.1"
+    )
     parser.add_argument("--tls-cert", metavar="FILE", help="TLS certificate for the client port")
     parser.add_argument("--tls-key", metavar="FILE", help="private key for --tls-cert")
     parser.add_argument(
@@ -58,6 +61,7 @@ def find_access(arguments: argparse.Namespace, config: GatewayConfig, listen: st
             anonymous=access.anonymous or bool(arguments.anonymous),
             public_metrics=access.public_metrics or bool(arguments.public_metrics),
             open_operator_routes=access.open_operator_routes or bool(arguments.open_operator_routes),
+            owner_only=arguments.owner_only,
             tls=from_settings(tls_paths) or access.tls,
             admin_token_file=_absolute(arguments.admin_token_file) or access.admin_token_file,
         ),

@@ -370,7 +370,13 @@ class Components:
 
         self._peer_key = PeerKey(store, context.keys, self.table)
         self._peer_tls = PeerTls(access.peer_tls, self._log)
-        limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
+        limiter = ConnectionLimiter(
+            bounds.most,
+            bounds.head,
+            self._peer_tls.server,
+            slow_client=bounds.slow_client,
+            owner_only=access.owner_only,
+        )
         peers = Peers(
             context=context, requests=requests, responder=responder, journal=self.journal, key=self._peer_key,
             http=self._make_session(), limiter=limiter, tls=self._peer_tls,
@@ -456,7 +462,9 @@ class Components:
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
         admin_tls = None if settings.worker else access.admin_tls  # only the supervisor reaches a worker's
         tls = ServerTls(admin_tls, self._log, "the admin port") if admin_tls else None
-        limiter = ConnectionLimiter(ADMIN_CONNECTIONS, bounds.head, tls)
+        limiter = ConnectionLimiter(
+            ADMIN_CONNECTIONS, bounds.head, tls, owner_only=access.owner_only and not settings.worker
+        )
         admin = AdminRoutes(
             self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
         )

@@ -47,7 +47,18 @@ async def run_service(
     stop: asyncio.Event,
     notify: Notifier,
 ) -> None:
-    """Stop at once when `serve` returns, and gracefully on a signal or `stop`. Raises InfctlError."""
+    """Stop at once when `serve` returns, and gracefully on a signal or `stop`. Raises InfctlError.
+
+    After SIGUSR1, streams get as long to finish as in a restart.
+    """
+    is_patient = False
+
+    def stop_patiently() -> None:
+        nonlocal is_patient
+        is_patient = True
+        stop.set()
+
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, stop_patiently)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     prepare()
@@ -57,7 +68,9 @@ async def run_service(
             serving.add_done_callback(lambda _: stop.set())
             tasks = [*map(group.create_task, service.tasks()), background]
             await stop.wait()
-            grace = service.settings.stop_grace if serving.cancel() else 0.0
+            grace = service.settings.restart_grace if is_patient else service.settings.stop_grace
+            if not serving.cancel():
+                grace = 0.0
             notify.stopping(grace + HAND_OVER_SECONDS + 1)
             await service.stop(grace)
             for task in tasks:

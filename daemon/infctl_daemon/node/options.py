@@ -77,6 +77,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--inherit-env", action="store_true", help="give engines without an image this environment, secrets included"
     )
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="default: info")
+    parser.add_argument("--owner-only", action="store_true", help="let only this user and root use an API on 127.0.0.1")
     parser.add_argument("--read-api", metavar="HOST:PORT", help="address of the read-only API (default 127.0.0.1:8070)")
 
 
@@ -100,7 +101,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         run_dir=Path(args.run_dir or fallback.run_dir).absolute(),
         stop_groups=args.stop_groups_on_exit or fallback.stop_groups_on_exit,
         log_level=args.log_level or fallback.log_level,
-        read_api=read_api(args, config),
+        read_api=replace(read_api(args, config), owner_only=args.owner_only),
         inherit_env=args.inherit_env,
         gpu=GpuSettings(simulated=args.simulated_gpus),
     )

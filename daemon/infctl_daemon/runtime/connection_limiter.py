@@ -12,11 +12,13 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Any, cast
 
+from infctl.adapters.peer_user import is_from_owner
 from infctl_daemon.runtime.server_tls import ServerTls
 
 _OVERLOADED_RESPONSE = (
     b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 )
+_FORBIDDEN_RESPONSE = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 TICKS_PER_TIMEOUT = 20
 
 
@@ -31,7 +33,9 @@ class ConnectionLimiter:
         *,
         slow_client: float = 0.0,
         per_address: int = 0,
+        owner_only: bool = False,
     ) -> None:
+        self.owner_only = owner_only
         self._limit = limit
         self._header_timeout = header_timeout
         self._tls = tls
@@ -116,6 +120,10 @@ class _LimitedConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        if self._limiter.owner_only and not is_from_owner(transport):
+            transport.write(_FORBIDDEN_RESPONSE)
+            transport.close()
+            return
         if (address := self._limiter.enter(transport)) is None:
             transport.write(_OVERLOADED_RESPONSE)
             transport.close()

@@ -1,4 +1,4 @@
-"""Read-only etcd calls for the doctor and operators; serving needs none of them."""
+"""etcd calls for the doctor and operators; serving needs none of them."""
 
 from __future__ import annotations
 
@@ -44,6 +44,18 @@ class EtcdAdmin:
             EtcdMember(member.id, member.name, tuple(member.client_urls), tuple(member.peer_urls), member.is_learner)
             for member in response.members
         )
+
+    async def add_learner(self, peer_url: str) -> None:
+        await self._store.call("MemberAdd", message("MemberAddRequest")(peer_urls=[peer_url], is_learner=True), 5.0)
+
+    async def promote(self, member_id: int) -> None:
+        await self._store.call("MemberPromote", message("MemberChangeRequest")(id=member_id), 5.0)
+
+    async def update_member(self, member_id: int, peer_url: str) -> None:
+        await self._store.call("MemberUpdate", message("MemberChangeRequest")(id=member_id, peer_urls=[peer_url]), 5.0)
+
+    async def remove_member(self, member_id: int) -> None:
+        await self._store.call("MemberRemove", message("MemberChangeRequest")(id=member_id), 5.0)
 
     async def alarms(self, *, timeout: float = 5.0) -> tuple[EtcdAlarm, ...]:
         response = await self._store.call("Alarm", message("AlarmRequest")(), timeout, read=True)

@@ -1,4 +1,4 @@
-"""The etcd user and role calls (RBAC) that `infctl auth init` needs. Only `revoke` removes anything."""
+"""The etcd user and role calls (RBAC) that `infctl auth init` and `infctl cluster` need."""
 
 from __future__ import annotations
 
@@ -71,3 +71,9 @@ class EtcdAuth:
 
     async def grant_role(self, user: str, role: str) -> None:
         await self._store.call("UserGrantRole", message("AuthUserGrantRoleRequest")(user=user, role=role), 5.0)
+
+    async def delete_user(self, user: str) -> None:
+        await self._store.call("UserDelete", message("AuthUserGetRequest")(name=user), 5.0)
+
+    async def enable(self) -> None:
+        await self._store.call("AuthEnable", message("AuthEnableRequest")(), 5.0)

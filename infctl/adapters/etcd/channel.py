@@ -45,7 +45,7 @@ class Member:
     """One endpoint and its channel, opened on first use in the caller's event loop."""
 
     def __init__(self, endpoint: str, tls: TlsFiles | None, session: Session | None = None) -> None:
-        scheme, separator, address = endpoint.partition("://")
+        scheme, separator, address = endpoint.replace("unix:///", "unix:/").partition("://")
         if not separator:
             scheme = "http" if tls is None or endpoint.startswith("unix:") else "https"
             address = endpoint

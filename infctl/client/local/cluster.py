@@ -119,7 +119,7 @@ class LocalCluster:
         self.layout = layout
         self.keys = Keys(cluster)
         self.processes = ProcessRegistry(layout.processes_file)
-        self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
+        self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members, private=True)
         suffixes = ["", *(f"-{number}" for number in range(2, gateways + 1))]
         self.gateways = {GATEWAYD + suffix: GATEWAY + suffix for suffix in suffixes}  # gateway name by process name
         self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired or replicated else {})
@@ -251,14 +251,14 @@ class LocalCluster:
             if self.processes.alive(valkey.VALKEY) is None:
                 self.processes.spawn(valkey.VALKEY, argv, self.layout.logs / f"{valkey.VALKEY}.log")
 
-        def etcd_flags(process: str) -> list[str]:
+        def common_flags(process: str) -> list[str]:
             etcd_endpoints = wires.etcd_of(root, process) if self.wired else endpoints
-            return ["--endpoints", ",".join(etcd_endpoints), "--cluster", self.keys.cluster]
+            return ["--endpoints", ",".join(etcd_endpoints), "--cluster", self.keys.cluster, "--owner-only"]
 
         for process, node in self.nodes.items():
             if self.processes.alive(process) is not None:
                 continue
-            argv = [*program("infctl-noded", "infctl_daemon.node.main"), *etcd_flags(process), "--node", node]
+            argv = [*program("infctl-noded", "infctl_daemon.node.main"), *common_flags(process), "--node", node]
             argv += ["--stop-groups-on-exit", "--read-api", "127.0.0.1:0", "--state-dir", str(self._state_dir(process))]
             argv += ["--run-dir", str(self.layout.node_run) + process.removeprefix(NODED)]
             argv += ["--simulated-gpus", str(RANKS * len(GROUPS))] if self.gpus else []
@@ -269,7 +269,7 @@ class LocalCluster:
             if self.processes.alive(process) is not None:
                 continue
             state = self.layout.gateway_state
-            argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *etcd_flags(process), "--name", name]
+            argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common_flags(process), "--name", name]
             argv += ["--listen", self._choose_address(process), "--admin", "127.0.0.1:0", *gateway_options]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
             if self._options.has_drill_key:

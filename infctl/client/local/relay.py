@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from infctl.adapters.peer_user import is_from_owner
 from infctl.client.local.wires import CONTROL, Line, read_lines
 from infctl.domain.drill.plan import DOWN, UP
 
@@ -35,6 +36,8 @@ class End(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
+        if self.way == UP and not is_from_owner(transport):
+            transport.abort()
         # deferred: before 3.11.4, Python starts reading after this call even if it was paused here
         asyncio.get_running_loop().call_soon(self._pair.apply_state)
 
@@ -96,8 +99,13 @@ class Pair:
             self._wire.pairs.discard(self)
 
     async def _connect_upstream(self) -> None:
+        loop = asyncio.get_running_loop()
+        address, port = self._wire.line.to
         try:
-            await asyncio.get_running_loop().create_connection(lambda: self.ends[1], *self._wire.line.to)
+            if port:
+                await loop.create_connection(lambda: self.ends[1], address, port)
+            else:
+                await loop.create_unix_connection(lambda: self.ends[1], address)
         except OSError:  # nothing is listening: reset the caller
             if self.caller.transport is not None:
                 self.caller.transport.abort()

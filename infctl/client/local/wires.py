@@ -25,7 +25,10 @@ ANSWER_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A relayed link from `listen` to `to`. `end` is its source process or its destination group."""
+    """A relayed link from `listen` to `to`. `end` is its source process or its destination group.
+
+    Port 0 in `to` stands for a Unix socket.
+    """
 
     name: str
     end: str
@@ -55,8 +58,9 @@ def write_links(folder: Path, endpoints: Sequence[str], processes: Iterable[str]
     lines = []
     for process in processes:
         for member, (endpoint, port) in enumerate(zip(endpoints, free_ports(len(endpoints)), strict=True)):
-            host, _, etcd_port = endpoint.rpartition(":")
-            lines.append(Line(f"{process} to etcd {member}", process, (NEAR, port), (host, int(etcd_port))))
+            lines.append(
+                Line(f"{process} to etcd {member}", process, (NEAR, port), (endpoint.removeprefix("unix:"), 0))
+            )
     for group in groups:
         port = free_engine_port((NEAR, FAR))
         lines.append(Line(f"gateways to {group}", group, (FAR, port), (NEAR, port)))

@@ -32,7 +32,7 @@ from infctl.config.context import job_context
 from infctl.config.host_address import in_url
 from infctl.config.security.tls_files import check_files, from_settings
 from infctl.domain.engine.embedding import task_of
-from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, NotFound, StoreUnavailable, UsageError
+from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, NotFound, UsageError
 from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.ports.store import Delete, Store
 from infctl.store.codec import decode
@@ -105,7 +105,7 @@ async def serve(
                     await _supervise(cluster, groups, on_progress, terminated)
                     terminated.clear()
                     on_progress("waiting for running requests; send SIGTERM again to stop now")
-                    await _drain(instance, store, cluster.keys, terminated)
+                    await _drain(cluster, store, terminated)
             finally:
                 await store.close()
         finally:
@@ -199,26 +199,31 @@ def _is_whole(instance: Instance) -> bool:
     return len(_list_running(instance)) == len((NODED, GATEWAYD, "etcd"))
 
 
-async def _drain(instance: Instance, store: Store, keys: Keys, terminated: asyncio.Event) -> None:
-    """Wait until the gateway is idle, a process of the cluster has exited, or `terminated` is set."""
+async def _drain(cluster: LocalCluster, store: Store, terminated: asyncio.Event) -> None:
+    """Wait until the gateway is idle, it or the daemon has exited, or `terminated` is set."""
     async with asyncio.TaskGroup() as tasks:
-        drain = tasks.create_task(_drain_gateway(store, keys))
-        # Slurm and systemd may have sent the signal to etcd and the daemons as well.
-        while not drain.done() and _is_whole(instance) and not terminated.is_set():
+        drain = tasks.create_task(_drain_gateway(cluster, store))
+        # Slurm and systemd may have sent the signal to the daemons as well.
+        while not drain.done() and all(map(cluster.processes.alive, (NODED, GATEWAYD))) and not terminated.is_set():
             await asyncio.wait([drain], timeout=_POLL)
         drain.cancel()
 
 
-async def _drain_gateway(store: Store, keys: Keys) -> None:
-    """Return once the gateway is idle, at the deadline, or if etcd refuses the drain."""
-    with contextlib.suppress(InfctlError, TimeoutError):
+async def _drain_gateway(cluster: LocalCluster, store: Store) -> None:
+    """Return once the gateway is idle, or at the deadline. Without etcd, it closes its port and finishes its streams."""
+    with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_DRAIN_DEADLINE):
-            while not await _try_drain(store, keys):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL)
+            try:
+                while not await _try_drain(store, cluster.keys):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL)
+            except InfctlError:
+                if gateway := cluster.processes.alive(GATEWAYD):
+                    send(gateway, signal.SIGUSR1)
+                    await wait_gone([gateway], _DRAIN_DEADLINE)
 
 
 async def _try_drain(store: Store, keys: Keys) -> bool:
-    """Return False if an undrain, an etcd outage or a lost lease got in the way. Raises InfctlError."""
+    """Return False if an undrain or a lost lease got in the way. Raises InfctlError."""
     target = f"gateway/{GATEWAY}"
     try:
         drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, _DRAIN_REASON, _DRAIN_DEADLINE)
@@ -228,7 +233,7 @@ async def _try_drain(store: Store, keys: Keys) -> bool:
             if status is not None and status.state in CLOSED:
                 return status.outcome == "drained"
             await asyncio.sleep(_POLL)
-    except (StoreUnavailable, NotFound):
+    except NotFound:
         return False
 
 

@@ -47,6 +47,7 @@ class Access:
     bounds: ConnectionLimits = ConnectionLimits()
     public_metrics: bool = False  # the engines' `/metrics` needs no key
     open_operator_routes: bool = False  # every client may flush caches and profile
+    owner_only: bool = False  # of the admin and peer listeners
 
     @property
     def closed(self) -> bool:

@@ -29,6 +29,7 @@ class ReadApi:
     advertise: str = ""
     token_file: Path | None = None
     tls: TlsFiles | None = None
+    owner_only: bool = False
 
     @property
     def loopback(self) -> bool:

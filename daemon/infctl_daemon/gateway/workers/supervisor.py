@@ -74,7 +74,7 @@ class Supervisor:
         access = settings.access
         logger = logging.get("gateway", gateway=settings.name)
         tls = ServerTls(access.admin_tls, logger, "the admin port") if access.admin_tls else None
-        limiter = ConnectionLimiter(ADMIN_CONNECTIONS, access.bounds.head, tls)
+        limiter = ConnectionLimiter(ADMIN_CONNECTIONS, access.bounds.head, tls, owner_only=access.owner_only)
         self._admin = MergedAdmin(settings.name, self._workers, BearerTokens(access.admin_token_file, logger), limiter)
         self._admin_port = Listener(self._admin.app(), limiter, tls, access.bounds.idle)
 

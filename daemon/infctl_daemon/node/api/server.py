@@ -35,9 +35,11 @@ RETRY_SECONDS = 5.0
 class _Listener:
     """One listening socket. `url` is "" until it listens."""
 
-    def __init__(self, build_app: Callable[[ConnectionLimiter], web.Application], tls: ServerTls | None) -> None:
+    def __init__(
+        self, build_app: Callable[[ConnectionLimiter], web.Application], tls: ServerTls | None, owner_only: bool = False
+    ) -> None:
         self._tls = tls
-        self._limiter = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls)
+        self._limiter = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls, owner_only=owner_only)
         self._runner = web.AppRunner(
             build_app(self._limiter),
             access_log=None,
@@ -96,7 +98,7 @@ class ReadApiServer:
         token = BearerTokens(api.token_file, log)
         tls = ServerTls(api.tls, log, "the read API") if api.tls else None
         self._main = self._gateways = _Listener(
-            lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).app(), tls
+            lambda limiter: ReadApiRoutes(reporter, token, log, limiter.request_received).app(), tls, api.owner_only
         )
         if api.loopback and not api.advertise and not is_loopback(engines_at):
             files = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
