@@ -8,7 +8,7 @@ Every implementation guarantees (checked by the store contract tests):
 * a watch reconnects until it is closed, and yields `Interrupted` once per outage;
 * every call ends within its `timeout` (seconds);
 * a replaced database (restored, wiped, or another cluster) is never used: calls raise `StoreUnavailable` with the
-  reason `StoreReplaced` until this process restarts, and it cannot cause a lost lease.
+  reason `StoreReplaced` until it is accepted, and it cannot cause a lost lease.
 
 Keys are `str`, values `bytes`. Revisions increase strictly.
 """
@@ -258,8 +258,14 @@ class Store(Protocol):
         """The id in the responses so far; 0 before the first."""
         ...
 
-    def expect(self, cluster_id: int, revision: int) -> None:
-        """Reject any other cluster or older revision than a previous run saw."""
+    def require(self, key: str, version: int) -> None:
+        """Take the database for replaced if the key ever has a lower version."""
+        ...
+
+    async def wait_replaced(self) -> None: ...
+
+    def accept_replacement(self) -> None:
+        """Use the database that is there now. Every watch lists again."""
         ...
 
     async def compact(self, revision: int, *, timeout: float = 5.0) -> None: ...

@@ -29,6 +29,7 @@ class ControllerPause(Record, frozen=True, kw_only=True):
     actor: str = ""
     reason: str = ""
     at: str = ""
+    differences: tuple[str, ...] = ()  # between a restored store and what daemons were running
 
 
 class RolloutControl(Record, frozen=True, kw_only=True):

@@ -40,6 +40,10 @@ class Keys:
     def node_lease(self, node: str) -> str:
         return f"{self.nodes}{node}/lease"
 
+    def node_history(self, node: str) -> str:
+        """Return the key whose version counts the changes of the node's groups. It is never deleted."""
+        return f"{self.nodes}{node}/history"
+
     # the controller: below `nodes/`, which daemons and operators may write; no node's name starts with '@'
     @property
     def controller_leader(self) -> str:

@@ -13,9 +13,11 @@ from collections.abc import AsyncIterator
 from dataclasses import asdict
 from pathlib import Path
 
+import psutil
 import pytest
 
 from infctl.adapters.etcd_binary import EtcdBinary, check_upgrade, command, find_etcd, packaged_etcd, parse_version
+from infctl.adapters.etcd_cluster import EmbeddedCluster
 from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd, start_ticks
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
 from infctl_daemon.proc import procfs
@@ -282,3 +284,18 @@ def test_zombie_or_missing_pid_is_not_alive() -> None:
     assert not RunningEtcd(child.pid, 0, 1, 2, "3.5.1").alive
     child.wait()
     assert start_ticks(child.pid) is None
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("etcd", BINARIES, ids=lambda etcd: etcd.version_text)
+async def test_data_from_a_cluster_with_ports_opens_without_any(tmp_path, etcd, size):
+    for starts, is_private in enumerate((False, True, True), start=1):
+        cluster = EmbeddedCluster(tmp_path / "a, b", size, binary=etcd.path, private=is_private)
+        try:
+            members = await cluster.start(120)
+            async with store_on(members[-1].endpoint) as store:
+                await store.put("starts", b"", timeout=30)
+                assert (await store.get("starts")).version == starts
+            assert any(psutil.Process(member.pid).net_connections() for member in members) != is_private
+        finally:
+            await cluster.stop()

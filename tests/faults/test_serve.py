@@ -132,8 +132,13 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
         await asyncio.to_thread(use)
 
 
-def test_serving_continues_while_the_port_of_etcd_is_taken(home):
-    argv = [*INFCTL, "serve", "--engine=sim", "--port=0"]
+def break_etcd(folder):
+    (folder / "etcd.json").write_text('{"version": "3.99.0"}')
+    os.kill(EmbeddedEtcd(folder).running.pid, signal.SIGKILL)
+
+
+def test_serving_continues_while_etcd_cannot_start(home):
+    argv = [*INFCTL, "serve", "--engine=sim", "--port=0", "--sim-decode-seconds=0.03"]
     with subprocess.Popen(
         argv, env=home.env, cwd=home.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
@@ -144,27 +149,27 @@ def test_serving_continues_while_the_port_of_etcd_is_taken(home):
                 body = {"prompt": "The", "max_tokens": 2}
                 return httpx.post(f"{url}/v1/completions", json=body, timeout=120, trust_env=False)
 
-            etcd = EmbeddedEtcd(next(home.folder.rglob("etcd.pid")).parent).running
-            serve = psutil.Process(process.pid)
-            serve.suspend()  # so that we get the port first
-            try:
-                os.kill(etcd.pid, signal.SIGKILL)
-                wait_for(lambda: not etcd.alive)
-                other_program = socket.create_server(("127.0.0.1", etcd.client_port))
-            finally:
-                serve.resume()
-            with other_program:
-                read_until(process.stdout, f"another program uses etcd's port {etcd.client_port}")
-                assert complete().status_code == 200
-                time.sleep(3)  # several attempts
+            folder = next(home.folder.rglob("etcd.pid")).parent
+            break_etcd(folder)
+            read_until(process.stdout, "until etcd starts")
+            assert complete().status_code == 200
+            time.sleep(3)  # several attempts
+            (folder / "etcd.json").unlink()
             wait_for_etcd(home)
             first_launch = home.wait_ready()["demo-0"]["launch"]
             home.scheduler("demo-0").kill()
             wait_for(lambda: home.wait_ready()["demo-0"]["launch"] != first_launch)
             assert complete().status_code == 200
+
+            break_etcd(folder)
+            assert "exited; restarting" in read_until(process.stdout, "until etcd starts"), "once for each outage"
+            body = {"prompt": "The", "max_tokens": 400, "ignore_eos": True, "stream": True}
+            with httpx.stream("POST", f"{url}/v1/completions", json=body, timeout=120, trust_env=False) as stream:
+                process.terminate()
+                assert b'"finish_reason":"length"' in stream.read()
+            assert process.wait(120) == 143
         finally:
             process.terminate()
-        assert "another program" not in process.stdout.read(), "it is reported once"
 
 
 def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):

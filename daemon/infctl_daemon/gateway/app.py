@@ -18,6 +18,7 @@ from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.components import Components
 from infctl_daemon.gateway.context import replaced_name
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports
+from infctl_daemon.gateway.journal.leases import RotatingLease
 from infctl_daemon.gateway.listening import log_listening
 from infctl_daemon.gateway.routing.snapshot import SnapshotWriter
 from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
@@ -37,6 +38,13 @@ class Gateway(Components):
         super().__init__(settings, store, tokenizers)
         self._opened = asyncio.Event()
         self._replaced = asyncio.Event()
+        self.table.on_gap = self._rotate_leases
+
+    def _rotate_leases(self) -> None:
+        """A restored etcd does not know them, and nothing else would tell, because they are never renewed."""
+        for lease in (self.expiring_lease, self._impact_lease, self.response_store.lease, *self._crash_handling):
+            if isinstance(lease, RotatingLease):
+                lease.rotate()
 
     def set_limits(self, limits: Limits) -> None:
         """Use new timers. Raises ConfigError."""

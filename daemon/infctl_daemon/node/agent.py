@@ -58,6 +58,7 @@ from infctl_daemon.node.gpu import setup
 from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.groups.group_loop import GroupLoop, recorded_policy, restart_policy
 from infctl_daemon.node.groups.members import MemberRegistry
+from infctl_daemon.node.history import History
 from infctl_daemon.node.host_conditions import HostConditions, list_probes
 from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.intents.reconciler import Reconciler
@@ -123,6 +124,8 @@ class Agent:
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         self.synced = asyncio.Event()
+        self._history_checked = asyncio.Event()
+        self.must_start_over = False  # the store was replaced, and the groups were left running
 
     async def run(self) -> None:
         settings = self._settings
@@ -193,6 +196,7 @@ class Agent:
             self._pulls = ImagePulls(self._context, settings.labels, self._publish_node_status)
             self._host = HostConditions(lambda: list_probes(self._context), self._publish_node_status)
             self._members = MemberRegistry(replace(self._context, state=member_files))
+            self._history = History(self._context, member_files)
             self._gpus = setup.create_watch(
                 settings.gpu, self._context, self._loops, self._members, self._publish_node_status
             )
@@ -230,9 +234,10 @@ class Agent:
         self._members.adopt_previous()
         store = self._store
         keys = self._keys
-        watcher = NodeWatcher(store, keys, context.node, self._log, self._watch_handler.changed, self._running_groups)
+        watcher = NodeWatcher(store, keys, context.node, self._log, self._on_change, self._running_groups)
         context.cluster.watched = watcher.groups
-        self._start_tasks(spare_lease.maintain(), context.events.run(), context.status.run(), self._membership.run())
+        self._start_tasks(spare_lease.maintain(), context.events.run(), context.status.run(), self._hold_lease())
+        self._start_tasks(self._history.run(), store.wait_replaced())
         self._start_tasks(
             context.rank_keys.run(),
             self._settings.cleanup.run(context.state_dir, self.synced, store, keys, context.launch_lock),
@@ -252,6 +257,7 @@ class Agent:
         for task in self._tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 self._log.error("a daemon task failed; shutting down", part=task.get_name(), exc_info=error)
+        self.must_start_over = bool(store.replaced) and not self.stop.is_set()
         controller_task.cancel()  # first, so that another daemon leads while this one stops
         await self._shut_down()
         await asyncio.wait([controller_task])
@@ -304,7 +310,17 @@ class Agent:
             settings.read_api, reporter, self._log, on_listening, settings.address, settings.engine_tls
         )
 
+    def _on_change(self, key: str, value: bytes | None, revision: int) -> None:
+        self._history.note_change(key)
+        self._watch_handler.changed(key, value, revision)
+
+    async def _hold_lease(self) -> None:
+        await self._history_checked.wait()
+        await self._membership.run()
+
     async def _watch_store(self, watcher: NodeWatcher) -> None:
+        await watcher.read_with_retries(self._history.check)
+        self._history_checked.set()
         revision = await watcher.list()
         self._context.cluster.listed = True
         self.synced.set()
@@ -411,6 +427,8 @@ class Agent:
         await self._watch_handler.intents.close()  # the next daemon resumes open intents
         running_groups = [loop.name for loop in self._loops.values() if loop.processes_left]
         running_groups += [member.name for member in self._members.loops.values() if member.processes_left]
+        if self.must_start_over:
+            return
         if self._settings.stop_groups:
             await self._stop_groups()
         elif running_groups:

@@ -46,7 +46,8 @@ def lock(folder: Path) -> int:
     return fd
 
 
-async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Notifier) -> None:
+async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Notifier) -> bool:
+    """Return whether the daemon must start over."""
     logger = log.get("noded", node=settings.node, cluster=settings.cluster)
     agent = Agent(settings, logger)
 
@@ -71,7 +72,9 @@ async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Noti
         await agent.run()
     finally:
         reloading.cancel()
-    logger.info("stopped")
+    starts_over = agent.must_start_over and not agent.hurry.is_set()
+    logger.info("starting over, because etcd was replaced" if starts_over else "stopped")
+    return starts_over
 
 
 def _build_reloader(
@@ -129,7 +132,10 @@ def _run(args: argparse.Namespace) -> int:
         log.set_level(settings.log_level)
         lock_fd = lock(settings.state_dir)
         try:
-            asyncio.run(serve(settings, args, Notifier.from_environment()))
+            environment = dict(os.environ)  # with systemd's variables
+            if asyncio.run(serve(settings, args, Notifier.from_environment())):
+                # Nothing that it has learnt from the old store is valid, and a new process adopts the engines.
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
         finally:
             os.close(lock_fd)
     except InfctlError as error:

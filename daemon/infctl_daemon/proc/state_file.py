@@ -105,6 +105,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     v: int = 1
     lease: int = 0
     drilled: float = 0.0
+    history: int = 0  # the version of the node's history key
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
@@ -143,6 +144,7 @@ class StateFile:
     def __init__(self, folder: Path) -> None:
         self._folder = folder / "groups"
         self._node = folder / "node.json"
+        self._node_lock = threading.Lock()
 
     def _path(self, group: str) -> Path:
         return self._folder / f"{check_name(group, 'group')}.json"
@@ -180,10 +182,17 @@ class StateFile:
             return NodeState()
 
     def save_lease(self, lease: int) -> None:
-        write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, lease=lease)))
+        self._update_node(lease=lease)
 
     def save_drilled(self, at: float) -> None:
-        write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, drilled=at)))
+        self._update_node(drilled=at)
+
+    def save_history(self, version: int) -> None:
+        self._update_node(history=version)
+
+    def _update_node(self, **fields: float) -> None:
+        with self._node_lock:
+            write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, **fields)))
 
     def leftovers(self, group: str) -> tuple[RecordedProcess, ...]:
         """Return the processes recorded in this boot, main first, dead or alive."""

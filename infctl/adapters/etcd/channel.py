@@ -167,6 +167,7 @@ class Members:
         session = Session(login) if login else None
         self._members = [Member(endpoint, tls, session) for endpoint in endpoints]
         self._current_index = 0
+        self.failures = 0
 
     def __len__(self) -> int:
         return sum(not member.foreign for member in self._members)
@@ -175,8 +176,13 @@ class Members:
     def current(self) -> Member:
         return self._members[self._current_index]
 
+    def trust_all(self) -> None:
+        for member in self._members:
+            member.foreign = False
+
     def rotate(self, failed: Member) -> None:
         """Move on from `failed`, only once for concurrent failures, and make its other users probe it now."""
+        self.failures += 1
         if self.current is failed:
             order = [(self._current_index + step) % len(self._members) for step in range(1, len(self._members) + 1)]
             self._current_index = next(

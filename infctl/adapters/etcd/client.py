@@ -3,9 +3,9 @@
 Invariants:
 * a write is resent only if no member can have received it; an unknown outcome raises `StoreUnavailable`;
 * reads are linearizable, and are retried on other members within their timeout;
-* a replaced database is never used until this process restarts, not even to confirm a lost lease. A member of another
-  cluster is dropped for good. After the revision goes backwards, every call fails with `StoreReplaced`, even once the
-  new database has caught up.
+* a replaced database is never used before `accept_replacement`, not even to confirm a lost lease. A member of another
+  cluster is dropped. After the revision goes backwards, or a required write is missing, every call fails with
+  `StoreReplaced`, even once the new database has caught up.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from infctl.adapters.etcd.errors import (
     another_cluster,
     certainly_not_sent,
     classify,
+    lost_writes,
     replaced,
     stands_still,
 )
@@ -79,6 +80,10 @@ class EtcdStore:
         self._cluster_id = 0
         self._revision = 0
         self._replaced: StoreUnavailable | None = None
+        self._required: tuple[str, int] | None = None
+        self._verified_failures = 0
+        self._was_replaced = asyncio.Event()
+        self.replacements = 0  # accepted so far
 
     @property
     def endpoint(self) -> str:
@@ -104,10 +109,18 @@ class EtcdStore:
         """Why the database is considered replaced; empty if it is not."""
         return self._replaced.message if self._replaced else ""
 
-    def expect(self, cluster_id: int, revision: int) -> None:
-        """Reject any other cluster or older revision than a previous run saw."""
-        self._cluster_id = self._cluster_id or cluster_id
-        self._revision = max(self._revision, revision)
+    def require(self, key: str, version: int) -> None:
+        self._required = key, version
+
+    async def wait_replaced(self) -> None:
+        await self._was_replaced.wait()
+
+    def accept_replacement(self) -> None:
+        self._replaced = self._required = None
+        self._cluster_id = self._revision = 0
+        self._members.trust_all()
+        self._was_replaced.clear()
+        self.replacements += 1
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         response = await self.call("Range", range_request(key, prefix=False), timeout, read=True)
@@ -268,6 +281,20 @@ class EtcdStore:
 
     async def call(self, rpc: str, request: Any, timeout: float, *, read: bool = False) -> Any:
         """Call within `timeout`. A `read` may be retried; a write only if it was certainly not sent."""
+        return await self._call(rpc, request, timeout, read=read, verifies=rpc != "Status")
+
+    async def _verify_history(self, timeout: float) -> None:
+        """A restore breaks every connection, so look for the required write after each failure."""
+        if self._required is None or self._verified_failures == self._members.failures:
+            return
+        key, version = self._required
+        failures = self._members.failures
+        response = await self._call("Range", range_request(key, prefix=False), timeout, read=True, verifies=False)
+        if not response.kvs or response.kvs[0].version < version:
+            raise self.hold(lost_writes(key))
+        self._verified_failures = failures
+
+    async def _call(self, rpc: str, request: Any, timeout: float, *, read: bool, verifies: bool) -> Any:
         loop = asyncio.get_running_loop()
         started = loop.time()
         deadline = started + timeout
@@ -276,6 +303,8 @@ class EtcdStore:
         stale_member: Member | None = None
         specific_failure: StoreUnavailable | None = None
         while True:
+            if verifies:
+                await self._verify_history(deadline - loop.time())
             member = self._get_member()
             remaining = deadline - loop.time()
             untried_members = max(1, len(self._members) - failures)
@@ -364,6 +393,7 @@ class EtcdStore:
         """Refuse all further calls; return the error to raise."""
         if self._replaced is None:
             self._replaced = error
+            self._was_replaced.set()
             _log.error("%s: this store is no longer used (%s)", error.message, error.hint)
         return error
 

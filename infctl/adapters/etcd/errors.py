@@ -23,6 +23,7 @@ _REFUSED = (
 )
 
 REPLACED = "StoreReplaced"
+_RESTORED_HINT = "it was restored or wiped: see infctl doctor; a command must be restarted"
 EXPIRED = "StoreCertificateExpired"
 CLIENT_REFUSED = "StoreClientCertificateRefused"
 UNKNOWN_CA = "StoreUnknownCa"
@@ -48,7 +49,7 @@ def replaced(known_revision: int, revision: int | None = None) -> StoreUnavailab
     return StoreUnavailable(
         f"etcd's revision fell below {known_revision}{to}",
         reason=REPLACED,
-        hint="check whether the database was restored from a backup or wiped, then restart",
+        hint=_RESTORED_HINT,
     )
 
 
@@ -57,8 +58,12 @@ def another_history(key: str, revision: int) -> StoreUnavailable:
     return StoreUnavailable(
         f"etcd's history has changed: {key} was not modified at revision {revision}, as seen before",
         reason=REPLACED,
-        hint="check whether the database was restored from a backup, then restart",
+        hint=_RESTORED_HINT,
     )
+
+
+def lost_writes(key: str) -> StoreUnavailable:
+    return StoreUnavailable(f"etcd has lost revisions of {key}", reason=REPLACED, hint=_RESTORED_HINT)
 
 
 def another_cluster(expected_id: int, actual_id: int, target: str) -> StoreUnavailable:

@@ -47,6 +47,8 @@ _log = logging.getLogger(__name__)
 class WatchedStore(Protocol):
     """The part of `EtcdStore` that a watch uses."""
 
+    replacements: int
+
     @property
     def revision(self) -> int: ...
     @property
@@ -84,6 +86,7 @@ class EtcdWatch:
         self._next_revision = start_revision
         self._on_close = on_close
         self._quiet = quiet
+        self._replacements = store.replacements
         self._items: asyncio.Queue[WatchItem | None] = asyncio.Queue(_MAX_QUEUED_ITEMS)
         self._task: asyncio.Task[None] | None = None
         self._closed = False
@@ -143,14 +146,16 @@ class EtcdWatch:
                 self._interrupted = True
                 _log.log(level, "watch of %s is interrupted: %s", self._prefix, reason)
                 await self._items.put(Interrupted(reason))
-            if self._store.is_replaced:
-                await asyncio.Event().wait()  # until closed: the database was replaced
+            while self._store.is_replaced:  # noqa: ASYNC110
+                await asyncio.sleep(_PROBE_S)
             low, high = _RETRY_S
             max_pause = _FAILOVER_JITTER_S if failures < len(self._members) else min(high, low * 2 ** min(failures, 5))
             await asyncio.sleep(random.uniform(0.0, max_pause))
 
     async def _check_history(self) -> None:
         """Verify that no event since our position was compacted or replaced. Raises Compacted."""
+        if self._replacements != self._store.replacements:
+            raise Compacted("the database was replaced")
         if self._next_revision <= 1:
             return
         known_revision = self._store.revision
@@ -180,6 +185,7 @@ class EtcdWatch:
             listing = await self._store.range(self._prefix, timeout=_LIST_TIMEOUT_S)
         except StoreError:
             return False
+        self._replacements = self._store.replacements
         self._next_revision = listing.revision + 1
         self._last_event = None
         self._interrupted = False
@@ -244,6 +250,8 @@ class EtcdWatch:
     async def _forward_response(self, member: Member, response: Any, fresh: Fresh) -> Fresh:
         """Forward one response; return whether the watch has caught up with the member."""
         self._store.check_header(member, response.header)
+        if self._replacements != self._store.replacements:
+            raise Compacted("the database was replaced")
         if response.canceled:
             if response.compact_revision:
                 raise Compacted("the watch was compacted", compact_revision=response.compact_revision)

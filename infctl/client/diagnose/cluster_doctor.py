@@ -105,6 +105,7 @@ async def _examine(
     compacting = [name for name, gateway in merge_workers(snapshot.gateways).items() if gateway.stats.get("compacts")]
     return [
         *serving_checks.check_serving(snapshot),
+        *component_checks.check_restore(snapshot),
         *serving_checks.check_verdicts(snapshot),
         *component_checks.check_nodes(snapshot, refusing),
         *component_checks.check_gateways(snapshot),

@@ -210,7 +210,7 @@ async def _drain(cluster: LocalCluster, store: Store, terminated: asyncio.Event)
 
 
 async def _drain_gateway(cluster: LocalCluster, store: Store) -> None:
-    """Return once the gateway is idle, or at the deadline. Without etcd, it closes its port and finishes its streams."""
+    """Return once the gateway is idle, or at the deadline. Without etcd, it finishes its streams and exits."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_DRAIN_DEADLINE):
             try:

@@ -35,6 +35,15 @@ def check_nodes(snapshot: Snapshot, refusing: Sequence[str]) -> list[Check]:
     return checks
 
 
+def check_restore(snapshot: Snapshot) -> Iterator[Check]:
+    """Show where a restored store differed from what was running, until the operator resumes the controller."""
+    if snapshot.pause is None or not snapshot.pause.differences:
+        return
+    hint = "to keep what runs, apply your current files; then infctl controller resume rolls out what etcd has"
+    yield Check("restore", "bad", "etcd has lost history, so the controller is paused", hint)
+    yield from (Check("restore", "warn", difference) for difference in snapshot.pause.differences)
+
+
 def check_gateways(snapshot: Snapshot) -> Iterator[Check]:
     """Report each problem once, with all gateways that have it."""
     groups = {endpoint.launch: f"group/{name}" for name, endpoint in snapshot.endpoints.items()}

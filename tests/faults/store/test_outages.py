@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ from typing import Any
 import psutil
 import pytest
 
-from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
@@ -214,81 +212,3 @@ async def test_nospace_the_dead_endpoint_still_leaves(tmp_path: Path, monkeypatc
 
 async def _is_withdrawn(cluster: Cluster, group: str) -> bool:
     return await cluster.endpoint(group) is None
-
-
-def _has_logged_restore(cluster: Cluster, process: str) -> bool:
-    return any("revision" in line and '"level": "error"' in line for line in cluster.log(process).splitlines())
-
-
-async def _read_restore_events(cluster: Cluster) -> dict[str, str] | None:
-    messages = {e.actor: e.message for e in await cluster.events("store.replaced")}
-    return messages if len(messages) == 2 else None
-
-
-async def test_restored_database_is_reported_and_not_trusted(tmp_path: Path) -> None:
-    """An older state of the same cluster, which soon grows past what we knew: nobody believes it, nothing restarts."""
-    async with running(tmp_path, ("a", "b"), sim=STEADY, **QUICK) as cluster:
-        data = tmp_path / "etcd" / "data"
-        before, old_b = await cluster.ready("a", "b")
-        cluster.etcd.freeze()
-        shutil.copytree(data, tmp_path / "backup")
-        cluster.etcd.thaw()
-        (await cluster.rank("b", 1)).kill()
-        (new_b,) = await cluster.ready("b", above=old_b.generation)
-        engines = {group: await pids(cluster, group) for group in ("a", "b")}
-        known_revision = (await cluster.store.status()).revision
-        async with traffic(cluster.url, 5.0) as load:
-            seen, task = stream(cluster, 1, 300, "a")
-            await until(lambda: len(seen.ids) > 20, 20, "the stream runs")
-            cluster.etcd.kill()
-            shutil.rmtree(data)
-            shutil.copytree(tmp_path / "backup", data)
-            await cluster.etcd.start()
-            await until(
-                lambda: _has_logged_restore(cluster, "noded") and _has_logged_restore(cluster, "gateway"),
-                15,
-                "both say so",
-            )
-            async with store_on(cluster.etcd.endpoint) as other:
-                revision = (await other.status()).revision
-                assert revision < known_revision, "the backup is older"
-                for n in range(known_revision - revision + 50):
-                    revision = await other.put(f"new/{n}", b"")
-                # longer than every lease of theirs: an owner that believed this store would have lost its launch
-                await asyncio.sleep(12.0)
-                expired = {cluster.keys.endpoint(group) for group in engines} | {cluster.keys.node_lease("n1")}
-                new_kvs = [kv for kv in (await other.range(cluster.keys.root)).kvs if kv.mod_revision > revision]
-                assert [kv.key for kv in new_kvs if kv.key not in expired] == [], (
-                    "somebody wrote into the other database"
-                )
-            for group, expected in engines.items():
-                assert alive(expected) == expected, f"{group} was restarted"
-            readiness = await cluster.get(cluster.url + "/ready")
-            assert (
-                readiness["store"] == "replaced"
-                and "revision" in str(readiness["store_replaced"])
-                and readiness["ready"] is True
-            )
-            status = await cluster.get(cluster.admin + "/v1/status")
-            assert status["routable"] == sorted([before.launch, new_b.launch]), "the table is the one from before"
-            await task
-        assert load.failures == [] and load.served == load.sent
-        assert seen.error is None and seen.broken == [] and seen.done and len(seen.ids) == 300
-        old_pids = set().union(*engines.values())
-
-        # somebody looked at it, wants it, and starts the processes again
-        for name in ("noded", "gateway"):
-            cluster.processes[name].terminate()
-            cluster.processes[name].wait(30)
-        await cluster.store.close()
-        cluster.store = EtcdStore([cluster.etcd.endpoint])
-        cluster.start_daemon()
-        await cluster.start_gateway()
-        again, again_b = await cluster.ready("a", "b")
-        assert again_b.generation > new_b.generation, "the daemon's own file knows more than the backup"
-        assert again.generation > before.generation
-        assert (await cluster.get(cluster.url + "/ready"))["store"] == "ok"
-        messages = await until(lambda: _read_restore_events(cluster), 10, "events of both tell of it")
-        assert f"group b had generation {new_b.generation} and has {old_b.generation}" in messages["gateway/gw1"]
-        assert f"the store has {old_b.generation}; was it restored?" in messages["node/n1"]
-    assert alive(old_pids) == set()

@@ -100,8 +100,11 @@ class MemoryStore:
             lease.timer.cancel()
         self._write([Delete(key) for key in sorted(lease.keys)])
 
-    def expect(self, cluster_id: int, revision: int) -> None:
+    def require(self, key: str, version: int) -> None:
         """Do nothing: this database cannot be replaced."""
+
+    async def wait_replaced(self) -> None:
+        await asyncio.Event().wait()
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         self._check_available()

@@ -128,8 +128,11 @@ class RotatingLease:
     def current(self) -> int:
         self._uses += 1
         if self._uses >= KEYS_PER_LEASE:
-            self._used_up.set()
+            self.rotate()
         return self.id
+
+    def rotate(self) -> None:
+        self._used_up.set()
 
     async def run(self) -> None:
         is_failing = False

@@ -1,15 +1,15 @@
 """Keeps the routing table in sync with etcd: list at one revision, then watch from there.
 
 During an etcd outage the last table stays in use (R5). A gateway that starts meanwhile loads its snapshot from disk and
-routes only to workers that answer a probe, until etcd responds. A replaced etcd database is detected and reported.
+routes only to workers that answer a probe, until etcd responds.
+After etcd has lost history, the launches that it lacks stay in the table for as long as they answer (ADR 32).
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 
 import structlog
 
@@ -23,6 +23,7 @@ from infctl.store.keys import Keys
 from infctl.store.pool_revisions import stored_settings
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
+from infctl_daemon.gateway.routing.lease_grace import PROBE_TTL_SECONDS
 from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
@@ -33,6 +34,7 @@ log = structlog.get_logger()
 FIRST_RETRY_SECONDS = 0.2
 MAX_RETRY_SECONDS = 5.0
 SNAPSHOT_AFTER = 0.5  # seconds that a start waits for etcd before it uses the snapshot
+RELIST_SECONDS = 1.0  # as often as the launches that etcd lacks are probed
 
 
 class RoutingWatcher(RoutingTable):
@@ -53,7 +55,8 @@ class RoutingWatcher(RoutingTable):
         self._file = file
         self._interrupted: set[str] = set()
         self._listed = False
-        self._snapshot_to_compare: Snapshot | None = None
+        self._forgotten: set[str] = set()  # the groups whose running launch etcd has lost
+        self._probed_by = 0.0  # when each of those has had time to answer
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
         self.daemons: DaemonProbe | None = None  # fetches tokenizers that this host lacks
         self.source = ""
@@ -66,6 +69,7 @@ class RoutingWatcher(RoutingTable):
         self.interrupted_at = -math.inf  # when a list or a watch last failed
         self.ready = asyncio.Event()
         self.on_replaced: Callable[[str], None] = lambda message: None
+        self.on_gap: Callable[[], None] = lambda: None
         self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
 
     @property
@@ -103,7 +107,15 @@ class RoutingWatcher(RoutingTable):
         )
 
     async def run(self) -> None:
-        """List, then watch, and start over after an error. Runs until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_watching())
+            while True:
+                await self._store.wait_replaced()
+                await asyncio.sleep(RELIST_SECONDS)  # calls to the old database end meanwhile
+                self._store.accept_replacement()
+
+    async def _keep_watching(self) -> None:
+        """List, then watch, and start over after an error or a gap."""
         delay = FIRST_RETRY_SECONDS
         logged_reason = ""
         while True:
@@ -121,35 +133,31 @@ class RoutingWatcher(RoutingTable):
                 log.info("store.available", revision=revision)
             delay = FIRST_RETRY_SECONDS
             logged_reason = ""
-            self._interrupted.clear()
             self.source = "store"
             self.ready.set()
+            if self._forgotten:
+                self._mark_interrupted("")
+                await asyncio.sleep(RELIST_SECONDS)
+                continue
+            self._interrupted.clear()
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    if self._snapshot_to_compare is not None:
-                        snapshot = self._snapshot_to_compare
-                        self._snapshot_to_compare = None
-                        tasks.create_task(self._compare_with_snapshot(snapshot))
                     for prefix in self._prefixes:
                         watch = self._store.watch(prefix, start_revision=revision + 1)
                         tasks.create_task(self._follow(prefix, watch))
             except* StoreError as errors:
-                # watches should never end; list again so that the table does not go stale
                 log.warning("watch.ended", why=str(errors.exceptions[0]))
+                notify(self.on_gap)
 
     # start-up
     async def _list_at_start(self) -> int:
         """List for the first time, serving from the snapshot meanwhile if etcd is slow."""
         snapshot = self._read_file()
-        listing = asyncio.ensure_future(self._list())
+        listing = asyncio.ensure_future(self._list(snapshot))
         try:
             await asyncio.wait({listing}, timeout=SNAPSHOT_AFTER)
-            if snapshot is None:
-                return await listing
-            if not self._listed:
+            if snapshot is not None and not self._listed:
                 await self._restore(snapshot)
-                return await listing
-            self._snapshot_to_compare = snapshot
             return await listing
         finally:
             listing.cancel()
@@ -168,8 +176,8 @@ class RoutingWatcher(RoutingTable):
         log.warning("snapshot.refused", file=str(self._file.path), why=why)
         self._file = None  # log it only once
 
-    async def _restore(self, snapshot: Snapshot) -> None:
-        """Load a snapshot. Its endpoints are unverified, and etcd must turn out to be the same database."""
+    async def _restore(self, snapshot: Snapshot, *, proven: bool = False) -> None:
+        """Load a snapshot. Its endpoints are unverified; if `proven`, they get work before their first probe."""
         assert self._file is not None
         seconds_left = self._file.max_age - snapshot.age()
         if seconds_left <= 0:
@@ -190,9 +198,8 @@ class RoutingWatcher(RoutingTable):
         for group, secret in snapshot.secrets.items():
             self.put_secret(group, secret)
         for record in snapshot.endpoints:
-            self.put_endpoint(record, proven=False, until=now + seconds_left)
+            self.put_endpoint(record, proven=proven, until=now + seconds_left)
         self._mark_interrupted("")
-        self._store.expect(snapshot.cluster_id, snapshot.revision)
         self.peer_key = self.peer_key or snapshot.peer_key
         self.cluster_id = snapshot.cluster_id
         self.revision = snapshot.revision
@@ -209,53 +216,55 @@ class RoutingWatcher(RoutingTable):
         for record in snapshot.endpoints:
             await self._load_tokenizer(record)
 
-    async def _compare_with_snapshot(self, snapshot: Snapshot) -> None:
-        """Use the snapshot only to check that etcd is still the same database."""
-        try:
-            why = await self._find_contradiction(snapshot)
-        except StoreError as error:
-            log.info("snapshot.not_compared", why=error.message)
-            return
-        if why:
-            message = f"{why}: another database, or a restored one (known as of {snapshot.taken_at})"
-            log.error(
-                "store.replaced", message=message, hint="check etcd; the gateway routes by its contents from now on"
-            )
-            self.on_replaced(message)
-
-    async def _find_contradiction(self, snapshot: Snapshot) -> str:
-        if snapshot.cluster_id != self.cluster_id:
-            return f"the store's cluster id was {snapshot.cluster_id:x} and is {self.cluster_id:x}"
-        if self.revision < snapshot.revision:
-            return f"the store's revision was {snapshot.revision} and is {self.revision}"
-        # etcd may have advanced since, but its contents at that revision cannot have changed
-        try:
-            listing = await self._store.range(self._keys.groups, revision=snapshot.revision)
-        except Compacted:
-            listing = await self._store.range(self._keys.groups)
-        generations: dict[str, int] = {}
-        for kv in listing.kvs:
-            parts = self._keys.parts(kv.key)
-            if parts[2:] == ("generation",):
-                with contextlib.suppress(BadRecord):
-                    generations[parts[1]] = decode(Generation, kv.value).generation
-        for group, saved in snapshot.generations.items():
-            if generations.get(group, 0) < saved.generation:
-                return f"group {group} had generation {saved.generation} and has {generations.get(group, 0)}"
-        return ""
-
     # watching
-    async def _list(self) -> int:
-        first = await self._store.range(self._prefixes[0])
-        rest = [(prefix, await self._store.range(prefix, revision=first.revision)) for prefix in self._prefixes[1:]]
-        self.cluster_id = self._store.cluster_id
+    async def _list(self, snapshot: Snapshot | None = None) -> int:
+        keys = self._keys
+        first = await self._store.range(keys.endpoints)
+        listings = {prefix: await self._store.range(prefix, revision=first.revision) for prefix in self._prefixes[1:]}
+        listings[keys.endpoints] = first  # last, when everything that could invalidate them is known
         self._listed = True
-        # endpoints go last, when everything that could invalidate them is known
-        for prefix, listing in (*rest, (self._prefixes[0], first)):
-            await self._replace(prefix, listing.kvs)
+        generations = self._read_generations(listings[keys.groups].kvs)
+        is_unused = snapshot is not None and self._file is not None and not self.source
+        if snapshot and is_unused and _list_forgotten(snapshot.endpoints, snapshot.generations, generations):
+            await self._restore(snapshot, proven=True)
+        self._follow_lost_history(generations)
+        outdated = {key(group) for group in self._forgotten for key in (keys.endpoint, keys.secret)}
+        for prefix, listing in listings.items():
+            await self._replace(prefix, tuple(kv for kv in listing.kvs if kv.key not in outdated))
+        self.cluster_id = self._store.cluster_id
+        self.revision = self.endpoints_revision = 0
         self._advance_revision(first.revision)
         self._advance_endpoints_revision(first.revision)
         return first.revision
+
+    def _read_generations(self, kvs: tuple[KeyValue, ...]) -> dict[str, Generation]:
+        generations = {}
+        for kv in kvs:
+            if (parts := self._keys.parts(kv.key))[2:] == ("generation",):
+                try:
+                    generations[parts[1]] = decode(Generation, kv.value)
+                except BadRecord:
+                    if known := self._generations.get(parts[1]):
+                        generations[parts[1]] = known
+        return generations
+
+    def _follow_lost_history(self, stored: Mapping[str, Generation]) -> None:
+        """Keep the launches that etcd has lost and that may still answer. For all other groups, etcd is right."""
+        lost = _list_forgotten(self.records(), self._generations, stored)
+        if lost and not self._forgotten:
+            message = f"etcd has lost history: it lacks {', '.join(record.launch for record in lost[:5])}"
+            log.error("store.replaced", message=message, hint="see infctl doctor")
+            self.on_replaced(message)
+            self._probed_by = self.now() + PROBE_TTL_SECONDS
+        self._forgotten.clear()
+        for record in lost:
+            if self.unverified.allows(record.launch) or self.now() < self._probed_by:
+                self._forgotten.add(record.group)
+            else:
+                self.forget(record.launch)
+        for group in self._generations.keys() - self._forgotten:
+            if _is_ahead(self._generations[group], stored.get(group)):
+                del self._generations[group]
 
     async def _replace(self, prefix: str, kvs: tuple[KeyValue, ...]) -> None:
         """Replace everything under the prefix."""
@@ -279,11 +288,8 @@ class RoutingWatcher(RoutingTable):
                     self._advance_revision(revision)
                     if prefix == self._keys.endpoints:
                         self._advance_endpoints_revision(revision)
-                case Relist(kvs, revision):
-                    await self._replace(prefix, kvs)
-                    self._advance_revision(revision)
-                    if prefix == self._keys.endpoints:
-                        self._advance_endpoints_revision(revision)
+                case Relist():  # only all prefixes together show whether history was lost
+                    raise Compacted(f"the watch of {prefix} has a gap")
                 case Alive():
                     self.fresh_at = asyncio.get_running_loop().time()
                 case Interrupted(reason):
@@ -309,7 +315,7 @@ class RoutingWatcher(RoutingTable):
             return {self._keys.endpoint(group) for group in self._records}
         if prefix == self._keys.secrets:
             return {self._keys.secret(group) for group in self._secrets}
-        if prefix == self._keys.pools:
+        if prefix == self._keys.pools and not self._forgotten:
             statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self._histories)}
             return {self._keys.pool_spec(pool) for pool in self._pools} | statuses
         return set()  # faults and generations outlive their keys
@@ -403,3 +409,17 @@ class RoutingWatcher(RoutingTable):
                 raise
             data = await self.daemons.tokenizer(record, self.api_key(record.launch))
             await self._tokenizers.add(data, f"of node/{record.node}", record.tokenizer_digest)
+
+
+def _is_ahead(known: Generation, stored: Generation | None) -> bool:
+    """A generation is never deleted, lowered or given to another launch (R1)."""
+    if stored is None or stored.generation < known.generation:
+        return True
+    return stored.generation == known.generation and stored.launch != known.launch
+
+
+def _list_forgotten(
+    records: list[EndpointRecord], known: Mapping[str, Generation], stored: Mapping[str, Generation]
+) -> list[EndpointRecord]:
+    ahead = {group for group, generation in known.items() if _is_ahead(generation, stored.get(group))}
+    return [record for record in records if record.group in ahead]

@@ -115,7 +115,7 @@ class NodeWatcher(StoreWatcher):
     ) -> int:
         """Start watching these and whatever else is missing; `search` looks for more. Return the list's revision."""
         async with self._lock:
-            listing, new_groups, open_intents = await self._read_with_retries(
+            listing, new_groups, open_intents = await self.read_with_retries(
                 partial(self._list_unwatched, set(groups), set(intents), search)
             )
             self.groups.update(new_groups)

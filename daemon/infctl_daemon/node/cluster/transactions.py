@@ -46,12 +46,11 @@ _MAX_TRIES = 4
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """The last known generation key. `mod_revision` guards the next write; `before` is the previous generation."""
+    """The last known generation key. `mod_revision` guards the next write."""
 
     launch: str
     generation: int
     mod_revision: int
-    before: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +139,7 @@ class GroupTransactions:
         compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), self._compare_lease(lease)]
         txn = await self._store.txn(compares, ops, [Get(key)], timeout=TXN_TIMEOUT)
         if txn.succeeded:
-            self._registrations[group] = Registration(launch, generation, txn.revision, current)
+            self._registrations[group] = Registration(launch, generation, txn.revision)
             self._launches[group] = record
             return self._registrations[group]
         latest_kv = _first_kv(txn, 0)

@@ -58,7 +58,7 @@ class StoreWatcher:
                 await listing.read(prefix)
             return listing
 
-        listing = await self._read_with_retries(read)
+        listing = await self.read_with_retries(read)
         for prefix in self._prefixes:
             self._notify_listed(prefix, listing)
         return listing.revision
@@ -69,7 +69,7 @@ class StoreWatcher:
             for prefix in self._prefixes:
                 tasks.create_task(self._follow(prefix, revision + 1), name=f"watch {prefix}")
 
-    async def _read_with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def read_with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
         logged_reason = ""
         while True:
             try:

@@ -103,14 +103,6 @@ class Registrar:
             claim = await context.transactions.claim_launch(spec, max(above, state.generation), lease, standby_id)
         if isinstance(claim, ClaimRejected):
             return ev.ClaimRefused("", claim.why), None
-        if claim.before < state.generation:
-            # the file is written after the store, so the store must have been replaced or restored
-            message = (
-                f"generation {state.generation} was registered, but the store has {claim.before}; was it restored?"
-            )
-            log = context.log_of(self._group, state.launch, state.generation)
-            log.error("the store is behind the local state file", message=message)
-            context.events.emit("store.replaced", f"group/{self._group}", message=message)
         crash.point("claimed")
         claimed = state.begun(claim.launch, lease=lease, generation=claim.generation)
         if not await self._save_claim(claimed):

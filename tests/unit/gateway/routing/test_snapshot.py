@@ -111,9 +111,7 @@ class Cluster:
         self.store = MemoryStore()
         self.table = RoutingWatcher(self.store, KEYS, TokenizerCache(), grace=0.5, file=file)
         self.replaced: list[str] = []
-        self.expected: list[tuple[int, int]] = []
         self.table.on_replaced = self.replaced.append
-        self.store.expect = lambda *identity: self.expected.append(identity)
 
     async def publish(self, tokenizer, launch="a-1", generation=1):
         await self.store.put(KEYS.group_generation("a"), encode(Generation(generation=generation, launch=launch)))
@@ -162,7 +160,7 @@ async def test_snapshot_endpoint_needs_a_probe(outage, tokenizer):
         body, status = outage.ready()
         assert status == 200 and body["store"] == "away" and body["snapshot_revision"] == 40
         assert 5000 <= body["snapshot_age_ms"] < 15_000
-        assert outage.table.fault_of("b-9") is not None and outage.expected == [(7, 40)]
+        assert outage.table.fault_of("b-9") is not None
 
 
 async def test_store_replaces_snapshot_but_generations_never_fall(outage, tokenizer):
@@ -210,24 +208,16 @@ async def test_available_store_wins_over_the_snapshot(file, tokenizer):
     async with running(cluster):
         await until(lambda: cluster.routable() == ["a-0"], 15, "routable at once")
         await asyncio.sleep(0.1)
-        assert cluster.table.source == "store" and cluster.replaced == [] and cluster.expected == []
+        assert cluster.table.source == "store" and cluster.replaced == []
 
 
-@pytest.mark.parametrize("compacted", [False, True])
-@pytest.mark.parametrize(
-    "change",
-    [{"revision": 99}, {"cluster_id": 4711}, {"generations": {"a": Generation(generation=2, launch="a-9")}}],
-)
-async def test_replaced_database_is_reported(file, tokenizer, change, compacted):
+async def test_a_launch_that_etcd_has_lost_serves_while_it_answers(file, tokenizer):
     cluster = Cluster(file)
     await cluster.publish(tokenizer, launch="a-0")
-    if compacted:
-        await cluster.store.compact(cluster.store.revision)
-    identity = {"cluster_id": (await cluster.store.status()).cluster_id, "revision": 2}
-    file.write(snapshot(tokenizer, **{**identity, **change}))
+    file.write(snapshot(tokenizer))
     async with running(cluster):
-        await until(lambda: cluster.replaced, 15, "told")
-        assert "another database" in cluster.replaced[0] and cluster.routable() == ["a-0"]
+        await until(lambda: cluster.replaced and cluster.routable() == ["a-1"], 15, "the snapshot's launch")
+        await until(lambda: cluster.routable() == ["a-0"], 15, "etcd's launch, because no probe has passed")
 
 
 async def test_snapshot_writes_are_rate_limited(file, tokenizer, monkeypatch):

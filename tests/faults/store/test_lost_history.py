@@ -1,0 +1,117 @@
+"""A restored or wiped etcd stops no engine and fails no request, whichever process restarts first."""
+
+import asyncio
+import json
+import shutil
+import signal
+
+import pytest
+
+from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.etcd_server import EmbeddedEtcd
+from infctl.store.codec import encode
+from infctl.store.records import Host
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clients.traffic import traffic
+from tests.support.clusters.templated import templated
+from tests.support.store.etcd import store_on
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
+
+
+def back_up(cluster):
+    cluster.etcd.freeze()
+    shutil.copytree(cluster.folder / "etcd/data", cluster.folder / "backup/data")
+    cluster.etcd.thaw()
+
+
+async def bump_backup(cluster):
+    """Do what `--bump-revision --mark-compacted` does, which only etcdutl has."""
+    server = EmbeddedEtcd(cluster.folder / "backup", binary=cluster.etcd.binary.path, unsafe_no_fsync=True)
+    try:
+        async with store_on((await server.start()).endpoint) as store:
+            while await store.put("filler", b"") < cluster.store.revision + 1000:
+                pass
+            await store.compact(store.revision, physical=True)
+    finally:
+        await server.stop()
+
+
+async def restore(cluster):
+    cluster.etcd.kill()
+    shutil.rmtree(cluster.folder / "etcd/data")
+    if (cluster.folder / "backup").exists():
+        shutil.copytree(cluster.folder / "backup/data", cluster.folder / "etcd/data")
+    await cluster.etcd.start()
+    await cluster.store.close()
+    cluster.store = EtcdStore([cluster.etcd.endpoint])
+
+
+async def assert_registered_again(cluster, endpoints):
+    for old in endpoints:
+        (new,) = await cluster.ready(old.group, above=old.generation, timeout=120)
+        assert new.launch == old.launch
+
+
+async def find_differences(cluster):
+    _, out, _ = await cluster.cli("doctor", "-o", "json")
+    return [check["message"] for check in json.loads(out)["checks"] if check["check"] == "restore"]
+
+
+@pytest.mark.parametrize("how", [pytest.param("older", marks=pytest.mark.long), "bumped", "gateway first"])
+async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
+    async with templated(tmp_path, nodes=2, replicas=2) as cluster:
+        back_up(cluster)
+        template = cluster.template(max_queued=65)
+        await cluster.apply_pool(2, template)
+        groups = await cluster.settled()
+        endpoints = await cluster.ready(*groups)
+        if how == "bumped":
+            await bump_backup(cluster)
+        if how == "gateway first":
+            await asyncio.sleep(2)  # for its routing snapshot
+            cluster.processes["gateway"].kill()
+            for daemon in cluster.daemons.values():
+                daemon.signal(signal.SIGKILL)
+                await daemon.ended()
+            await restore(cluster)
+            await cluster.start_gateway()
+
+            async def serves():
+                return (await cluster.get(f"{cluster.url}/ready"))["groups"] == sorted(groups)
+
+            await until(serves, 30, "the gateway routes to what runs")
+        async with traffic(cluster.url, 3.0) as load:
+            stream = asyncio.create_task(watch(cluster.url, body(tokens=400)))
+            await asyncio.sleep(1)
+            if how == "gateway first":
+                for daemon in cluster.daemons.values():
+                    daemon.start()
+            else:
+                await restore(cluster)
+            await assert_registered_again(cluster, endpoints)
+            assert len((await stream).ids) == 400
+            differences = await find_differences(cluster)
+            assert all(f"group/{group} runs on" in str(differences) for group in groups), differences
+            assert (await watch(cluster.url, body(tokens=5), headers={"idempotency-key": "stored"})).done
+
+            await cluster.apply_pool(2, template)
+            assert (await cluster.cli("controller", "resume", "--yes"))[0] == 0
+            assert await cluster.settled() == groups
+            await assert_registered_again(cluster, endpoints)
+            assert not await find_differences(cluster)
+        assert not load.failures
+
+
+async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
+    async with templated(tmp_path, nodes=2) as cluster:
+        await cluster.apply_pool(0, roles={})
+        spec = cluster.template(name="a", pool="tiny", node="n1", tp=2, hosts=[Host(node="n1"), Host(node="n2")])
+        await cluster.store.put(cluster.keys.group_spec("a"), encode(spec))
+        endpoints = await cluster.ready("a", timeout=120)
+        async with traffic(cluster.url, 3.0) as load:
+            await restore(cluster)
+            await assert_registered_again(cluster, endpoints)
+            assert "pool/tiny was missing" in str(await find_differences(cluster))
+            await assert_registered_again(cluster, endpoints)
+        assert not load.failures
