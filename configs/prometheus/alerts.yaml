@@ -146,3 +146,9 @@ groups:
         annotations:
           summary: A lease expired
           description: "{{ $labels.instance }} could not renew its lease in time: etcd or the network is slow, or the process was paused."
+      - alert: InfctlCertificateExpires
+        expr: infctl_process_certificate_expiry_seconds - time() < 21 * 86400
+        labels: {severity: warn}
+        annotations:
+          summary: A certificate expires within three weeks
+          description: "{{ $labels.file }} on {{ $labels.instance }} has not been renewed. See infctl doctor."

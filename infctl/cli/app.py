@@ -66,7 +66,7 @@ def build() -> LazyGroup:
             "Manage": {
                 "apply": _lazy_command("apply", "Create or update pools and groups from YAML files."),
                 "diff": _lazy_command("diff", "Show what apply would change."),
-                "delete": _lazy_command("delete", "Delete a group, a pool or a verdict."),
+                "delete": _lazy_command("delete", "Delete a group, pool, node, user or verdict."),
                 "scale": _lazy_command("scale", "Change the number of a pool's replicas."),
                 "rollout": _lazy_command("rollout", "Follow, pause or undo the rollout of a pool's template."),
                 "controller": _lazy_command("controller", "Show, pause or resume the controller."),
@@ -94,6 +94,8 @@ def build() -> LazyGroup:
                 "drill": _lazy_command("drill", "Inject a fault and verify the recovery guarantees."),
             },
             "Setup": {
+                "cluster": _lazy_command("cluster", "Set up a cluster under systemd, and keep it alive."),
+                "login": _lazy_command("login", "Get a context and a role with a token."),
                 "auth": _lazy_command("auth", "Manage etcd roles and gateway API keys."),
                 "config": _lazy_command("config", "List and switch cluster contexts."),
                 "completion": _lazy_command("completion", "Print a completion script for bash, zsh or fish."),

@@ -39,10 +39,11 @@ from infctl.view.state.drains import is_over
 
 REPEAT_PROGRESS_S = 10.0
 DEADLINE_SLACK_S = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
-_KINDS = {"group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
+_KINDS = {"user": "user",
+          "group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
           "pool": "pool", "pools": "pool", "p": "pool", "verdict": "verdict", "verdicts": "verdict",
           "gateway": "gateway", "gateways": "gateway", "gw": "gateway"}  # fmt: skip
-_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
+_UNITS = {"d": 86400.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 def parse_target(word: str, *kinds: str) -> str:
@@ -56,7 +57,7 @@ def print_progress(text: str) -> None:
     io.err(f"{datetime.now().astimezone():%H:%M:%S} {io.printable(text)}")
 
 
-def parse_duration(text: str, flag: str = "--deadline") -> float:
+def parse_duration(text: str, flag: str = "--deadline", *, max_days: int = 1) -> float:
     """Parse `90s`, `15m`, `1h` or a plain number into seconds. Raises UsageError."""
     has_unit = text[-1:] in _UNITS
     number = text[:-1] if has_unit else text
@@ -65,8 +66,11 @@ def parse_duration(text: str, flag: str = "--deadline") -> float:
         seconds = float(number) * _UNITS[unit]
     except ValueError:
         seconds = 0.0
-    if not 0 < seconds <= 86400.0:
-        raise UsageError(f"{flag}: {text!r} is not a duration between 1s and 24h", hint="for example 90s, 15m or 2h")
+    if not 0 < seconds <= max_days * _UNITS["d"]:
+        longest = "24h" if max_days == 1 else f"{max_days}d"
+        raise UsageError(
+            f"{flag}: {text!r} is not a duration between 1s and {longest}", hint="for example 90s, 15m or 2h"
+        )
     return seconds
 
 

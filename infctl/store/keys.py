@@ -317,6 +317,24 @@ class Keys:
         """Present if `infctl auth init` found no other program's keys in etcd."""
         return f"{self.root}dedicated"
 
+    # what `infctl cluster` keeps
+    @property
+    def identities(self) -> str:
+        return f"{self.root}identities/"
+
+    @property
+    def access(self) -> str:
+        """Only admins may read it."""
+        return f"{self.root}access/"
+
+    @property
+    def join_tokens(self) -> str:
+        return f"{self.access}tokens/"
+
+    @property
+    def api_keys(self) -> str:
+        return f"{self.access}keys/"
+
     def parts(self, key: str) -> tuple[str, ...]:
         """Split a key below the root; return () for a key of another cluster."""
         return tuple(key[len(self.root) :].split("/")) if key.startswith(self.root) else ()

@@ -32,7 +32,7 @@ class Grant:
 
 _READ_BY_ALL = (
     *("nodes/", "pools/", "groups/", "endpoints/", "faults/", "suspicions/", "gateways/", "streams/", "intents/"),
-    *("disruptions/", "events/", "policy", "format", "dedicated", "tools/"),
+    *("disruptions/", "events/", "policy", "format", "dedicated", "tools/", "identities/"),
 )
 _WRITES = {
     Role.VIEWER: (),

@@ -10,10 +10,12 @@ from typing import Any, Protocol
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import InfctlError
+from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.shutdown import HAND_OVER_SECONDS
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.runtime.process_metrics import watch_certificates
 from infctl_daemon.runtime.sdnotify import Notifier
 from infctl_daemon.runtime.tuning import prepare
 
@@ -61,6 +63,10 @@ async def run_service(
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, stop_patiently)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    access = service.settings.access
+    watch_certificates(
+        service.settings.etcd.tls, access.tls, access.admin_tls, access.peer_tls, TlsFiles(access.engine_ca)
+    )
     prepare()
     try:
         async with asyncio.TaskGroup() as group:

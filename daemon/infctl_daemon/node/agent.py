@@ -102,6 +102,7 @@ class NodeSettings:
     gpu: GpuSettings = GpuSettings()
     hub: HubSettings = HubSettings()
     inherit_env: bool = False
+    other_certificates: tuple[TlsFiles, ...] = ()  # only for their expiry metric
     images: ImageSettings = ImageSettings()
     labels: dict[str, str] = field(default_factory=dict)
 

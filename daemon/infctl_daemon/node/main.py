@@ -24,6 +24,7 @@ from infctl_daemon.node.options import add_options, find_settings, read_argument
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.console import print_error
 from infctl_daemon.runtime.memory import limit_malloc_arenas
+from infctl_daemon.runtime.process_metrics import watch_certificates
 from infctl_daemon.runtime.reload import Reloader, follow_sighup
 from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
@@ -50,6 +51,7 @@ async def serve(settings: NodeSettings, args: argparse.Namespace, notifier: Noti
     """Return whether the daemon must start over."""
     logger = log.get("noded", node=settings.node, cluster=settings.cluster)
     agent = Agent(settings, logger)
+    watch_certificates(settings.etcd.tls, settings.engine_tls, settings.read_api.tls, *settings.other_certificates)
 
     def on_signal() -> None:
         if agent.stop.is_set():

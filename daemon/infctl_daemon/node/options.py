@@ -13,6 +13,7 @@ from infctl.config.node_defaults import GpuSettings, NodeDefaults
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import check_name
+from infctl.ports.tls import TlsFiles
 from infctl_daemon.node.agent import NodeSettings
 from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.context import HubSettings
@@ -110,6 +111,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
     return replace(
         settings,
         labels=config.labels,
+        other_certificates=tuple(TlsFiles(cert=Path(path)) for path in config.watch_certificates),
         hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
         images=ImageSettings(config.images.runtime, tuple(config.images.allowed_mounts)),
         engine_tls=check_files(config.engine_tls.files(), "engineTls", "TLS of engines"),

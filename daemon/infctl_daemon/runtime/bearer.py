@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -63,4 +64,10 @@ class BearerTokens:
 
 
 def _read_digests(path: Path) -> dict[str, bool]:
-    return {hashlib.sha256(token).hexdigest(): viewer for token, viewer in read_tokens(path).items()}
+    return {_digest_of(token): viewer for token, viewer in read_tokens(path).items()}
+
+
+def _digest_of(entry: bytes) -> str:
+    """A file may hold a token's digest in its place."""
+    match = re.fullmatch(rb"sha256:([0-9a-f]{64})", entry)
+    return match[1].decode() if match else hashlib.sha256(entry).hexdigest()

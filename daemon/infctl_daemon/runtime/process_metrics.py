@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from infctl import __version__
+from infctl.adapters.etcd.tls import validity
+from infctl.ports.tls import TlsFiles
 from infctl_daemon.runtime.metrics import Catalogue, Family
 
 PROCESS = Catalogue("infctl_process_")
@@ -16,8 +20,16 @@ INFO = PROCESS.gauge(
 STARTED = PROCESS.gauge("started_seconds", "Process start time, in Unix seconds.", unit="seconds")
 CPU = PROCESS.counter("cpu_seconds", "CPU time used.", unit="seconds")
 MEMORY = PROCESS.gauge("resident_memory_bytes", "Resident memory.", unit="bytes")
+CERTIFICATE_EXPIRY = PROCESS.gauge(
+    "certificate_expiry_seconds", "When each certificate in use expires, in Unix seconds.", unit="seconds", file=()
+)
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _started_at = time.time()
+_certificates: set[Path] = set()
+
+
+def watch_certificates(*settings: TlsFiles | None) -> None:
+    _certificates.update(path for files in settings if files for path in (files.ca, files.cert) if path)
 
 
 def process_metrics(process: str, name: str) -> Iterator[Family]:
@@ -27,3 +39,8 @@ def process_metrics(process: str, name: str) -> Iterator[Family]:
     yield CPU, {(): round(times.user + times.system, 2)}
     with open("/proc/self/statm") as statm:
         yield MEMORY, {(): int(statm.read().split()[1]) * _PAGE}
+    expiries: dict[tuple[str, ...], float] = {}
+    for path in sorted(_certificates):
+        with contextlib.suppress(OSError, ValueError):  # whoever loads it reports that
+            expiries[(str(path),)] = validity(path.read_text())[1].timestamp()
+    yield CERTIFICATE_EXPIRY, expiries

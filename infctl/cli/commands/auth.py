@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import ClusterFlags, DryRun, Yes
+from infctl.cli.options import ClusterFlags, DryRun, TableFormat, Yes, check_output
 from infctl.cli.tree import LazyGroup, leaf
+from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
     from infctl.client.connect import ClusterTarget
@@ -49,10 +50,27 @@ WHO is the principal that owns the key's streams. To rotate a key without downti
 principal, distribute it, then remove the old entry. Gateways reload the keys file when it changes. Without --keys-file,
 the entry is printed to stderr for you to add. Limits are set in that entry (docs/operate/security.md).
 
+With --in-cluster, it reaches all gateways of a cluster from `infctl cluster init` within seconds.
+
 \b
 Examples:
   infctl auth key new amy --keys-file /etc/infctl/keys.yaml
   infctl auth key new oncall --operator --expires 2027-01-31
+  infctl auth key new search --in-cluster --set requestsPerMinute=600
+"""
+
+LIST = """List the API keys that are stored in the cluster.
+
+\b
+Examples:
+  infctl auth key ls
+"""
+
+REVOKE = """Revoke an API key that is stored in the cluster. Its running streams continue.
+
+\b
+Examples:
+  infctl auth key revoke 3f2a9c01b7de
 """
 
 _HOST = "NAME=ADDRESS,..."
@@ -71,7 +89,11 @@ def command() -> Any:
 
 
 def _key_commands() -> Any:
-    commands = {"new": ("Generate an API key.", lambda: leaf("new", new, NEW))}
+    commands = {
+        "new": ("Generate an API key.", lambda: leaf("new", new, NEW)),
+        "ls": ("List the cluster's keys.", lambda: leaf("ls", ls, LIST)),
+        "revoke": ("Revoke one of them.", lambda: leaf("revoke", revoke, REVOKE)),
+    }
     return LazyGroup("key", help=KEY, synonyms=KEY_SYNONYMS, sections={"Commands": commands})
 
 
@@ -141,21 +163,73 @@ async def _init(cluster_target: ClusterTarget, users: dict[str, Role], dry_run: 
 
 
 def new(
+    cluster_flags: ClusterFlags,
     principal: Annotated[str, typer.Argument(metavar="WHO", show_default=False)],
     operator: Annotated[bool, typer.Option("--operator", help="Allow reading and cancelling any stream.")] = False,
     expires: Annotated[str, typer.Option("--expires", metavar="DATE", help="Expiry date, e.g. 2027-01-31.")] = "",
     keys_file: Annotated[
         str, typer.Option("--keys-file", metavar="FILE", help="Append the entry to this file, creating it if needed.")
     ] = "",
+    in_cluster: Annotated[bool, typer.Option("--in-cluster", help="Store the entry in the cluster.")] = False,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", metavar="FIELD=VALUE", help="A limit of the key. Repeatable.")
+    ] = None,
 ) -> None:
     from pathlib import Path
 
     from infctl.cli import io
+    from infctl.cli.runner import run_async
     from infctl.config.security.api_keys_edit import add_entry, new_key
 
-    generated = new_key(principal, operator=operator, expires=expires)
-    if keys_file:
+    if in_cluster and keys_file:
+        raise UsageError("pass either --in-cluster or --keys-file")
+    generated = new_key(principal, operator=operator, expires=expires, settings=settings or ())
+    if in_cluster:
+        run_async(_store_key(cluster_flags.resolve(), generated.fields))
+    elif keys_file:
         add_entry(Path(keys_file).expanduser(), generated.entry)
     else:
         io.err(generated.entry, end="")
     io.out(generated.key)
+
+
+async def _store_key(cluster_target: ClusterTarget, entry: dict[str, Any]) -> None:
+    from infctl.client.connect import open_cluster
+    from infctl.client.ops import cluster_keys, identities
+
+    async with open_cluster(cluster_target) as (store, keys):
+        await identities.require_controls(store, keys)
+        await cluster_keys.store_key(store, keys, entry)
+
+
+def ls(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
+    from infctl.cli.output.records import print_document
+    from infctl.cli.runner import run_async
+    from infctl.client.connect import open_cluster
+    from infctl.client.ops import cluster_keys
+
+    async def read() -> list[dict[str, Any]]:
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
+            return await cluster_keys.list_entries(store, keys.api_keys)
+
+    check_output(output, "table", "json", "yaml")
+    entries = run_async(read())
+    for entry in entries:
+        del entry["sha256"]  # the id is its start
+    print_document({"items": entries}, output)
+
+
+def revoke(
+    cluster_flags: ClusterFlags, key_id: Annotated[str, typer.Argument(metavar="ID", show_default=False)]
+) -> None:
+    from infctl.cli import io
+    from infctl.cli.runner import run_async
+    from infctl.client.connect import open_cluster
+    from infctl.client.ops import cluster_keys
+
+    async def delete() -> None:
+        async with open_cluster(cluster_flags.resolve()) as (store, keys):
+            await cluster_keys.revoke(store, keys, "key", key_id)
+
+    run_async(delete())
+    io.out(f"key {key_id} revoked")

@@ -1,4 +1,4 @@
-"""`infctl delete`: delete a group, a pool or a verdict."""
+"""`infctl delete`: delete a group, pool, node, user or verdict."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from infctl.cli.tree import leaf
 if TYPE_CHECKING:
     from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Delete a group, a pool or a verdict. Confirm by typing its name or passing --confirm.
+HELP = """Delete a group, pool, node, user or verdict. Confirm by typing its name or passing --confirm.
 
 A serving group must be drained first. With --force it is stopped immediately, and its streams migrate to other groups
 in the pool or fail. A pool can be deleted only when it has no hand-written groups; the controller then drains and
 removes its replicas. A deleted replica is replaced, so use `infctl scale` to have fewer.
+
+Deleting a node removes its records and, in a cluster from `infctl cluster init`, its access and its etcd member. Drain
+it first, and run `infctl cluster leave` on it afterwards. Deleting a user ends the access that `infctl login` gave.
 
 Deleting a verdict (`infctl get verdicts`) lets a refused request run again, or lifts a pool's load limit. For that,
 --yes is enough.
@@ -34,8 +37,8 @@ def command() -> Any:
 
 def delete(
     cluster_flags: ClusterFlags,
-    target: Annotated[str, typer.Argument(metavar="group/NAME|pool/NAME|verdict/NAME", show_default=False)],
-    force: Annotated[bool, typer.Option("--force", help="Delete a group even if it is serving.")] = False,
+    target: Annotated[str, typer.Argument(metavar="KIND/NAME", show_default=False)],
+    force: Annotated[bool, typer.Option("--force", help="Delete a group or node even if it is serving.")] = False,
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
@@ -44,7 +47,7 @@ def delete(
     from infctl.cli.progress import parse_target
     from infctl.cli.runner import run_async
 
-    address = parse_target(target, "group", "pool", "verdict")
+    address = parse_target(target, "group", "pool", "node", "user", "verdict")
     confirm_flags = ConfirmFlags(reason, yes, confirm)
     run_async(_delete(address, force, confirm_flags, cluster_flags))
 
@@ -53,10 +56,21 @@ async def _delete(target: str, force: bool, confirm_flags: ConfirmFlags, cluster
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import open_cluster
+    from infctl.client.ops import identities
     from infctl.client.ops.delete import check, delete, delete_verdict, find_verdict, read_object
 
     cluster_target = cluster_flags.resolve()
     async with open_cluster(cluster_target) as (store, keys):
+        if target.startswith(("node/", "user/")):
+            identity = await identities.check_removal(store, keys, target, force=force)
+            if identity:
+                identities.check_not_own(identity, cluster_target.tls)
+            reason = confirm_change(f"Remove {target} for good?", Risk.HIGH, target, confirm_flags, cluster_target)
+            await identities.remove(store, keys, target, reason=reason)
+            io.out(f"{target} deleted")
+            if identity is None:
+                io.err("note: remove its etcd users and member by hand; see docs/operate/runbooks/etcd-member.md")
+            return
         if target.startswith("verdict/"):
             key = await find_verdict(store, keys, target)
             question = f"Delete {target}? Engines may crash again."

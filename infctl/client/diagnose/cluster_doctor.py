@@ -25,12 +25,14 @@ from infctl.adapters.etcd.tls import validity
 from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget
 from infctl.client.local.processes import boot_id
+from infctl.client.ops.identities import list_identities
 from infctl.client.state.read import read_available
 from infctl.config.host_address import is_loopback
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import Compacted, RequestStoreUnavailable, StoreDenied, StoreError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
+from infctl.store.access_records import Identity
 from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_ms
@@ -59,7 +61,7 @@ async def examine_cluster(cluster_target: ClusterTarget) -> ClusterDiagnosis:
     """Run every possible check, in a fixed order. Raises ConfigError for unusable certificates."""
     files = check_files(cluster_target.tls, cluster_target.origin)
     probes = await asyncio.gather(
-        *(_probe_member(endpoint, files, cluster_target.login) for endpoint in cluster_target.endpoints)
+        *(probe_member(endpoint, files, cluster_target.login) for endpoint in cluster_target.endpoints)
     )
     statuses = [probe.status for probe in probes if probe.status is not None]
     if not statuses or not all(status.leader for status in statuses):
@@ -94,6 +96,7 @@ async def _examine(
         snapshot = await read_available(store, keys, (*_PREFIXES, "streams") if has_streams else _PREFIXES)
         leases, unleased = await _sample_leases(store, keys)
         compacted = await _is_compacted(store, keys)
+        identities = await list_identities(store, keys)
     except StoreError as error:
         return [*checks, Check("state", "bad", f"the cluster's keys cannot be read: {error.message}", error.hint)]
     if snapshot.streams_error:
@@ -116,7 +119,8 @@ async def _examine(
         store_side.check_compaction([probe.status for probe in probes if probe.status], compacted, compacting),
         *request_store,
         *request_store_checks.check_gateways(snapshot),
-        *await _check_certificates(cluster_target, files, snapshot),
+        *await _check_certificates(cluster_target, files, snapshot, identities),
+        *store_side.check_snapshots(identities),
         *state.check_clocks(clocks, len(group_workers(snapshot.gateways)) + len(snapshot.node_leases)),
         *state.check_leases(leases),
         *state.check_timers(snapshot),
@@ -147,7 +151,7 @@ async def _is_compacted(store: EtcdStore, keys: Keys) -> bool:
     return False
 
 
-async def _probe_member(endpoint: str, files: TlsFiles | None, login: PasswordLogin | None) -> store_side.MemberProbe:
+async def probe_member(endpoint: str, files: TlsFiles | None, login: PasswordLogin | None) -> store_side.MemberProbe:
     """Probe a member, timing the second request so that connection setup is excluded."""
     store = EtcdStore([endpoint], tls=files, login=login)
     try:
@@ -230,15 +234,25 @@ def _reaches_host(url: str, host_boot_id: str) -> bool:
     return not is_loopback(urlsplit(url).hostname or "") or host_boot_id == boot_id()
 
 
-async def _check_certificates(cluster_target: ClusterTarget, files: TlsFiles | None, snapshot: Snapshot) -> list[Check]:
-    """Check the local certificates and those served by etcd, gateways and daemons."""
+async def _check_certificates(
+    cluster_target: ClusterTarget, files: TlsFiles | None, snapshot: Snapshot, identities: Iterable[Identity] = ()
+) -> list[Check]:
+    """Check the local certificates, those that hosts report, and those that each listener serves."""
     local = [_read_expiry(path) for path in (files.ca, files.cert) if path] if files else []
+    for host in identities:
+        if host.report and host.report.certificates:
+            ends = datetime.fromtimestamp(min(host.report.certificates.values()), UTC)
+            local.append(store_side.CertificateExpiry(f"a certificate on {host.subject}", ends))
     urls = [
         (f"etcd {endpoint}", endpoint if "://" in endpoint else f"https://{endpoint}")
         for endpoint in cluster_target.endpoints
         if files
     ]
     urls += [(f"gateway/{name}", gateway.url) for name, gateway in merge_workers(snapshot.gateways).items()]
+    for name, gateway in merge_workers(snapshot.gateways).items():
+        urls.append((f"the admin port of gateway/{name}", str(gateway.stats.get("admin", ""))))
+        urls.append((f"the peer port of gateway/{name}", gateway.peer))
+    urls += [(f"group/{name}", endpoint.url) for name, endpoint in snapshot.endpoints.items()]
     urls += [(f"node/{name}", lease.address) for name, lease in snapshot.node_leases.items()]
     context = _unverified_tls_context(files)
     served = await _gather_bounded(

@@ -27,6 +27,7 @@ from infctl.domain.ids import check_name
 
 T = TypeVar("T")
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 ETCD_CN = "etcd"  # shared by all members, so that --peer-cert-allowed-cn can keep clients off the peer port
 _LONGEST_CN = 64
@@ -76,7 +77,7 @@ def _parse_host(kind: str, text: str) -> Holder:
     if kind != "gateway" and GATEWAY in (name, *extra_addresses):
         raise UsageError(f"--{kind}: {GATEWAY} identifies gateways", hint="choose another name")
     addresses = {
-        _parse_address(kind, part) for part in (name, *extra_addresses, *([GATEWAY] if kind == "gateway" else []))
+        parse_address(kind, part) for part in (name, *extra_addresses, *([GATEWAY] if kind == "gateway" else []))
     }
     if kind == "daemon" and not any(isinstance(address, x509.IPAddress) for address in addresses):
         raise UsageError(
@@ -88,7 +89,7 @@ def _parse_host(kind: str, text: str) -> Holder:
     return Holder(name, kind, common_name, frozenset(addresses))
 
 
-def _parse_address(kind: str, text: str) -> x509.GeneralName:
+def parse_address(kind: str, text: str) -> x509.GeneralName:
     if _DNS_NAME.fullmatch(text):
         return x509.DNSName(text)
     try:
@@ -96,7 +97,7 @@ def _parse_address(kind: str, text: str) -> x509.GeneralName:
     except ValueError:
         raise UsageError(
             f"--{kind}: {text!r} is not a host's IP address or DNS name",
-            hint=f"write no port or scheme: --{kind} gpu-1=10.0.0.1,gpu-1.example.com",
+            hint="write no port or scheme: 10.0.0.1 or gpu-1.example.com",
         ) from None
 
 
@@ -104,16 +105,15 @@ def write_certificates(folder: Path, holders: Sequence[Holder], days: int, *, re
     """Create what is missing and reissue what is outdated, yielding a line for each. Raises ConfigError."""
     now = datetime.now(UTC)
     if not (folder / "ca.pem").exists() and not (folder / "ca.key").exists():
-        _create_ca(folder, now)
+        create_ca(folder, now)
         yield f"created    {folder / 'ca.pem'}"
-    ca, ca_key = _load_ca(folder, now)
+    ca, ca_key = load_ca(folder, now)
     for holder in holders:
         path = folder / holder.name / f"{holder.kind}.pem"
-        key_path = path.with_suffix(".key")
-        key = _load_key(key_path) if key_path.exists() else _create_key(key_path)
+        key = ensure_key(path.with_suffix(".key"))
         cert = old = _load(path, x509.load_pem_x509_certificate) if path.exists() else None
         if renew or cert is None or not _is_current(cert, holder, key, ca, now):
-            cert = _issue(holder, key, ca, ca_key, now, min(now + timedelta(days), ca.not_valid_after_utc))
+            cert = issue(holder, key.public_key(), ca, ca_key, now, min(now + timedelta(days), ca.not_valid_after_utc))
             _write_certificate(path, cert)
         _write_certificate(path.with_name("ca.pem"), ca)
         if cert is old:
@@ -141,14 +141,14 @@ def _is_current(cert: x509.Certificate, holder: Holder, key: Key, ca: x509.Certi
     )
 
 
-def _create_ca(folder: Path, now: datetime) -> None:
+def create_ca(folder: Path, now: datetime) -> None:
     key = _create_key(folder / "ca.key")
     name = _subject("infctl CA")
-    builder = _builder(name, name, key, now, now + timedelta(_CA_DAYS), ca=True)
+    builder = _builder(name, name, key.public_key(), now, now + timedelta(_CA_DAYS), ca=True)
     _write_certificate(folder / "ca.pem", builder.sign(key, hashes.SHA256()))
 
 
-def _load_ca(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]:
+def load_ca(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]:
     ca = _load(folder / "ca.pem", x509.load_pem_x509_certificate)
     key = _load_key(folder / "ca.key")
     if ca.public_key() != key.public_key():
@@ -158,8 +158,8 @@ def _load_ca(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]:
     return ca, key
 
 
-def _issue(
-    holder: Holder, key: Key, ca: x509.Certificate, ca_key: Key, now: datetime, end: datetime
+def issue(
+    holder: Holder, key: PublicKey, ca: x509.Certificate, ca_key: Key, now: datetime, end: datetime
 ) -> x509.Certificate:
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = _builder(_subject(holder.common_name), ca.subject, key, now, end, ca=False)
@@ -172,23 +172,27 @@ def _issue(
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: Key, now: datetime, end: datetime, *, ca: bool
+    subject: x509.Name, issuer: x509.Name, key: PublicKey, now: datetime, end: datetime, *, ca: bool
 ) -> x509.CertificateBuilder:
     """Start a certificate with the extensions that strict verifiers, such as Python 3.13, require."""
     unused = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
     flags = dict.fromkeys((*unused, "encipher_only", "decipher_only"), False)
     return (
-        x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number())
+        x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
         .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=ca, path_length=0 if ca else None), True)
         .add_extension(x509.KeyUsage(digital_signature=not ca, key_cert_sign=ca, crl_sign=ca, **flags), True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), False)
     )
 
 
 def _subject(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def ensure_key(path: Path) -> Key:
+    return _load_key(path) if path.exists() else _create_key(path)
 
 
 def _create_key(path: Path) -> Key:

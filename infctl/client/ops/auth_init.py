@@ -36,7 +36,7 @@ async def init_access(
         cluster_target.endpoints, tls=check_files(cluster_target.tls, cluster_target.origin), login=cluster_target.login
     )
     try:
-        async for message in _init(EtcdAuth(store), Keys(cluster_target.cluster), users, dry_run):
+        async for message in grant_access(EtcdAuth(store), Keys(cluster_target.cluster), users, dry_run):
             yield message
         if not dry_run:
             await _record_if_dedicated(store, Keys(cluster_target.cluster))
@@ -50,7 +50,7 @@ async def _record_if_dedicated(store: EtcdStore, keys: Keys) -> None:
     await store.txn([], [Put(keys.dedicated, b"{}") if is_dedicated else Delete(keys.dedicated)])
 
 
-async def _init(auth: EtcdAuth, keys: Keys, users: Mapping[str, Role], dry_run: bool) -> AsyncIterator[str]:
+async def grant_access(auth: EtcdAuth, keys: Keys, users: Mapping[str, Role], dry_run: bool) -> AsyncIterator[str]:
     existing_roles = await auth.roles()
     for role in Role:
         name = role_name(keys, role)

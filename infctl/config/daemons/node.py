@@ -72,6 +72,7 @@ class NodeConfig(Part):
     images: ImagesPart = Field(default_factory=ImagesPart)
     container: Literal["auto", "systemd", "cgroup", "session"] = "auto"
     engine_user: str = ""
+    watch_certificates: list[str] = Field(default_factory=list)
     cleanup: CleanupPart = Field(default_factory=CleanupPart)
     gpu: GpuPart = Field(default_factory=GpuPart)
     limits_: LimitsPart = Field(default_factory=LimitsPart, alias="limits")

@@ -8,12 +8,15 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from infctl.config.replace_file import replace_file
-from infctl.config.security.api_keys import read_keys, seconds
-from infctl.config.validation.yaml_source import read_file
+from infctl.config.security.api_keys import KeyPart, read_keys, seconds
+from infctl.config.validation.check import check
+from infctl.config.validation.yaml_source import parse, read_file
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.domain.ids import check_name
 
@@ -28,8 +31,15 @@ class NewKey:
     key: str
     entry: str
 
+    @property
+    def fields(self) -> dict[str, Any]:
+        (document,) = parse(self.entry.replace("-", " ", 1), "the new entry")
+        part, _ = check(KeyPart, document)
+        assert part is not None
+        return part.model_dump(by_alias=True, exclude_defaults=True)
 
-def new_key(name: str, *, operator: bool = False, expires: str = "") -> NewKey:
+
+def new_key(name: str, *, operator: bool = False, expires: str = "", settings: Sequence[str] = ()) -> NewKey:
     """Generate a key. Raises UsageError for an invalid name or expiry."""
     check_name(name)
     key = PREFIX + secrets.token_urlsafe(32)
@@ -42,6 +52,11 @@ def new_key(name: str, *, operator: bool = False, expires: str = "") -> NewKey:
         except ValueError as error:
             raise UsageError(f"--expires: {error}") from None
         lines.append(f'  expires: "{expires}"')
+    for setting in settings:
+        field, _, value = setting.partition("=")
+        if not field.isalpha() or not value or not value.isprintable():
+            raise UsageError(f"--set: {setting!r} is not FIELD=VALUE", hint="for example concurrent=8")
+        lines.append(f"  {field}: {value}")
     generated = NewKey(key, "\n".join(lines) + "\n")
     read_keys(_FILE_HEADER + generated.entry, "the new entry")
     return generated

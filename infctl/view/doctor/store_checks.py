@@ -9,6 +9,7 @@ from pathlib import Path
 
 from infctl.adapters.etcd_binary import QUOTA_BYTES, EtcdBinary
 from infctl.ports.store import StoreStatus
+from infctl.store.access_records import Identity
 from infctl.view.doctor.cluster_report import Check
 
 SLOW_MS = 100.0
@@ -163,7 +164,13 @@ def check_certificates(probes: Sequence[CertificateExpiry], now: datetime) -> It
         else:
             remaining = probe.ends - now
             expiry = f"{'expired' if remaining < timedelta() else 'expires'} at {probe.ends:%Y-%m-%d %H:%M} UTC"
-            hint = "renew it by renaming the new file over the old one; no restart is needed"
+            hint = "see journalctl -u infctl-cluster there, run infctl login for your own, or replace the file"
             yield Check("certificates", "bad" if remaining < EXPIRY_ERROR else "warn", f"{probe.whose} {expiry}", hint)
     if expiries:
         yield Check("certificates", "ok", f"{len(expiries)} valid, the first to expire on {min(expiries):%Y-%m-%d}")
+
+
+def check_snapshots(identities: Sequence[Identity]) -> Iterator[Check]:
+    for host in identities:
+        if host.report and host.report.snapshot_problem:
+            yield Check("snapshots", "warn", f"{host.subject} cannot take one: {host.report.snapshot_problem}")

@@ -128,6 +128,10 @@ class RealSystemd:
         self.run("systemctl", "daemon-reload")
 
     # asking
+    @property
+    def root(self) -> Path:
+        return Path(f"/proc/{self._pid}/root")
+
     def command(self, *argv: str) -> list[str]:
         """The words that run `argv` inside, for a Popen of one's own."""
         inside = ["nsenter", "--target", str(self._pid), "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--root"]

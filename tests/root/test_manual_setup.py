@@ -1,4 +1,4 @@
-"""Runs the commands of docs/start/production.md on three hosts, each with its own systemd and network namespace."""
+"""Runs the commands of docs/operate/manual-setup.md on three hosts, each with its own systemd and network namespace."""
 
 import contextlib
 import json
@@ -18,6 +18,7 @@ import pytest
 
 from infctl.config.context import cache_home
 from infctl_daemon.proc import procfs
+from tests.support.clusters.joined_hosts import read_blocks
 from tests.support.needs import need
 from tests.support.network import netns
 from tests.support.network.hosts import hosts
@@ -26,7 +27,7 @@ from tests.support.store.etcd import BINARIES, ETCDCTL
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
-PAGE = PROJECT / "docs/start/production.md"
+PAGE = PROJECT / "docs/operate/manual-setup.md"
 PROMETHEUS = cache_home() / "promtool"
 HOSTS = ("gpu-1", "gpu-2", "gpu-3")
 # A session lasts for one block, so its variables, folder and umask are carried over in a file.
@@ -116,6 +117,9 @@ class Site:
         text = text.replace("spec: {drills:", f"spec: {{{lenient}, drills:")
         packages, *blocks = re.findall(r"^```sh\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
         assert packages.startswith("apt-get install")
+        self.run_blocks(blocks)
+
+    def run_blocks(self, blocks):
         for block in blocks:
             where = re.match(r"# on (?:the )?(.*)\n", block)[1]
             names = HOSTS if where == "each host" else where.split(" and ")
@@ -219,3 +223,15 @@ def test_a_stream_is_unbroken_when_its_rank_is_killed(site):
         return [line for line in gateway.journal("infctl-gateway").splitlines() if "stream.resumed" in line]
 
     until(lambda: any(request in line for line in resumed()), "the gateway logs that the stream resumed")
+
+
+def test_the_runbook_replaces_a_member_and_retires_a_host(site):
+    blocks = [block for block in read_blocks("operate/runbooks/etcd-member.md") if block.startswith("# on ")]
+    site.run(
+        "workstation", "etcdctl move-leader $(etcdctl member list | grep ' gpu-1,' | cut -d , -f 1)"
+    )  # no election
+    site.run_blocks([block.replace("10.0.0.", site.network["gpu-1"].address[:-1]) for block in blocks])
+    assert "can lose 1" in site.run("workstation", "infctl cluster status")
+    site.run("gpu-3", "systemctl disable --now infctl-noded")
+    site.run("workstation", "until infctl delete node/gpu-3 --confirm gpu-3; do sleep 1; done")
+    until(lambda: "gpu-3" not in site.run("workstation", "infctl get nodes"), "the node is in no list")

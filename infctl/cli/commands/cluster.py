@@ -1,0 +1,253 @@
+"""`infctl cluster`: set up hosts under systemd, and keep the cluster alive."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import typer
+
+from infctl.cli import io
+from infctl.cli.commands import cluster_token
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.options import ClusterFlags, Confirm, DryRun, TableFormat, check_output
+from infctl.cli.output.records import print_document
+from infctl.cli.progress import parse_duration, print_progress
+from infctl.cli.runner import run_async
+from infctl.cli.token_input import TokenArgument, TokenFile, read_token
+from infctl.cli.tree import LazyGroup, leaf
+from infctl.client.connect import ClusterTarget
+from infctl.client.hosts.state import (
+    CLIENT_PORT,
+    FOLDER,
+    ClusterInfo,
+    lock_host,
+    require_state,
+)
+from infctl.client.hosts.tokens import parse_token
+from infctl.config.host_address import host_address, in_url
+from infctl.domain.errors import ConfigError, StoreUnavailable, UsageError
+from infctl.domain.ids import check_name
+
+T = TypeVar("T")
+MIN_CERTIFICATE_SECONDS = 60.0  # half of it must hold several tries to renew
+
+INIT = """Make this host a cluster.
+
+It gets etcd, a CA, roles, a node daemon and a gateway under systemd, and you get a context and a first API key. The
+command prints how to add hosts. It needs root, and can be run again after any failure.
+
+\b
+Examples:
+  infctl cluster init
+  infctl cluster init --address 10.0.0.1 --gateway-name llm.example.com
+"""
+JOIN = """Add this host to a cluster.
+
+With a control token it also runs etcd and a gateway, and holds the CA's key. Three control hosts survive the loss of
+one. The command needs root, and can be run again after any failure. Other users of the host can see a command's
+arguments, so prefer --token-file there.
+
+\b
+Examples:
+  infctl cluster join --token-file worker.token
+"""
+STATUS = """Show members, quorum, certificates and snapshots.
+
+It exits with 3 if etcd has no quorum.
+
+\b
+Examples:
+  infctl cluster status -o json
+"""
+SNAPSHOT = """Take a snapshot of etcd on this control host.
+
+It prints the file's path. Unlike a scheduled snapshot, this one is never deleted.
+
+\b
+Examples:
+  infctl cluster snapshot
+"""
+RESTORE = """Restore etcd, or recover from a lost quorum.
+
+Run it on one control host, which becomes the only etcd member; the others join it by themselves. Without FILE it uses
+this host's own data. Engines keep running, and hosts, users, tokens and API keys stay as they are now. After a restore
+from FILE the controller is paused, and `infctl doctor` shows where the snapshot differs from what runs.
+
+\b
+Examples:
+  infctl cluster restore before-upgrade.db --confirm default
+"""
+LEAVE = """Clean up a host that was removed.
+
+Run `infctl delete node/NAME` first. This stops the host's engines and services, and deletes its keys, configuration and
+etcd data. Snapshots and models stay. On the last control host, it ends the cluster.
+
+\b
+Examples:
+  infctl cluster leave --confirm gpu-3
+"""
+AGENT = """Run the service that renews certificates.
+
+systemd starts it as infctl-cluster. On a control host it also serves joins and takes snapshots.
+
+\b
+Examples:
+  infctl cluster agent
+"""
+
+Name = Annotated[str, typer.Option("--name", metavar="NAME", help="The node's name; by default the host's.")]
+Address = Annotated[str, typer.Option("--address", metavar="IP", help="Where the other hosts reach this one.")]
+Force = Annotated[bool, typer.Option("--force", help="Pass --force to infctl-noded install.")]
+
+
+def command() -> Any:
+    pages: dict[Callable[..., None], str] = {
+        init: INIT, join: JOIN, status: STATUS, snapshot: SNAPSHOT, restore: RESTORE, leave: LEAVE, agent: AGENT,
+    }  # fmt: skip
+    commands: dict[str, tuple[str, Callable[[], Any]]] = {
+        function.__name__: (page.partition("\n")[0], partial(leaf, function.__name__, function, page))
+        for function, page in pages.items()
+    }
+    commands["token"] = ("Manage tokens for join and login.", cluster_token.command)
+    summary = "Set up a cluster under systemd, and keep it alive."
+    return LazyGroup(
+        "cluster", help=summary, synonyms={"create": "init", "reset": "leave"}, sections={"Commands": commands}
+    )
+
+
+def _change_host(work: Callable[[], Awaitable[T]]) -> T:
+    async def run() -> T:
+        async with lock_host():
+            return await work()
+
+    os.umask(0o022)  # the services' users must reach their files; secrets get their own modes
+    try:
+        return run_async(run())
+    except OSError as error:
+        raise ConfigError(str(error), hint="fix that, and run the command again") from None
+
+
+def _check_address(address: str) -> str:
+    try:
+        return host_address(address) if address else ""
+    except ValueError as error:
+        raise UsageError(f"--address: {error}") from None
+
+
+def _confirm(question: str, name: str, confirm: str) -> None:
+    target = ClusterTarget((), name, "this host")
+    confirm_change(question, Risk.HIGH, name, ConfirmFlags(confirm=confirm), target, ask_reason=False)
+
+
+def init(
+    name: Name = "",
+    address: Address = "",
+    cluster: Annotated[str, typer.Option("--cluster", metavar="NAME", help="The cluster's name.")] = "default",
+    gateway_names: Annotated[
+        list[str] | None,
+        typer.Option("--gateway-name", metavar="HOST", help="A further name or address of all gateways. Repeatable."),
+    ] = None,
+    lifetime: Annotated[
+        str, typer.Option("--certificate-lifetime", metavar="TIME", help="Hosts renew theirs after half of it.")
+    ] = "90d",
+    interval: Annotated[
+        str, typer.Option("--snapshot-interval", metavar="TIME", help="Each control host keeps five snapshots.")
+    ] = "12h",
+    dry_run: DryRun = False,
+    force: Force = False,
+) -> None:
+    from infctl.client.hosts import setup
+    from infctl.client.ops.auth_certs import parse_address
+
+    settings = ClusterInfo(
+        name=check_name(cluster, "--cluster"),
+        controls=[],
+        certificate_seconds=parse_duration(lifetime, "--certificate-lifetime", max_days=365),
+        snapshot_seconds=parse_duration(interval, "--snapshot-interval", max_days=365),
+        gateway_names=[str(parse_address("gateway-name", host.lower()).value) for host in gateway_names or ()],
+    )
+    if settings.certificate_seconds < MIN_CERTIFICATE_SECONDS:
+        raise UsageError("--certificate-lifetime: it must be at least a minute")
+    options = setup.HostOptions(name, _check_address(address), dry_run, force, print_progress)
+    if tokens := _change_host(lambda: setup.init(options, settings)):
+        io.out(f"The gateway is at https://{in_url(require_state().address)}:{CLIENT_PORT}")
+        io.out(f"Its CA is {FOLDER}/ca.pem, and a first API key is in {setup.FIRST_KEY}")
+    for token in tokens:
+        io.out(f"\nTo add a {token.kind} host within 24 hours, run there:\n  infctl cluster join {token.text}")
+
+
+def join(
+    token: TokenArgument = "",
+    token_file: TokenFile = "",
+    name: Name = "",
+    address: Address = "",
+    dry_run: DryRun = False,
+    force: Force = False,
+) -> None:
+    from infctl.client.hosts import setup
+
+    parsed = parse_token(read_token(token, token_file))
+    options = setup.HostOptions(name or parsed.name, _check_address(address), dry_run, force, print_progress)
+    _change_host(lambda: setup.join(options, parsed))
+
+
+def status(cluster_flags: ClusterFlags, output: TableFormat = "table") -> None:
+    from infctl.client.diagnose.cluster_status import read_status
+
+    check_output(output, "table", "json", "yaml")
+    document = run_async(read_status(cluster_flags.resolve()))
+    if output == "table" and document["quorum"]:
+        voters = [member["state"] for member in document["members"] if member["state"] != "joining"]
+        spare = max(0, (len(voters) - 1) // 2 - voters.count("down"))
+        io.out(f"etcd has a quorum, and can lose {spare} of these members:")
+    print_document(document, output)
+    if not document["quorum"]:
+        hint = "start the members that are down; see docs/operate/runbooks/etcd-member.md"
+        raise StoreUnavailable(f"no quorum can be reached: {document['problem']}", hint=hint)
+
+
+def snapshot() -> None:
+    from infctl.client.hosts import snapshots
+
+    io.out(str(_change_host(lambda: snapshots.take(require_state(control=True), "manual"))))
+
+
+def restore(
+    file: Annotated[str, typer.Argument(metavar="[FILE]", show_default=False)] = "",
+    confirm: Confirm = "",
+    force: Force = False,
+) -> None:
+    from infctl.client.hosts import snapshots
+
+    source = file or "this host's own"
+    _confirm(f"Replace the data of all etcd members with {source}?", require_state(control=True).cluster.name, confirm)
+    path = Path(file).expanduser().absolute() if file else None
+    _change_host(lambda: snapshots.restore(require_state(), path, print_progress, force=force))
+    io.out("next: infctl doctor" + (", then infctl controller resume" if file else ""))
+
+
+def leave(
+    confirm: Confirm = "",
+    force: Annotated[
+        bool, typer.Option("--force", help="Leave even if the cluster still counts on this host.")
+    ] = False,
+) -> None:
+    from infctl.client.hosts import setup
+
+    state = require_state()
+    if not force:
+        run_async(setup.check_removed(state))
+    consequence = "" if state.other_controls else " This ends the cluster, and deletes its CA."
+    _confirm(f"Stop this host's engines and delete its data?{consequence}", state.name, confirm)
+    _change_host(lambda: setup.leave(state))
+    io.out(f"{state.name} has left the cluster")
+
+
+def agent() -> None:
+    from infctl.client.hosts.agent import Agent
+
+    run_async(Agent(io.err).run())

@@ -1,0 +1,43 @@
+"""`infctl login`: get a context for a cluster."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from infctl.cli.token_input import TokenArgument, TokenFile, read_token
+from infctl.cli.tree import leaf
+
+HELP = """Get a certificate with your role, and make the cluster the current context.
+
+An admin makes the token with `infctl cluster token new ROLE --name YOU`, and it works once. The certificate lasts a
+year. Without a token, this renews it, also after its expiry, and updates the context's endpoints.
+
+\b
+Examples:
+  infctl login --token-file amy.token
+  infctl login
+"""
+
+
+def command() -> Any:
+    return leaf("login", login, HELP)
+
+
+def login(
+    token: TokenArgument = "",
+    token_file: TokenFile = "",
+    context: Annotated[
+        str, typer.Option("--context", metavar="NAME", help="Name of the context; by default the cluster's.")
+    ] = "",
+) -> None:
+    from infctl.cli import io
+    from infctl.cli.runner import run_async
+    from infctl.client.hosts.login import log_in, renew
+    from infctl.client.hosts.tokens import parse_token
+
+    if token or token_file:
+        io.out(run_async(log_in(parse_token(read_token(token, token_file)), context)))
+    else:
+        io.out(run_async(renew(context)))

@@ -1,0 +1,27 @@
+"""How `cluster join` and `login` take their token."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from infctl.domain.errors import UsageError
+
+TokenArgument = Annotated[str, typer.Argument(metavar="[TOKEN]", show_default=False)]
+TokenFile = Annotated[
+    str, typer.Option("--token-file", metavar="FILE", help="Read the token from this file, or from stdin with -.")
+]
+
+
+def read_token(token: str, file: str) -> str:
+    """Raises UsageError or ConfigError."""
+    from infctl.config.validation.yaml_source import read_file
+
+    if bool(token) == bool(file):
+        raise UsageError("pass either a token or --token-file", hint="make one with infctl cluster token new")
+    if "-" in (token, file):
+        return sys.stdin.buffer.readline(4096).decode(errors="replace")
+    return token or read_file(Path(file).expanduser())

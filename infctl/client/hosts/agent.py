@@ -1,0 +1,200 @@
+"""`infctl cluster agent`: keeps a host's certificates, etcd endpoints and API keys current.
+
+On a control host it also serves joins, completes removals, takes snapshots and follows a restore. Invariants: requests
+never depend on it; a job that fails is logged once, tried again, and holds up no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from infctl import __version__
+from infctl.client.hosts import api, certificates, etcd_member, snapshots, units
+from infctl.client.hosts.registry import Registry
+from infctl.client.hosts.server import JoinServer
+from infctl.client.hosts.state import FOLDER, ClusterInfo, HostState, lock_host, require_state
+from infctl.client.ops.identities import list_controls, list_identities
+from infctl.config.replace_file import replace_file
+from infctl.domain.errors import InfctlError, NodeUnreachable, StoreUnavailable
+from infctl.store.access_records import HostReport
+
+CONTROL_SECONDS = 2.0  # until a revoked key is refused
+WORKER_SECONDS = 5.0  # well below a gateway's grace for a lost lease, which a restore must not outlast
+SNAPSHOT_RETRY_SECONDS = 15.0  # a new member has a quorum by then
+LEARNER_SECONDS = etcd_member.STEP_SECONDS + 30.0  # its join has given up or was killed
+
+
+class Agent:
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
+        self._server = JoinServer(self._get_registry)
+        self._registry: Registry | None = None
+        self._connected_to: ClusterInfo | None = None
+        self._learners: dict[int, float] = {}  # when each was first seen
+        self._problems: dict[str, str] = {}
+
+    async def run(self) -> None:
+        state = require_state()
+        if not state.is_control:
+            return await self._repeat("sync", self._sync_worker, WORKER_SECONDS)
+        await self._renew_control(state)
+        await self._server.open(state.address)
+        await asyncio.gather(
+            self._repeat("renewal", self._renew_control, CONTROL_SECONDS),
+            self._repeat("restore", self._follow_restore, CONTROL_SECONDS),
+            self._repeat("sync", self._sync_control, CONTROL_SECONDS),
+            self._repeat("snapshot", self._take_snapshot, SNAPSHOT_RETRY_SECONDS),
+        )
+
+    async def _repeat(self, name: str, job: Callable[[HostState], Awaitable[None]], interval: float) -> None:
+        while True:
+            problem = ""
+            try:
+                state = require_state()
+                if not state.unfinished or job == self._renew_control:
+                    await job(state)
+            except (InfctlError, OSError) as error:
+                problem = "; ".join(filter(None, (str(error), getattr(error, "hint", ""))))
+            if problem != self._problems.get(name, ""):
+                self._log(f"{name}: {problem or 'works again'}")
+            self._problems[name] = problem
+            await asyncio.sleep(interval)
+
+    def _build_report(self, state: HostState) -> HostReport:
+        return HostReport(
+            version=__version__,
+            certificates=certificates.read_expiries(state.kind),
+            snapshot_at=snapshots.last_taken_at() if state.is_control else 0.0,
+            snapshot_problem=self._problems.get("snapshot", ""),
+        )
+
+    async def _sync_worker(self, state: HostState) -> None:
+        requests = certificates.make_signing_requests(state.kind) if _is_renewal_due(state) else {}
+        request = api.build_request(state, signing_requests=requests, report=self._build_report(state))
+        controls = random.sample(state.cluster.controls, len(state.cluster.controls))
+        reply = await api.call(controls, (FOLDER / "ca.pem").read_text(), "sync", request)
+        if reply.files:
+            await self._save_certificates(state, reply.files)
+        await self._adopt(state, reply.cluster)
+
+    async def _renew_control(self, state: HostState) -> None:
+        if _is_renewal_due(state):
+            requests = certificates.make_signing_requests(state.kind)
+            await self._save_certificates(state, certificates.sign(state.identity, state.cluster, requests))
+        self._server.load_certificate()  # a command may have renewed it too
+
+    async def _save_certificates(self, state: HostState, files: dict[str, str]) -> None:
+        had_expired = certificates.seconds_left(state) <= 0
+        certificates.save_files(files)
+        self._log("renewed the certificates")
+        if had_expired:  # they may have refused to start
+            await units.restart_daemons(state)
+
+    async def _adopt(self, state: HostState, cluster: ClusterInfo) -> None:
+        old = state.cluster
+        if cluster == old or cluster.restored_at < old.restored_at:
+            return
+        async with lock_host():
+            if require_state() != state:
+                return
+            state.cluster = cluster
+            units.write_endpoints(state)
+            if set(cluster.controls) - set(old.controls) or cluster.restored_at != old.restored_at:
+                self._log(f"restarting the daemons for etcd at {', '.join(cluster.controls)}")
+                await units.restart_daemons(state)
+            state.save()
+            if state.is_control:
+                units.write_context(state, make_current=False)
+
+    def _get_registry(self) -> Registry:
+        if self._registry is None:
+            raise StoreUnavailable("it is not connected to etcd yet")
+        return self._registry
+
+    async def _connect(self, state: HostState) -> Registry:
+        if self._registry is None or self._connected_to != state.cluster or self._registry.store.is_replaced:
+            old = self._registry
+            self._registry = Registry(state.cluster.name, [state.address, *state.other_controls])
+            if old:
+                await old.aclose()
+            await self._registry.grant({})  # an upgrade may have changed the roles
+            self._connected_to = state.cluster
+        return self._registry
+
+    async def _sync_control(self, state: HostState) -> None:
+        if state.must_rejoin:
+            return
+        registry = await self._connect(state)
+        await registry.check_in(api.build_request(state, report=self._build_report(state)))
+        records = await registry.export_access()
+        if require_state() != state:  # a restore has begun, and these may be the snapshot's
+            return
+        save_access(registry, records)
+        controls = list_controls(await list_identities(registry.store, registry.keys))
+        await self._adopt(state, replace(state.cluster, controls=controls or state.cluster.controls))
+        await self._remove_stale_learners(registry)
+        await registry.reconcile()
+
+    async def _remove_stale_learners(self, registry: Registry) -> None:
+        """One would block every other join."""
+        now = time.monotonic()
+        members = await registry.admin.members()
+        self._learners = {member.id: self._learners.get(member.id, now) for member in members if member.learner}
+        for member_id, seen_at in self._learners.items():
+            if now - seen_at > LEARNER_SECONDS:
+                await registry.admin.remove_member(member_id)
+
+    async def _follow_restore(self, state: HostState) -> None:
+        ca = (FOLDER / "ca.pem").read_text()
+        for address in state.other_controls:
+            try:
+                cluster = (await api.call([address], ca, "info")).cluster
+            except NodeUnreachable:
+                continue
+            if cluster.restored_at > state.cluster.restored_at:
+                await self._leave_old_etcd(state, address, ca)
+        if state.must_rejoin:
+            async with lock_host():
+                if require_state() == state:
+                    await etcd_member.join(state, state.other_controls)
+                    state.must_rejoin = False
+                    state.save()
+
+    async def _leave_old_etcd(self, state: HostState, address: str, ca: str) -> None:
+        self._log(f"{address} has a restored etcd; joining it")
+        async with lock_host():
+            if require_state() != state:
+                return
+            await etcd_member.stop()
+            state.must_rejoin = True
+            state.save()
+        reply = await etcd_member.retry("check in", lambda: api.call([address], ca, "sync", api.build_request(state)))
+        await self._adopt(state, reply.cluster)
+
+    async def _take_snapshot(self, state: HostState) -> None:
+        if abs(time.time() - snapshots.last_taken_at()) >= state.cluster.snapshot_seconds:
+            self._log(f"saved {await snapshots.take(state, snapshots.SCHEDULED)}")
+
+
+def save_access(registry: Registry, records: dict[str, str]) -> None:
+    """The gateway reads its keys from a file, so it has them also if it starts during an outage."""
+    entries = [json.loads(value) for key, value in records.items() if key.startswith(registry.keys.api_keys)]
+    _write_if_changed(FOLDER / "keys.yaml", units.KEYS_HEADER + json.dumps({"keys": entries}, indent=1))
+    _write_if_changed(snapshots.ACCESS_FILE, json.dumps(records))
+
+
+def _write_if_changed(path: Path, text: str) -> None:
+    if not path.exists() or path.read_bytes() != text.encode():
+        replace_file(path, text, mode=0o600)
+
+
+def _is_renewal_due(state: HostState) -> bool:
+    """Half of the lifetime is left to repair whatever blocks a renewal."""
+    return certificates.seconds_left(state) < state.cluster.certificate_seconds / 2

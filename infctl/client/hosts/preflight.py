@@ -1,0 +1,121 @@
+"""The checks of `init` and `join`. They change nothing, and raise InfctlError."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from infctl import __version__
+from infctl.adapters.etcd import EtcdStore
+from infctl.client.hosts import etcd_member, units
+from infctl.client.hosts.certificates import list_certificates, tls_files
+from infctl.client.hosts.state import (
+    ADMIN_PORT,
+    CLIENT_PORT,
+    ETCD_PEER_PORT,
+    ETCD_PORT,
+    FOLDER,
+    JOIN_PORT,
+    NODE_PORT,
+    PEER_PORT,
+    HostState,
+    Reply,
+    read_state,
+)
+from infctl.client.ops.auth_certs import parse_address
+from infctl.config.context import load_contexts
+from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, StoreUnavailable, UsageError
+from infctl.domain.ids import check_name
+from infctl.store.keys import Keys
+
+_CONTROL_PORTS = (ETCD_PORT, ETCD_PEER_PORT, NODE_PORT, JOIN_PORT, ADMIN_PORT, PEER_PORT, CLIENT_PORT)
+_CONTROL_FILES = ("ca.key", "operator.token", "viewer.token", "api.key", "gateway.yaml", "keys.yaml", "access.json")
+_FAR_AWAY = "203.0.113.1"  # reserved for documentation, so it takes the default route
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def find_address(controls: Sequence[str]) -> str:
+    """Return the address from which this host reaches the cluster, or that of its default route. Nothing is sent."""
+    target = controls[0] if controls else _FAR_AWAY
+    try:
+        with socket.socket(_family(target), socket.SOCK_DGRAM) as probe:
+            probe.connect((target, JOIN_PORT))
+            return str(probe.getsockname()[0])
+    except OSError:
+        raise UsageError("cannot tell this host's address", hint="pass --address") from None
+
+
+def list_files(state: HostState) -> list[Path]:
+    names = [f"{name}.{suffix}" for name in list_certificates(state.kind) for suffix in ("pem", "key")]
+    names += ["ca.pem", "tokens", "node.yaml", *(_CONTROL_FILES if state.is_control else ())]
+    return [FOLDER / name for name in names]
+
+
+async def check_host(state: HostState, warn: Callable[[str], None], *, force: bool) -> None:
+    check_name(state.name, "--name")
+    parse_address("name", state.name)
+    if not Path("/run/systemd/system").exists():
+        raise ConfigError("this host does not run systemd", hint="use infctl serve, or docs/operate/containers.md")
+    if read_state() is None:
+        await _check_unused(state)
+    if state.is_control:
+        for warning in etcd_member.find_programs().warnings:
+            warn(f"warning: {warning}")
+        with tempfile.TemporaryDirectory() as root:  # it checks that the gateway's user can run this installation
+            await units.install_daemon("--gateway", "--root", root, force=force)
+
+
+async def _check_unused(state: HostState) -> None:
+    paths = [*list_files(state), *(units.UNITS / f"{unit}.service" for unit in units.list_daemons(state))]
+    if state.is_control:
+        paths += [units.UNITS / "etcd.service", etcd_member.DATA]
+        if await units.run("systemctl", "is-active", etcd_member.UNIT, check=False):
+            raise Conflict("etcd already runs here", hint="if nothing uses it: systemctl disable --now etcd")
+        if state.cluster.name in load_contexts().contexts:
+            raise Conflict(
+                f"you already have a context {state.cluster.name}", hint=f"rename it in {state.contexts_file}"
+            )
+    if existing := [str(path) for path in paths if path.exists()]:
+        raise Conflict(f"this host was set up by hand: it has {', '.join(existing)}", hint="move them away")
+    for port in _CONTROL_PORTS if state.is_control else (NODE_PORT,):
+        try:
+            socket.create_server((state.address, port), family=_family(state.address)).close()
+        except OSError as error:
+            message = f"cannot listen on port {port} of {state.address}: {str(error.strerror).partition(' (')[0]}"
+            raise ConfigError(message, reason="PortTaken", hint="see ss -ltnp, or choose another --address") from None
+
+
+async def check_cluster(state: HostState, reply: Reply) -> None:
+    versions = {"infctl": (__version__, reply.version)}
+    if state.is_control:
+        versions["etcd"] = (etcd_member.find_programs().version_text, reply.etcd_version)
+    for program, (ours, theirs) in versions.items():
+        if ours.split(".")[:2] != theirs.split(".")[:2]:
+            raise ConfigError(f"this host has {program} {ours}, and the cluster {theirs}", hint="install the same")
+    for port in (ETCD_PORT, ETCD_PEER_PORT) if state.is_control else (ETCD_PORT,):
+        if not any(await asyncio.gather(*(is_open(address, port) for address in reply.cluster.controls))):
+            raise NodeUnreachable(f"cannot reach port {port} of any control host", hint="check the firewall")
+
+
+async def is_open(address: str, port: int) -> bool:
+    try:
+        _, writer = await asyncio.wait_for(asyncio.open_connection(address, port), 3.0)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+async def check_registered(state: HostState) -> None:
+    store = EtcdStore(state.cluster.endpoints, tls=tls_files("daemon"))
+    try:
+        if await store.get(Keys(state.cluster.name).node_lease(state.name)) is None:
+            raise StoreUnavailable("its daemon has no lease")
+    finally:
+        await store.close()

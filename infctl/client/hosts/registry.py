@@ -1,0 +1,156 @@
+"""A control host's work in etcd: it admits hosts and users, and keeps etcd's users and members in line with them."""
+
+from __future__ import annotations
+
+import hmac
+import re
+import time
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.etcd.admin import EtcdAdmin
+from infctl.adapters.etcd.auth import EtcdAuth
+from infctl.client.hosts.certificates import tls_files
+from infctl.client.hosts.state import ETCD_PEER_PORT, ETCD_PORT, Request, digest_of
+from infctl.client.hosts.tokens import DEFAULT_TTL, token_key
+from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.auth_init import grant_access
+from infctl.client.ops.identities import list_identities
+from infctl.config.host_address import in_url
+from infctl.domain.errors import Conflict, PermissionDenied
+from infctl.domain.ids import check_name
+from infctl.ports.store import Compare, Delete, Put
+from infctl.store.access_records import CONTROL, HOST_KINDS, Identity, TokenRecord
+from infctl.store.codec import decode, decode_stored, encode
+from infctl.store.keys import Keys
+from infctl.store.roles import Role
+
+_OUR_USER = re.compile(r"[a-z]+@.+\+[0-9a-f]{16}")  # an operator may have added others
+_TOKEN_HINT = "make a new one with infctl cluster token new"
+
+
+def peer_url(address: str) -> str:
+    return f"https://{in_url(address)}:{ETCD_PEER_PORT}"
+
+
+class Registry:
+    """Connects to the members at `addresses` as etcd's root. Every method raises StoreError."""
+
+    def __init__(self, cluster: str, addresses: list[str]) -> None:
+        self.store = EtcdStore([f"{in_url(address)}:{ETCD_PORT}" for address in addresses], tls=tls_files("control"))
+        self.keys = Keys(cluster)
+        self.admin = EtcdAdmin(self.store)
+        self.auth = EtcdAuth(self.store)
+
+    async def aclose(self) -> None:
+        await self.store.close()
+
+    async def check_newcomer(self, request: Request) -> Identity:
+        """Return the identity that the request may have. Raises PermissionDenied, Conflict or UsageError."""
+        wanted = _identity_of(request)
+        identities = await list_identities(self.store, self.keys)
+        if known := next((identity for identity in identities if _is_same(identity, wanted)), None):
+            return known  # an interrupted join needs no valid token
+        await self._check_token(request)
+        for other in identities:
+            if other.subject == wanted.subject or (other.address and other.address == wanted.address):
+                what = "name" if other.subject == wanted.subject else "address"
+                hint = f"choose another, or remove the old one with infctl delete {other.subject}"
+                raise Conflict(f"{other.subject} already has this {what}", hint=hint)
+        if wanted.kind in HOST_KINDS and await self.store.get(self.keys.node_lease(wanted.name)):
+            raise Conflict(f"{wanted.subject} is running", hint="choose another --name")
+        return wanted
+
+    async def _check_token(self, request: Request) -> None:
+        kv = await self.store.get(token_key(self.keys, request.token))
+        token = decode(TokenRecord, kv.value) if kv else None
+        if token is None or not hmac.compare_digest(token.digest, digest_of(request.token)):
+            raise PermissionDenied("the token is unknown, used up or revoked", hint=_TOKEN_HINT)
+        if time.time() >= token.expires:
+            raise PermissionDenied("the token has expired", hint=_TOKEN_HINT)
+        if token.kind != request.kind or token.name not in ("", request.name):
+            raise PermissionDenied(f"the token is only for the {token.kind} {token.name or 'role'}", hint=_TOKEN_HINT)
+
+    async def register(self, identity: Identity, token: str = "") -> None:
+        """Store it and create its etcd users. A token that was made for its name is used up. Raises Conflict."""
+        key = self.keys.identities + identity.subject
+        stored_token = await self.store.get(token_key(self.keys, token))
+        used = [Delete(stored_token.key)] if stored_token and decode(TokenRecord, stored_token.value).name else []
+        event = operator_event("cluster.joined", identity.subject, "", message=f"as {identity.kind}")
+        await audited_write(self.store, self.keys, [Compare.absent(key)], [Put(key, encode(identity)), *used], event)
+        kv = await self.store.get(key)
+        if kv is None or not _is_same(decode(Identity, kv.value), identity):
+            raise Conflict(f"another machine has just become {identity.subject}", hint="choose another --name")
+        await self.grant(identity.etcd_users)
+
+    async def grant(self, users: Mapping[str, Role]) -> None:
+        """Also bring the roles up to date."""
+        async for _ in grant_access(self.auth, self.keys, users, dry_run=False):
+            pass
+
+    async def check_in(self, request: Request) -> Identity:
+        """Store the caller's report, and return who it is. Raises PermissionDenied."""
+        caller = _identity_of(request)
+        kv = await self.store.get(self.keys.identities + caller.subject)
+        if kv is None or not _is_same((stored := decode_stored(Identity, kv.value)).record, caller):
+            raise PermissionDenied(
+                f"{caller.subject} is not in the cluster", hint="on a host, run infctl cluster leave"
+            )
+        if request.report not in (None, stored.record.report):
+            value = stored.encode(replace(stored.record, report=request.report))
+            await self.store.txn([Compare.unchanged(kv.key, kv.mod_revision)], [Put(kv.key, value)])
+        return stored.record
+
+    async def reconcile(self) -> None:
+        existing = await self.auth.users()  # first, because an identity is stored before its users
+        identities = await list_identities(self.store, self.keys)
+        wanted = list_users(identities)
+        for user in filter(_OUR_USER.fullmatch, existing - wanted.keys()):
+            await self.auth.delete_user(user)
+        for kv in (await self.store.range(self.keys.join_tokens)).kvs:
+            if decode(TokenRecord, kv.value).expires + DEFAULT_TTL < time.time():  # until then, the refusal says why
+                await self.store.txn([], [Delete(kv.key)])
+        for identity in identities:
+            if identity.is_removed:
+                await self._finish_removal(identity)
+
+    async def _finish_removal(self, identity: Identity) -> None:
+        if identity.kind == CONTROL:
+            for member in await self.admin.members():
+                if peer_url(identity.address) in member.peer_urls:
+                    await self.admin.remove_member(member.id)  # etcd refuses if that would cost its quorum
+        kv = await self.store.get(self.keys.identities + identity.subject)
+        if kv and decode(Identity, kv.value).is_removed:
+            await self.store.txn([Compare.unchanged(kv.key, kv.mod_revision)], [Delete(kv.key)])
+
+    async def export_access(self) -> dict[str, str]:
+        """Return all identities, tokens and API keys."""
+        listings = [await self.store.range(prefix) for prefix in (self.keys.identities, self.keys.access)]
+        return {kv.key: kv.value.decode() for listing in listings for kv in listing.kvs}
+
+    async def import_access(self, records: Mapping[str, str]) -> None:
+        """Replace them, so that a restore neither locks a new host out nor revives a revoked key."""
+        for key in (await self.export_access()).keys() - records.keys():
+            await self.store.txn([], [Delete(key)])
+        for key, value in records.items():
+            await self.store.put(key, value.encode())
+        await self.grant(list_users(await list_identities(self.store, self.keys)))
+        await self.reconcile()
+
+
+def list_users(identities: list[Identity]) -> dict[str, Role]:
+    remaining = [identity for identity in identities if not identity.is_removed]
+    return {user: role for identity in remaining for user, role in identity.etcd_users.items()}
+
+
+def _identity_of(request: Request) -> Identity:
+    address = request.address if request.kind in HOST_KINDS else ""
+    # with the name, or two callers with one secret could share a CN
+    digest = digest_of(f"{request.name} {request.secret}")
+    return Identity(name=check_name(request.name), kind=request.kind, digest=digest, address=address)
+
+
+def _is_same(stored: Identity, caller: Identity) -> bool:
+    return not stored.is_removed and stored.kind == caller.kind and hmac.compare_digest(stored.digest, caller.digest)

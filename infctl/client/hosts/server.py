@@ -1,0 +1,88 @@
+"""The HTTPS API of a control host, at which hosts and users join and renew their certificates."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+
+import msgspec
+from aiohttp import web
+
+from infctl import __version__
+from infctl.client.hosts import certificates
+from infctl.client.hosts.api import REFUSALS
+from infctl.client.hosts.registry import Registry
+from infctl.client.hosts.state import FOLDER, JOIN_PORT, HostState, Reply, Request, require_state
+from infctl.domain.errors import InfctlError, PermissionDenied, StoreUnavailable, UsageError
+from infctl.store.access_records import CONTROL, HOST_KINDS, WORKER
+from infctl.store.roles import Role
+
+_MAX_BODY_BYTES = 16384  # six signing requests have 3 kB
+_READ_SECONDS = 10.0  # as for the node API
+_SHARED_FILES = {
+    CONTROL: ("ca.key", "tokens", "operator.token", "viewer.token"),
+    WORKER: ("tokens",),  # it holds only digests
+    Role.VIEWER: ("viewer.token",),
+    Role.OPERATOR: ("operator.token",),
+    Role.ADMIN: ("operator.token",),
+}
+
+
+class JoinServer:
+    """`get_registry` raises StoreUnavailable while this host cannot speak for the cluster."""
+
+    def __init__(self, get_registry: Callable[[], Registry]) -> None:
+        self._get_registry = get_registry
+        self._tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+
+    def load_certificate(self) -> None:
+        self._tls.load_cert_chain(FOLDER / "control.pem", FOLDER / "control.key")
+
+    async def open(self, address: str) -> None:
+        """Serve until the process ends. Raises OSError."""
+        self.load_certificate()
+        app = web.Application(client_max_size=_MAX_BODY_BYTES)
+        app.add_routes([web.get("/v1/ca", _send_ca), web.post("/v1/{action:info|check|join|sync}", self._handle)])
+        runner = web.AppRunner(app, access_log=None, keepalive_timeout=_READ_SECONDS)
+        await runner.setup()
+        await web.TCPSite(runner, address, JOIN_PORT, ssl_context=self._tls).start()
+
+    async def _handle(self, http: web.Request) -> web.Response:
+        try:
+            reply = await self._answer(http, require_state())
+        except InfctlError as error:
+            status = next((status for status, kind in REFUSALS.items() if isinstance(error, kind)), 503)
+            return web.json_response({"message": error.message, "hint": error.hint}, status=status)
+        return web.Response(body=msgspec.json.encode(reply), content_type="application/json")
+
+    async def _answer(self, http: web.Request, state: HostState) -> Reply:
+        action = http.match_info["action"]
+        if action == "info":
+            return Reply(cluster=state.cluster)
+        if state.unfinished:
+            raise StoreUnavailable(f"its infctl cluster {state.unfinished} has not finished")
+        try:
+            request = msgspec.json.decode(await asyncio.wait_for(http.read(), _READ_SECONDS), type=Request)
+        except (ValueError, TimeoutError):
+            raise UsageError("cannot read the request", hint="use the cluster's version of infctl") from None
+        registry = self._get_registry()
+        if action == "sync":
+            identity = await registry.check_in(request)
+            files = certificates.sign(identity, state.cluster, request.signing_requests)
+            return Reply(cluster=state.cluster, files=files)
+        identity = await registry.check_newcomer(request)
+        if identity.kind in HOST_KINDS and identity.address != http.remote:
+            hint = "hosts must reach each other without NAT; choose another --address"
+            raise PermissionDenied(f"the request for {identity.address} comes from {http.remote}", hint=hint)
+        if action == "check":
+            etcd_version = (await registry.store.status()).version
+            return Reply(cluster=state.cluster, version=__version__, etcd_version=etcd_version)
+        files = certificates.sign(identity, state.cluster, request.signing_requests)
+        await registry.register(identity, request.token)
+        files |= {name: (FOLDER / name).read_text() for name in _SHARED_FILES[identity.kind]}
+        return Reply(cluster=state.cluster, files=files)
+
+
+async def _send_ca(_: web.Request) -> web.Response:
+    return web.Response(text=(FOLDER / "ca.pem").read_text())

@@ -1,0 +1,218 @@
+"""`infctl cluster init`, `join` and `leave`.
+
+Invariants: nothing changes before the checks have passed; the state file is written first and removed last, and every
+step can be repeated; no file or unit that was there before is taken over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shutil
+import signal
+import socket
+from collections.abc import Callable
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from infctl import __version__
+from infctl.client.hosts import api, certificates, etcd_member, preflight, units
+from infctl.client.hosts.agent import save_access
+from infctl.client.hosts.etcd_member import retry
+from infctl.client.hosts.registry import Registry
+from infctl.client.hosts.state import FOLDER, STATE_FILE, ClusterInfo, HostState, digest_of, read_state
+from infctl.client.hosts.tokens import Token, create_token
+from infctl.client.local.containers import remove_containers
+from infctl.client.local.processes import read_engine_processes, send, wait_gone
+from infctl.client.ops import auth_certs
+from infctl.client.ops.cluster_keys import store_key
+from infctl.config.context import config_home, remove_context
+from infctl.config.daemons.load import load_config
+from infctl.config.daemons.node import NodeConfig
+from infctl.config.node_defaults import NodeDefaults
+from infctl.config.security.api_keys_edit import PREFIX
+from infctl.domain.errors import ConfigError, Conflict, NodeUnreachable, PermissionDenied, UsageError
+from infctl.store.access_records import CONTROL, HOST_KINDS, HostReport
+
+FIRST_KEY = FOLDER / "api.key"
+
+
+@dataclass(frozen=True, slots=True)
+class HostOptions:
+    name: str
+    address: str
+    dry_run: bool
+    force: bool
+    on_progress: Callable[[str], None]
+
+
+def _resume(options: HostOptions, kind: str, *, is_founder: bool) -> HostState | None:
+    """Return the state of an earlier run of the same command. Raises Conflict if it was another."""
+    if (state := read_state()) is None:
+        return None
+    if state.unfinished in ("restore", "leave"):
+        raise Conflict(f"infctl cluster {state.unfinished} has not finished here", hint="run it again")
+    is_same = options.name in ("", state.name) and options.address in ("", state.address)
+    if not is_same or state.kind != kind or (is_founder and not state.is_founder):
+        message = f"this is already the {state.kind} host {state.name} at {state.address}"
+        raise Conflict(message, hint="run infctl cluster leave first")
+    return state
+
+
+def _new_state(options: HostOptions, kind: str, cluster: ClusterInfo, command: str) -> HostState:
+    return HostState(
+        name=options.name or socket.gethostname().partition(".")[0].lower(),
+        address=options.address or preflight.find_address(cluster.controls),
+        kind=kind,
+        secret=secrets.token_hex(32),
+        cluster=cluster,
+        contexts_file=str(config_home() / "config.toml"),
+        is_founder=command == "init",
+        unfinished=command,
+    )
+
+
+def _begin(state: HostState, options: HostOptions) -> bool:
+    """Return False for a dry run."""
+    services = ", ".join([*(["etcd"] if state.is_control else []), *units.list_daemons(state), units.AGENT])
+    verb = "would set up" if options.dry_run else "setting up"
+    options.on_progress(f"{verb} {state.name} at {state.address} as a {state.kind} host: {FOLDER}, {services}")
+    if not options.dry_run:
+        state.save()
+        FOLDER.chmod(0o755)
+    return not options.dry_run
+
+
+async def _finish(state: HostState, options: HostOptions) -> None:
+    if state.is_control:
+        async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+            request = api.build_request(state, report=HostReport(version=__version__))
+            await retry("reach etcd", lambda: registry.check_in(request))
+            save_access(registry, await retry("read the API keys", registry.export_access))
+        units.write_context(state, make_current=True)
+    await units.install(state, force=options.force)
+    state.unfinished = ""
+    state.save()
+    await retry("register the node", lambda: preflight.check_registered(state), "see journalctl -u infctl-noded")
+    options.on_progress(f"node/{state.name} is in the cluster")
+
+
+async def init(options: HostOptions, cluster: ClusterInfo) -> list[Token]:
+    """Return a worker and a control token. Raises InfctlError or OSError."""
+    state = _resume(options, CONTROL, is_founder=True) or _new_state(options, CONTROL, cluster, "init")
+    state.cluster = replace(state.cluster, controls=state.cluster.controls or [state.address])
+    await preflight.check_host(state, options.on_progress, force=options.force)
+    if not _begin(state, options):
+        return []
+    async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+        if state.unfinished:
+            _create_secrets()
+            certificates.sign_own(state)
+            await etcd_member.install()
+            await etcd_member.start(state, {})
+            await retry("set up etcd", lambda: _set_up_etcd(registry, state))
+            await etcd_member.start(state, {})  # its unit now insists on the data
+        await _finish(state, options)
+        ca = (FOLDER / "ca.pem").read_text()
+        request = api.build_request(state)
+        await retry("start the agent", lambda: api.call([state.address], ca, "sync", request), "see its journal")
+        controls = state.cluster.controls
+        return [await create_token(registry.store, registry.keys, kind, controls, ca) for kind in HOST_KINDS]
+
+
+def _create_secrets() -> None:
+    if (FOLDER / "ca.pem").exists():
+        return
+    operator = secrets.token_hex(32)
+    viewer = secrets.token_hex(32)
+    digests = f"sha256:{digest_of(operator)}\nviewer sha256:{digest_of(viewer)}\n"
+    files = {"operator.token": operator, "viewer.token": viewer, "tokens": digests}
+    certificates.save_files(files | {FIRST_KEY.name: PREFIX + secrets.token_urlsafe(32)})
+    auth_certs.create_ca(FOLDER, datetime.now(UTC))
+
+
+async def _set_up_etcd(registry: Registry, state: HostState) -> None:
+    if "root" not in await registry.auth.users():
+        await registry.auth.add_user("root")
+    await registry.auth.grant_role("root", "root")
+    await registry.auth.enable()
+    await registry.register(state.identity)
+    await registry.store.put(registry.keys.dedicated, b"{}")
+    await store_key(registry.store, registry.keys, {"name": "first", "sha256": digest_of(FIRST_KEY.read_text())})
+
+
+async def join(options: HostOptions, token: Token) -> None:
+    """Raises InfctlError or OSError."""
+    if token.kind not in HOST_KINDS:
+        raise UsageError(f"this token is for the role {token.kind}", hint="use it with infctl login")
+    state = _resume(options, token.kind, is_founder=False)
+    ca, control = await api.fetch_ca(token)
+    if state and (FOLDER / "ca.pem").exists() and (FOLDER / "ca.pem").read_text() != ca:
+        raise Conflict("this host is in another cluster", hint="run infctl cluster leave first")
+    cluster = (await api.call([control], ca, "info")).cluster
+    state = state or _new_state(options, token.kind, cluster, "join")
+    await preflight.check_host(state, options.on_progress, force=options.force)
+    controls = [control, *cluster.controls]
+    request = api.build_request(state, token=token.secret)
+    await preflight.check_cluster(state, await api.call(controls, ca, "check", request))
+    is_repeated = not state.unfinished
+    state.unfinished = "join"
+    if not _begin(state, options):
+        return
+    request = replace(request, signing_requests=certificates.make_signing_requests(state.kind))
+    reply = await retry("join", lambda: api.call(controls, ca, "join", request), "run the command again")
+    certificates.save_files({"ca.pem": ca, **reply.files})
+    state.cluster = reply.cluster
+    if state.is_control and state.other_controls:
+        options.on_progress("adding its etcd member")
+        await etcd_member.install()
+        await etcd_member.join(state, state.other_controls)
+        state.cluster = replace(state.cluster, controls=sorted([*state.other_controls, state.address]))
+    if is_repeated:  # all control hosts may have changed while it was off
+        units.write_endpoints(state)
+        await units.restart_daemons(state)
+    await _finish(state, options)
+
+
+async def check_removed(state: HostState) -> None:
+    """Raise InfctlError unless the cluster can do without this host, or it is the last control host."""
+    if state.other_controls and state.unfinished != "leave" and (FOLDER / "ca.pem").exists():
+        try:
+            await api.call(state.other_controls, (FOLDER / "ca.pem").read_text(), "sync", api.build_request(state))
+        except PermissionDenied:
+            return
+        except NodeUnreachable as error:
+            raise NodeUnreachable(error.message, hint="add --force if the cluster is gone") from None
+        raise Conflict("this host is still in the cluster", hint=f"run infctl delete node/{state.name} first")
+
+
+async def leave(state: HostState) -> None:
+    """Stop and remove what `init` or `join` has set up. Snapshots, models and caches stay."""
+    state.unfinished = "leave"
+    state.save()
+    for unit in (units.AGENT, *units.list_daemons(state), *([etcd_member.UNIT] if state.is_control else [])):
+        if (path := units.UNITS / f"{unit}.service").exists():
+            await units.run("systemctl", "disable", "--now", unit)
+            path.unlink()
+    await units.run("systemctl", "daemon-reload")
+    node_state = Path(NodeDefaults.state_dir)
+    with contextlib.suppress(ConfigError):
+        node_state = Path(load_config(NodeConfig, FOLDER / "node.yaml").state_dir)
+    engines = read_engine_processes(node_state)
+    for engine in engines:
+        send(engine, signal.SIGKILL)
+    await wait_gone(engines, 30.0)
+    await remove_containers(node_state)
+    folders = [Path(NodeDefaults.state_dir), Path(NodeDefaults.run_dir)]
+    if state.is_control:
+        data = etcd_member.DATA
+        folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
+        remove_context(state.cluster.name, Path(state.contexts_file))
+    for folder in folders:
+        shutil.rmtree(folder, ignore_errors=True)
+    for path in (*preflight.list_files(state), FOLDER / STATE_FILE):
+        path.unlink(missing_ok=True)

@@ -1,0 +1,132 @@
+"""Takes and restores etcd's snapshots. They hold prompts and engine keys, so only root can read them."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from infctl.client.hosts import certificates, etcd_member, units
+from infctl.client.hosts.etcd_member import DATA, PROGRAMS
+from infctl.client.hosts.preflight import is_open
+from infctl.client.hosts.registry import Registry, peer_url
+from infctl.client.hosts.state import ETCD_PORT, FOLDER, HostState
+from infctl.client.ops.controller import set_paused
+from infctl.config.host_address import in_url
+from infctl.domain.errors import ConfigError, InfctlError, NodeUnreachable
+
+SNAPSHOTS = Path("/var/lib/infctl/snapshots")
+ACCESS_FILE = FOLDER / "access.json"  # the agent's copy of `Registry.export_access`
+SCHEDULED = "scheduled"
+MAX_SCHEDULED = 5
+_DATABASE = "member/snap/db"
+_DIGEST_BYTES = 32  # etcd appends the SHA-256
+
+
+def last_taken_at() -> float:
+    return max((file.stat().st_mtime for file in SNAPSHOTS.glob("*.db")), default=0.0)
+
+
+async def take(state: HostState, label: str) -> Path:
+    """Raises InfctlError or OSError."""
+    SNAPSHOTS.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if shutil.disk_usage(SNAPSHOTS).free < 2 * (DATA / _DATABASE).stat().st_size:
+        raise ConfigError(f"a snapshot would fill {SNAPSHOTS}", hint="make room there")
+    async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+        await registry.store.get(registry.keys.format)  # a member that is cut off would give old data
+    path = SNAPSHOTS / f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.db"
+    unverified = SNAPSHOTS / f".{label}"
+    flags = [f"--cacert={FOLDER}/ca.pem", f"--cert={FOLDER}/control.pem", f"--key={FOLDER}/control.key"]
+    flags.append(f"--endpoints=https://{in_url(state.address)}:{ETCD_PORT}")
+    await _run_tool("etcdctl", *flags, "snapshot", "save", unverified)
+    await asyncio.to_thread(verify, unverified)
+    unverified.replace(path)
+    for old in sorted(SNAPSHOTS.glob(f"{SCHEDULED}-*.db"))[:-MAX_SCHEDULED]:
+        old.unlink()
+    return path
+
+
+async def _run_tool(name: str, *arguments: str | Path) -> None:
+    await units.run("env", "-i", PROGRAMS / name, *arguments)  # it refuses a flag whose ETCDCTL_ variable is set too
+
+
+def verify(path: Path) -> None:
+    """Raises ConfigError or OSError."""
+    digest = hashlib.sha256()
+    remaining = path.stat().st_size - _DIGEST_BYTES
+    with open(path, "rb") as file:
+        while remaining > 0 and (block := file.read(min(remaining, 2**20))):
+            digest.update(block)
+            remaining -= len(block)
+        if file.read() != digest.digest():
+            raise ConfigError(f"{path} is damaged, or is no etcd snapshot", hint=f"choose another from {SNAPSHOTS}")
+
+
+async def restore(state: HostState, snapshot: Path | None, on_progress: Callable[[str], None], *, force: bool) -> None:
+    """Make this host the only member, with a snapshot or its own data. The others join it. Raises InfctlError."""
+    access = json.loads(ACCESS_FILE.read_bytes())
+    if snapshot:
+        verify(snapshot)
+    elif not (DATA / _DATABASE).exists():
+        raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
+    certificates.sign_own(state)
+    await etcd_member.install()
+    restored_at = max(time.time(), state.cluster.restored_at + 1)
+    restored = await _build_data(state, snapshot, restored_at)
+    state.cluster = replace(state.cluster, restored_at=restored_at)
+    state.unfinished = "restore"
+    state.must_rejoin = False
+    state.save()
+    on_progress("stopping etcd on all control hosts; engines and gateways keep serving")
+    await etcd_member.stop()
+    if not (units.UNITS / f"{units.AGENT}.service").exists():  # a new machine with a copy of the old one's files
+        await units.install(state, force=force)
+        units.write_context(state, make_current=True)
+    await units.run("systemctl", "start", units.AGENT)  # which tells the others
+    hint = "run systemctl stop etcd there, and this command again"
+    await etcd_member.retry("stop the other members", lambda: _check_stopped(state.other_controls), hint)
+    etcd_member.set_data_aside()
+    restored.rename(DATA)
+    await etcd_member.start(state, {})
+    async with aclosing(Registry(state.cluster.name, [state.address])) as registry:
+        if snapshot:
+            pause = partial(set_paused, registry.store, registry.keys, paused=True, reason=f"restored {snapshot.name}")
+            await etcd_member.retry("start etcd", pause)
+        await etcd_member.retry("restore the hosts' access", lambda: registry.import_access(access))
+    await units.restart_daemons(state)
+    state.unfinished = ""
+    state.save()
+    on_progress(f"restored; the old data is beside {DATA}, and the other control hosts join by themselves")
+
+
+async def _build_data(state: HostState, snapshot: Path | None, restored_at: float) -> Path:
+    """The token gives the cluster a new id, so that no old member can talk to it."""
+    folder = DATA.with_suffix(".new")
+    shutil.rmtree(folder, ignore_errors=True)
+    url = peer_url(state.address)
+    flags = [f"--name={state.name}", f"--data-dir={folder}", f"--initial-cluster={state.name}={url}"]
+    flags += [f"--initial-advertise-peer-urls={url}", f"--initial-cluster-token={restored_at}", "--skip-hash-check"]
+    tool = "etcdutl" if (PROGRAMS / "etcdutl").exists() else "etcdctl"
+    if snapshot is None:
+        await units.run("systemctl", "stop", etcd_member.UNIT)
+    try:
+        await _run_tool(tool, "snapshot", "restore", snapshot or DATA / _DATABASE, *flags)
+    except InfctlError:
+        await units.run("systemctl", "start", etcd_member.UNIT, check=False)
+        raise
+    await units.run("chown", "-R", "etcd:", folder)
+    return folder
+
+
+async def _check_stopped(addresses: list[str]) -> None:
+    for address in addresses:
+        if await is_open(address, ETCD_PORT):
+            raise NodeUnreachable(f"etcd still runs on {address}")

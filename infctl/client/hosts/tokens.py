@@ -1,0 +1,62 @@
+"""Tokens for `join` and `login`. Each has the control hosts' addresses, the digest of the CA and a secret."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+import ssl
+import time
+from hashlib import sha256
+
+import msgspec
+
+from infctl.client.hosts.state import digest_of
+from infctl.config.host_address import host_address
+from infctl.domain.errors import UsageError
+from infctl.ports.store import Store
+from infctl.store.access_records import TokenRecord
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+
+ID_LENGTH = 12
+DEFAULT_TTL = 24 * 3600.0  # as kubeadm's
+
+
+class Token(msgspec.Struct, frozen=True, array_like=True):
+    kind: str
+    name: str
+    controls: list[str]
+    ca_digest: bytes
+    secret: str
+
+    @property
+    def text(self) -> str:
+        return f"infctl-{self.kind}-{base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip('=')}"
+
+
+def parse_token(text: str) -> Token:
+    """Raises UsageError, which never repeats the text."""
+    try:
+        _, _, body = "".join(text.split()).split("-", 2)
+        token = msgspec.msgpack.decode(base64.urlsafe_b64decode(body + "=="), type=Token)
+        return msgspec.structs.replace(token, controls=list(map(host_address, token.controls)))
+    except ValueError:
+        raise UsageError("this is not a whole token", hint="make one with infctl cluster token new") from None
+
+
+def digest_ca(pem: str) -> bytes:
+    """Raises ValueError."""
+    return sha256(ssl.PEM_cert_to_DER_cert(pem)).digest()
+
+
+def token_key(keys: Keys, secret: str) -> str:
+    return keys.join_tokens + digest_of(secret)[:ID_LENGTH]
+
+
+async def create_token(
+    store: Store, keys: Keys, kind: str, controls: list[str], ca: str, *, name: str = "", ttl: float = DEFAULT_TTL
+) -> Token:
+    token = Token(kind, name, controls, digest_ca(ca), secrets.token_urlsafe(18))
+    record = TokenRecord(digest=digest_of(token.secret), kind=kind, expires=time.time() + ttl, name=name)
+    await store.put(token_key(keys, token.secret), encode(record))
+    return token

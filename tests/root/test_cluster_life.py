@@ -1,0 +1,221 @@
+"""The production page and the etcd runbook on four hosts. Each test continues where the one before has ended."""
+
+import contextlib
+import re
+import subprocess
+import time
+from datetime import UTC, datetime, timedelta
+
+import httpx
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
+
+from infctl.client.hosts.tokens import parse_token
+from infctl.client.ops.auth_certs import Holder, issue, load_ca
+from tests.support.clusters.joined_hosts import JoinedHosts, read_blocks
+from tests.support.needs import need
+from tests.support.network import netns
+from tests.support.network.hosts import hosts
+from tests.support.processes.real_systemd import why_not
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+
+CONTROLS = ("gpu-1", "gpu-2", "gpu-3")
+WORKER = "gpu-4"
+HOSTS = (*CONTROLS, WORKER)
+# --force, because the checkout may be where the gateway's user could not read it, which the booted systemd makes up for
+INIT = "infctl cluster init --force --certificate-lifetime 3m"
+JOIN = "infctl cluster join --force"
+POOL = read_blocks("start/production.md")[1].replace("engine: sglang", "engine: sim")
+POOL = POOL.replace(
+    "  replicas: 2\n", "  replicas: 2\n  placement: {useGpus: false}\n  rollout: {minHealthySeconds: 1}\n"
+)
+REPLACE_HOST, RECOVER_QUORUM, RESTORE, *_ = read_blocks("operate/runbooks/etcd-member.md")
+
+
+def until(condition, what, every=1.0):
+    deadline = time.monotonic() + 240
+    while True:
+        with contextlib.suppress(httpx.TransportError):
+            if result := condition():
+                return result
+        assert time.monotonic() < deadline, what
+        time.sleep(every)
+
+
+def kill_at(site, host, command, file):
+    """Kill the command as soon as it has written the file."""
+    with subprocess.Popen(site.command(host, f"echo $$ >pid; exec {command}")) as process:
+        until(lambda: site.path(host, file).exists() or process.poll(), file, every=0.01)
+        site.run(host, "kill -KILL $(cat pid)")
+
+
+def wait_until_whole(site):
+    def is_whole():
+        status = site.get("cluster status")
+        states = [part["state"] for part in status.get("members", []) + status.get("hosts", [])]
+        return sorted(states) == ["leader"] + ["up"] * 6
+
+    until(is_whole, "three members and four hosts are up")
+    until(lambda: all(site.complete(host, site.key).is_success for host in CONTROLS), "all gateways serve")
+
+
+def read_launches(site):
+    endpoints = [item["status"] for item in site.get("get endpoints").get("items", [])]
+    return {endpoint["launch"]: endpoint["generation"] for endpoint in endpoints}
+
+
+@pytest.fixture(scope="module")
+def empty_hosts(tmp_path_factory):
+    need(why_not() or netns.why_not())
+    with hosts(*HOSTS) as network, contextlib.closing(JoinedHosts(network, tmp_path_factory.mktemp("life"))) as site:
+        for name in HOSTS:
+            site.boot(name)
+        yield site
+
+
+@pytest.fixture
+def site(empty_hosts, request):
+    yield empty_hosts
+    (empty_hosts.folder / f"{request.node.name}.log").write_text(empty_hosts.journals(5000))
+    print(empty_hosts.journals(10))
+
+
+def test_init_checks_first_and_survives_a_kill(site):
+    with site.network["gpu-1"].listen(8443):
+        assert "port 8443" in site.run("gpu-1", INIT, code=2)
+    site.run("gpu-1", f"{INIT} --dry-run; test ! -e /etc/infctl")
+    kill_at(site, "gpu-1", INIT, "etc/systemd/system/etcd.service")
+    site.worker_token, site.control_token = re.findall(r"cluster join (\S+)", site.run("gpu-1", INIT))
+    site.key = site.path("gpu-1", "etc/infctl/api.key").read_text()
+
+
+def test_bad_tokens_and_names_are_refused(site):
+    expired = site.run("gpu-1", "infctl cluster token new worker --ttl 0.1s")
+    revoked = site.run("gpu-1", "infctl cluster token new worker --ttl 30d")
+    site.run("gpu-1", f"infctl cluster token revoke {site.get('cluster token ls')['items'][-1]['id']}")
+    token = parse_token(site.worker_token)
+    for text, message in (
+        (expired, "has expired"),
+        (revoked, "revoked"),
+        (replace(token, ca_digest=bytes(32)).text, "another CA"),
+        (replace(token, kind="control").text, "only for the worker"),
+    ):
+        assert message in site.run(WORKER, f"{JOIN} {text}", code=77)
+    assert "already has this name" in site.run(WORKER, f"{JOIN} {token.text} --name gpu-1", code=6)
+    assert not site.path(WORKER, "etc/infctl").exists()
+
+
+def test_hosts_join_and_a_pool_serves(site):
+    kill_at(site, "gpu-2", f"{JOIN} {site.control_token}", "etc/systemd/system/etcd.service")
+    assert [member["state"] for member in site.get("cluster status")["members"]].count("joining") == 1
+    for host in CONTROLS[1:]:
+        site.run(host, f"{JOIN} {site.control_token}")
+    site.run(WORKER, f"echo {site.worker_token} | {JOIN} --token-file -")
+    site.run("gpu-1", "infctl cordon node/gpu-1; infctl cordon node/gpu-2")  # so that a replica dies with gpu-3
+    assert "can lose 1" in site.run("gpu-1", POOL)
+    wait_until_whole(site)
+    assert site.complete("gpu-2", "wrong").status_code == 401
+    assert {path.stem for path in site.path(WORKER, "etc/infctl").glob("*.[kt]*")} == {"daemon", "engine"}
+    public = site.run("gpu-1", "find /etc/infctl /var/lib/infctl/snapshots -type f -perm /077 ! -name '*.pem'")
+    assert not public
+
+
+def test_a_login_has_its_role_until_it_is_deleted(site):
+    token = site.run("gpu-1", "infctl cluster token new operator --name amy")
+    site.run(WORKER, f"infctl login {token}; infctl login; infctl uncordon node/gpu-2; infctl logs group/llama-0")
+    site.run(WORKER, "infctl cluster token new control", code=77)
+    site.run("gpu-1", "infctl delete user/amy --confirm amy")
+    site.run(WORKER, "infctl get groups", code=77)
+    site.run(WORKER, f"infctl login {token}", code=77)
+
+
+def test_a_control_host_dies_and_is_replaced(site):
+    old_files = {suffix: site.path("gpu-3", f"etc/infctl/daemon.{suffix}").read_text() for suffix in ("pem", "key")}
+    with site.without_failed_requests("gpu-1", "gpu-2"):
+        site.cut_power("gpu-3")
+        site.power_on("gpu-3")
+        until(lambda: site.get("cluster status").get("quorum"), "a leader")
+        token = site.run("gpu-1", REPLACE_HOST).split()[-1]
+        assert "gpu-3" not in str(site.get("cluster status"))
+        site.run("gpu-3", f"{JOIN} {token}")
+        wait_until_whole(site)
+    for suffix, text in old_files.items():
+        site.machines["gpu-3"].write(f"/root/old.{suffix}", text, 0o600)
+    as_old_host = "INFCTL_ETCD_CA=/etc/infctl/ca.pem INFCTL_ETCD_CERT=old.pem INFCTL_ETCD_KEY=old.key"
+    command = f"! {as_old_host} infctl get groups --endpoints {site.network['gpu-1'].address}:2379 2>&1"
+    assert re.search("denied|expired", site.run("gpu-3", command), re.IGNORECASE)
+
+
+def test_a_snapshot_from_before_a_rollout_is_restored(site):
+    with site.without_failed_requests(*CONTROLS):
+        old_key = site.run("gpu-1", "infctl auth key new old --in-cluster --set concurrent=2")
+        until(lambda: site.complete("gpu-2", old_key).is_success, "the key arrives")
+        snapshot = site.run("gpu-2", "infctl cluster snapshot")
+        site.run("gpu-1", "infctl auth key revoke $(infctl auth key ls | awk '$2 == \"old\" {print $1}')")
+        roll_out = POOL.replace("engine: sim", "engine: sim, maxQueued: 65").partition("INFCTL_API_KEY")[0]
+        site.run("gpu-1", roll_out)
+        before = read_launches(site)
+        assert len(before) == 2
+
+        assert "damaged" in site.run("gpu-2", f"head -c -1 {snapshot} >cut; SNAPSHOT=cut\n{RESTORE}", code=2)
+        site.run("gpu-2", f"SNAPSHOT={snapshot}\n{RESTORE}")
+        wait_until_whole(site)
+        until(lambda: read_launches(site).keys() == before.keys(), "the same launches")
+        assert all(generation > before[launch] for launch, generation in read_launches(site).items())
+        assert "etcd has lost history" in site.run("gpu-1", "! infctl doctor")
+        assert site.complete("gpu-2", old_key).status_code == 401
+        site.run("gpu-1", roll_out.replace("infctl rollout", "infctl controller resume\ninfctl rollout"))
+        assert read_launches(site).keys() == before.keys()
+
+
+def test_certificates_have_renewed_twice(site):
+    def have_renewed():
+        return all(site.machines[host].journal("infctl-cluster").count("renewed") >= 2 for host in ("gpu-1", WORKER))
+
+    with site.without_failed_requests(*CONTROLS):
+        until(have_renewed, "two renewals")
+    checks = [check["message"] for check in site.get("doctor")["checks"] if check["check"] == "certificates"]
+    assert all(owner in str(checks) for owner in ("etcd ", "group/", "peer port", f"on node/{WORKER}")), checks
+    assert "expired" not in str(checks)
+    _, port = site.network.reach(site.network["gpu-1"].address, 8070)
+    headers = {"authorization": f"Bearer {site.path('gpu-1', 'etc/infctl/viewer.token').read_text()}"}
+    metrics = httpx.get(f"https://127.0.0.1:{port}/metrics", headers=headers, verify=False, trust_env=False).text
+    assert time.time() < float(re.search(r'expiry_seconds{file="/etc/infctl/etcd.pem"} (\S+)', metrics)[1])
+    assert all(host["lastSnapshot"] for host in site.get("cluster status")["hosts"][:2])
+
+
+def expire_certificates(site, host):
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    ca, ca_key = load_ca(site.path("gpu-1", "etc/infctl"), yesterday)
+    for path in site.path(host, "etc/infctl").glob("*.pem"):
+        if path.stem != "ca":
+            key = x509.load_pem_x509_certificate(path.read_bytes()).public_key()
+            expired = issue(Holder(host, path.stem, host), key, ca, ca_key, yesterday, yesterday)
+            path.write_bytes(expired.public_bytes(Encoding.PEM))
+
+
+def test_everything_returns_after_a_power_loss_that_outlasts_certificates(site):
+    disks = {host: site.cut_power(host) for host in HOSTS}
+    for host in HOSTS:
+        site.power_on(host, disks[host])
+    for host in ("gpu-1", WORKER):
+        expire_certificates(site, host)
+    for host in HOSTS:
+        site.start_units(host)
+    wait_until_whole(site)
+    until(lambda: len(read_launches(site)) == 2, "both replicas")
+
+
+def test_one_host_recovers_the_quorum_and_another_leaves(site):
+    for host in CONTROLS[1:]:
+        site.cut_power(host)
+    assert site.get("cluster status")["quorum"] is False
+    site.run("gpu-1", RECOVER_QUORUM)
+    assert "still in the cluster" in site.run(WORKER, f"infctl cluster leave --confirm {WORKER}", code=6)
+    site.run("gpu-1", f"infctl delete node/{WORKER} --force --confirm {WORKER}")
+    site.run(WORKER, f"infctl cluster leave --confirm {WORKER}")
+    assert not site.run(WORKER, "ls /etc/infctl; ! pgrep -u infctl-engine")
+    assert WORKER not in str(site.get("cluster status"))
