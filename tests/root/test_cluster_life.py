@@ -80,7 +80,7 @@ def empty_hosts(tmp_path_factory):
 def site(empty_hosts, request):
     yield empty_hosts
     (empty_hosts.folder / f"{request.node.name}.log").write_text(empty_hosts.journals(5000))
-    print(empty_hosts.journals(10))
+    print(empty_hosts.journals(3))
 
 
 def test_init_checks_first_and_survives_a_kill(site):

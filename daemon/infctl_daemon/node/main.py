@@ -137,7 +137,7 @@ def _run(args: argparse.Namespace) -> int:
             environment = dict(os.environ)  # with systemd's variables
             if asyncio.run(serve(settings, args, Notifier.from_environment())):
                 # Nothing that it has learnt from the old store is valid, and a new process adopts the engines.
-                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+                os.execve(sys.executable, [sys.executable, "-P", *sys.argv], environment)
         finally:
             os.close(lock_fd)
     except InfctlError as error:

@@ -43,17 +43,20 @@ def chat(
     ] = None,
 ) -> None:
     from infctl.cli.runner import run_async
-    from infctl.client.query.chat import find_model
+    from infctl.client.query.chat import find_model, trust_cluster
     from infctl.sdk import Client, GatewayError, Unauthorized
 
-    model, urls = run_async(find_model(cluster_flags.resolve(), model))
+    cluster_target = cluster_flags.resolve()
+    model, urls = run_async(find_model(cluster_target, model))
     messages = [{"role": "system", "content": system}] if system else []
     limit = {"max_tokens": max_tokens} if max_tokens else {}
     if interactive := io.is_tty(sys.stdin):
         with contextlib.suppress(ImportError):
             import readline  # noqa: F401  gives input() line editing
         io.err(f"chatting with {io.printable(model)}; Ctrl-D ends the chat")
-    with Client(urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4) as client:
+    with Client(
+        urls, api_key=os.environ.get("INFCTL_API_KEY", ""), retries=4, tls=trust_cluster(cluster_target)
+    ) as client:
         while (line := _read_line(interactive)) is not None:
             if not line.strip():
                 continue

@@ -83,7 +83,7 @@ async def start(state: HostState, others: Mapping[str, str]) -> None:
     for prefix in ("--", "--peer-"):
         argv += [f"{prefix}client-cert-auth", f"{prefix}trusted-ca-file", f"{FOLDER}/ca.pem"]
         argv += [f"{prefix}cert-file", f"{FOLDER}/etcd.pem", f"{prefix}key-file", f"{FOLDER}/etcd.key"]
-    argv += ["--auto-compaction-retention", "5m"]
+    argv += ["--auto-compaction-retention", "5m", "--logger", "zap", "--log-level", "warn"]
     if find_programs().version >= (3, 5, 0):
         argv += ["--backend-bbolt-freelist-type", "array"]
     # A founder that has lost its data must not begin an empty cluster without roles at the same address.

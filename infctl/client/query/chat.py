@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import ssl
+
+import httpx
+
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.state.read import read_prefixes
 from infctl.config.host_address import dialable
@@ -29,3 +33,11 @@ async def find_model(cluster_target: ClusterTarget, name: str) -> tuple[str, lis
     if not snapshot.gateways:
         raise NotFound("no gateway is running", hint="infctl doctor")
     return name, [dialable(gateway.url) for gateway in snapshot.gateways.values()]
+
+
+def trust_cluster(cluster_target: ClusterTarget) -> ssl.SSLContext:
+    """A gateway's certificate may come from the cluster's CA or from a public one."""
+    context = httpx.create_ssl_context()
+    if cluster_target.tls and cluster_target.tls.ca:
+        context.load_verify_locations(cluster_target.tls.ca)
+    return context
