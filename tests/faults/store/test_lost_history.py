@@ -71,6 +71,7 @@ async def test_a_snapshot_from_before_a_rollout(tmp_path, how):
         if how == "gateway first":
             await asyncio.sleep(2)  # for its routing snapshot
             cluster.processes["gateway"].kill()
+            cluster.processes["gateway"].wait()
             for daemon in cluster.daemons.values():
                 daemon.signal(signal.SIGKILL)
                 await daemon.ended()

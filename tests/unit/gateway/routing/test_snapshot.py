@@ -163,14 +163,14 @@ async def test_snapshot_endpoint_needs_a_probe(outage, tokenizer):
         assert outage.table.fault_of("b-9") is not None
 
 
-async def test_store_replaces_snapshot_but_generations_never_fall(outage, tokenizer):
+async def test_a_lower_generation_counts_once_the_snapshots_launch_is_silent(outage, tokenizer):
     async with running(outage):
         await until(lambda: outage.table.source == "snapshot", 15, "served from the file")
         outage.store.unavailable = False
         await outage.publish(tokenizer, launch="a-0", generation=2)
         await until(lambda: outage.table.source == "store", 15, "the store is read")
         await until(lambda: outage.table.record("a-0") is not None, 15, "the record is in the table")
-        assert outage.routable() == [], "the store's generation is below the one that the snapshot knew"
+        assert outage.routable() == ["a-0"]
         await outage.publish(tokenizer, launch="a-2", generation=4)
         await until(lambda: outage.routable() == ["a-2"], 15, "a higher one counts")
 
