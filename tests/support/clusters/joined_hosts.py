@@ -59,7 +59,7 @@ class JoinedHosts:
         (machine.cgroup / "cgroup.freeze").write_text("1")
         argv = ["tar", "-c", "--numeric-owner", "--sparse", "--ignore-failed-read", "-C", machine.root, *DISK, "root"]
         disk = subprocess.run(argv, capture_output=True).stdout
-        self.network.power_off(name)
+        self.network.unplug(name)
         machine.close()
         return disk
 

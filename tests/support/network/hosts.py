@@ -99,9 +99,12 @@ class Hosts:
 
     def power_off(self, name: str) -> None:
         """The host loses power: its link is dead before anybody in it is, so nothing says goodbye."""
+        self.unplug(name)
+        netns.kill(self[name].namespace)
+
+    def unplug(self, name: str) -> None:
         netns.ip([f"link set dev {self._port(name)} down"], self.router)
         self._off.add(name)
-        netns.kill(self[name].namespace)
 
     def power_on(self, name: str) -> None:
         """The host is back, empty."""

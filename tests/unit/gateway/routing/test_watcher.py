@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestServer
 
 from infctl.domain.model import EndpointState
 from infctl.domain.routing.circuit_breaker import CircuitBreaker
-from infctl.ports.store import Delete, Relist
+from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
@@ -425,17 +425,10 @@ async def test_relist_keeps_faults_and_unverifies_endpoints(cluster):
     async with running(cluster):
         await cluster.fault("a-9")
         await until(lambda: cluster.notices == ["a-9"], 15, "told")
-
-        async def relist():
-            yield Relist((), 99)
-
-        await cluster.table._follow(KEYS.endpoints, relist())
-        await cluster.table._follow(KEYS.faults, relist())
-        assert (
-            "a-1" in cluster.table.unverified
-            and cluster.table.fault_of("a-9") is not None
-            and cluster.table.revision >= 99
-        )
+    await cluster.store.txn([], [Delete(KEYS.endpoints, prefix=True), Delete(KEYS.faults, prefix=True)])
+    async with running(cluster):
+        await until(lambda: "a-1" in cluster.table.unverified, 15, "listed again")
+        assert cluster.table.fault_of("a-9") is not None
 
 
 async def test_no_model_is_unknown_before_anything_was_read(tokenizer):
