@@ -153,6 +153,7 @@ class Agent:
 
     async def _follow_restore(self, state: HostState) -> None:
         ca = (FOLDER / "ca.pem").read_text()
+        current_peers = []
         for address in state.other_controls:
             try:
                 cluster = (await api.call([address], ca, "info")).cluster
@@ -160,10 +161,13 @@ class Agent:
                 continue
             if cluster.restored_at > state.cluster.restored_at:
                 await self._leave_old_etcd(state, address, ca)
+            if cluster.restored_at == state.cluster.restored_at:
+                current_peers.append(address)
         if state.must_rejoin:
+            await api.call(current_peers, ca, "sync", api.build_request(state))  # it may have been removed
             async with lock_host():
                 if require_state() == state:
-                    await etcd_member.join(state, state.other_controls)
+                    await etcd_member.join(state, current_peers)
                     state.must_rejoin = False
                     state.save()
 

@@ -159,8 +159,6 @@ async def join(options: HostOptions, token: Token) -> None:
     controls = [control, *cluster.controls]
     request = api.build_request(state, token=token.secret)
     await preflight.check_cluster(state, await api.call(controls, ca, "check", request))
-    is_repeated = not state.unfinished
-    state.unfinished = "join"
     if not _begin(state, options):
         return
     request = replace(request, signing_requests=certificates.make_signing_requests(state.kind))
@@ -172,7 +170,7 @@ async def join(options: HostOptions, token: Token) -> None:
         await etcd_member.install()
         await etcd_member.join(state, state.other_controls)
         state.cluster = replace(state.cluster, controls=sorted([*state.other_controls, state.address]))
-    if is_repeated:  # all control hosts may have changed while it was off
+    if not state.unfinished:  # all control hosts may have changed while it was off
         units.write_endpoints(state)
         await units.restart_daemons(state)
     await _finish(state, options)

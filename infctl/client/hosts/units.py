@@ -14,6 +14,8 @@ from infctl.client.hosts.certificates import tls_files
 from infctl.client.hosts.state import ADMIN_PORT, CLIENT_PORT, FOLDER, NODE_PORT, PEER_PORT, HostState
 from infctl.client.local.cluster import program
 from infctl.config.context import Context, load_contexts, save_context
+from infctl.config.daemons.load import load_config
+from infctl.config.daemons.node import NodeConfig
 from infctl.config.host_address import in_url
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import StartFailed
@@ -152,8 +154,15 @@ def write_context(state: HostState, name: str = "", folder: Path = FOLDER, *, ma
 
 
 async def restart_daemons(state: HostState) -> None:
-    """Engines and streams continue. One that an operator has stopped stays stopped."""
+    """Engines and streams continue. One that an operator has stopped stays stopped.
+
+    Raises ConfigError for a node.yaml with which the daemon would not come back.
+    """
+    stops_groups = load_config(NodeConfig, FOLDER / "node.yaml").stop_groups_on_exit
     for unit in list_daemons(state):
         has_failed = await run("systemctl", "is-failed", unit, check=False)
         await run("systemctl", "reset-failed", unit, check=False)  # planned restarts must not use up its start limit
-        await run("systemctl", "--no-block", "restart" if has_failed else "try-restart", unit)
+        if unit == NODED and stops_groups and not has_failed:
+            await run("systemctl", "kill", "--kill-who=main", "--signal=KILL", unit, check=False)
+        else:
+            await run("systemctl", "--no-block", "restart" if has_failed else "try-restart", unit)
