@@ -13,7 +13,7 @@ WIDTH = 80
 # Commands that only have subcommands. They print their help when run without one.
 GROUPS = (
     *("", "debug", "streams", "gpu", "incident", "kv", "xid", "node", "dev", "drill"),
-    *("auth", "auth key", "config", "policy", "tools", "rollout", "controller"),
+    *("auth", "auth key", "cluster", "cluster token", "config", "policy", "tools", "rollout", "controller"),
 )
 _FOLDER = os.path.join(os.path.dirname(__file__), "help")
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz-")
