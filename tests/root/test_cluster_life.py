@@ -125,7 +125,7 @@ def test_hosts_join_and_a_pool_serves(site):
 
 def test_a_login_has_its_role_until_it_is_deleted(site):
     token = site.run("gpu-1", "infctl cluster token new operator --name amy")
-    site.run(WORKER, f"infctl login {token}; infctl login; infctl uncordon node/gpu-2; infctl logs group/llama-0")
+    site.run(WORKER, f"infctl login {token}; infctl login; infctl cordon node/gpu-3; infctl logs group/llama-0")
     site.run(WORKER, "infctl cluster token new control", code=77)
     site.run("gpu-1", "infctl delete user/amy --confirm amy")
     site.run(WORKER, "infctl get groups", code=77)
@@ -210,10 +210,17 @@ def test_everything_returns_after_a_power_loss_that_outlasts_certificates(site):
 
 
 def test_one_host_recovers_the_quorum_and_another_leaves(site):
-    for host in CONTROLS[1:]:
-        site.cut_power(host)
-    assert site.get("cluster status")["quorum"] is False
-    site.run("gpu-1", RECOVER_QUORUM)
+    before = read_launches(site)
+    with site.without_failed_requests("gpu-1"):
+        for host in CONTROLS[1:]:
+            site.cut_power(host)
+        assert site.get("cluster status")["quorum"] is False
+        site.run(WORKER, "systemctl stop infctl-cluster")  # so that it hears of the new etcd only after its lease
+        site.run("gpu-1", RECOVER_QUORUM)
+        until(lambda: not read_launches(site), "the leases have expired")
+        time.sleep(5)  # longer than a gateway trusts its last probe
+        site.run(WORKER, "systemctl start infctl-cluster")
+        until(lambda: read_launches(site).keys() & before.keys(), "the worker's launch is back")
     assert "still in the cluster" in site.run(WORKER, f"infctl cluster leave --confirm {WORKER}", code=6)
     site.run("gpu-1", f"infctl delete node/{WORKER} --force --confirm {WORKER}")
     site.run(WORKER, f"infctl cluster leave --confirm {WORKER}")

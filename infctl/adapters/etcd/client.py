@@ -325,12 +325,12 @@ class EtcdStore:
                 self._raise_if_closed()
                 raise
             else:
+                self.check_header(member, response.header)  # first: another cluster's revision says nothing about ours
                 revision = response.header.revision
                 is_stale = 0 < revision < known_revision
                 # old servers can serve a stale read after a pause, so confirm a read; a write cannot be stale
                 if is_stale and (stale_member is not None or not read):
                     raise self.hold(replaced(known_revision, revision))
-                self.check_header(member, response.header)
                 if not is_stale:
                     return response
                 stale_member = member

@@ -28,6 +28,7 @@ log = structlog.get_logger()
 
 PROBE_INTERVAL = 1.0
 PROBE_TTL_SECONDS = 3.0  # seconds that a successful probe counts; a busy machine may miss one or two
+RESTORE_GRACE_SECONDS = 120.0  # for every daemon to learn of a restored etcd, restart and register
 MAX_CONCURRENT = 32
 PROBES_PER_SECOND = 250  # after the first pass
 FOREVER = float("inf")
@@ -65,6 +66,7 @@ class UnverifiedLaunches:
         self._now = now
         self._launches: dict[str, UnverifiedLaunch] = {}
         self._window = PROBE_TTL_SECONDS
+        self._restored_at = -FOREVER
         self.added = asyncio.Event()
 
     def __contains__(self, launch: str) -> bool:
@@ -85,6 +87,13 @@ class UnverifiedLaunches:
         self._launches[launch] = UnverifiedLaunch(old.proven_at if old else proven_at, grace_seconds, until)
         self._report(launch)
         self.added.set()
+
+    def note_restore(self) -> None:
+        self._restored_at = self._now()
+
+    @property
+    def is_after_restore(self) -> bool:
+        return self._now() - self._restored_at < RESTORE_GRACE_SECONDS
 
     def settle(self, launch: str) -> None:
         """Remove a launch that etcd confirms again, or that is gone."""
@@ -152,6 +161,11 @@ class LeaseGrace:
         self._daemons = daemons or DaemonProbe(http)
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
 
+    @property
+    def _is_store_current(self) -> bool:
+        """Whether a daemon's absence from etcd says anything about that daemon."""
+        return not self._table.is_interrupted and not self._table.unverified.is_after_restore
+
     async def run(self) -> None:
         unverified = self._table.unverified
         loop = asyncio.get_running_loop()
@@ -172,7 +186,7 @@ class LeaseGrace:
             elapsed = now - counted_at
             counted_at = now
             for launch, state in unverified.items():
-                if not self._table.is_interrupted:
+                if self._is_store_current:
                     state.grace_seconds -= elapsed
                 if state.grace_seconds <= 0 or now >= state.until:
                     fields = {"launch": launch, **record_fields(self._table.record(launch))}
@@ -209,11 +223,7 @@ class LeaseGrace:
                 )
                 if daemon_result is ProbeResult.OVER:
                     liveness = Liveness.REFUSED
-                elif (
-                    daemon_result is ProbeResult.CUT_OFF
-                    and liveness is Liveness.ALIVE
-                    and not self._table.is_interrupted
-                ):
+                elif daemon_result is ProbeResult.CUT_OFF and liveness is Liveness.ALIVE and self._is_store_current:
                     # we reach etcd and its daemon does not, so the group's owner is unknown
                     liveness = Liveness.SILENT
             self._table.unverified.probed(launch, liveness)

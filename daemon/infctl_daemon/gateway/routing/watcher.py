@@ -224,9 +224,12 @@ class RoutingWatcher(RoutingTable):
         listings[keys.endpoints] = first  # last, when everything that could invalidate them is known
         self._listed = True
         generations = self._read_generations(listings[keys.groups].kvs)
-        is_unused = snapshot is not None and self._file is not None and not self.source
-        if snapshot and is_unused and _list_forgotten(snapshot.endpoints, snapshot.generations, generations):
-            await self._restore(snapshot, proven=True)
+        if snapshot is not None and self._file is not None and not self.source:
+            is_other_database = snapshot.cluster_id != self._store.cluster_id or first.revision < snapshot.revision
+            if is_other_database or _list_forgotten(snapshot.endpoints, snapshot.generations, generations):
+                await self._restore(snapshot, proven=True)
+        if self.source and (self.cluster_id != self._store.cluster_id or first.revision < self.revision):
+            self.unverified.note_restore()
         self._follow_lost_history(generations)
         outdated = {key(group) for group in self._forgotten for key in (keys.endpoint, keys.secret)}
         for prefix, listing in listings.items():
