@@ -328,6 +328,10 @@ class Keys:
         return f"{self.root}access/"
 
     @property
+    def ca_digest(self) -> str:
+        return f"{self.access}ca"
+
+    @property
     def join_tokens(self) -> str:
         return f"{self.access}tokens/"
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import shutil
 import subprocess
 import time
 from datetime import UTC, datetime, timedelta
@@ -105,6 +106,9 @@ def test_bad_tokens_and_names_are_refused(site):
     ):
         assert message in site.run(WORKER, f"{JOIN} {text}", code=77)
     assert "already has this name" in site.run(WORKER, f"{JOIN} {token.text} --name gpu-1", code=6)
+    rule = f"to {site.network[WORKER].address} ipproto tcp dport 2380 unreachable"
+    netns.ip([f"rule add {rule}"], site.network.router)
+    assert "cannot reach port 2380" in site.run(WORKER, f"{JOIN} {site.control_token}", code=2)
     assert not site.path(WORKER, "etc/infctl").exists()
 
 
@@ -161,6 +165,7 @@ def test_a_snapshot_from_before_a_rollout_is_restored(site):
         assert len(before) == 2
 
         assert "damaged" in site.run("gpu-2", f"head -c -1 {snapshot} >cut; SNAPSHOT=cut\n{RESTORE}", code=2)
+        assert "empty" in site.run("gpu-2", RESTORE, code=2)
         site.run("gpu-2", f"SNAPSHOT={snapshot}\n{RESTORE}")
         wait_until_whole(site)
         until(lambda: read_launches(site).keys() == before.keys(), "the same launches")
@@ -226,3 +231,15 @@ def test_one_host_recovers_the_quorum_and_another_leaves(site):
     site.run(WORKER, f"infctl cluster leave --confirm {WORKER}")
     assert not site.run(WORKER, "ls /etc/infctl; ! pgrep -u infctl-engine")
     assert WORKER not in str(site.get("cluster status"))
+
+
+def test_a_new_machine_restores_a_snapshot_that_is_newer_than_its_files(site):
+    shutil.copytree(site.path("gpu-1", "etc/infctl"), site.folder / "backup/infctl")
+    new_key = site.run("gpu-1", "infctl auth key new later --in-cluster")
+    shutil.copy(site.path("gpu-1", site.run("gpu-1", "infctl cluster snapshot")[1:]), site.folder / "backup/snapshot")
+    site.cut_power("gpu-1")
+    site.power_on("gpu-1")
+    shutil.copytree(site.folder / "backup", site.path("gpu-1", "root/backup"))
+    site.run("gpu-1", f"cp -r backup/infctl /etc; SNAPSHOT=backup/snapshot\n{RESTORE.strip()} --force")
+    until(lambda: site.complete("gpu-1", new_key).status_code != 401, "the newer key is accepted")
+    assert site.get("cluster status")["quorum"]

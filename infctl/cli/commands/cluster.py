@@ -217,12 +217,14 @@ def snapshot() -> None:
 
 
 def restore(
-    file: Annotated[str, typer.Argument(metavar="[FILE]", show_default=False)] = "",
+    file: Annotated[str | None, typer.Argument(metavar="[FILE]", show_default=False)] = None,
     confirm: Confirm = "",
     force: Force = False,
 ) -> None:
     from infctl.client.hosts import snapshots
 
+    if file == "":
+        raise UsageError("FILE is empty", hint="name a snapshot, or leave it out to use this host's own data")
     source = file or "this host's own"
     _confirm(f"Replace the data of all etcd members with {source}?", require_state(control=True).cluster.name, confirm)
     path = Path(file).expanduser().absolute() if file else None

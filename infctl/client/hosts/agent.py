@@ -132,11 +132,11 @@ class Agent:
         if state.must_rejoin:
             return
         registry = await self._connect(state)
-        await registry.check_in(api.build_request(state, report=self._build_report(state)))
         records = await registry.export_access()
         if require_state() != state:  # a restore has begun, and these may be the snapshot's
             return
-        save_access(registry, records)
+        save_access(registry, records)  # also on a removed host, whose gateway serves until it leaves
+        await registry.check_in(api.build_request(state, report=self._build_report(state)))
         controls = list_controls(await list_identities(registry.store, registry.keys))
         await self._adopt(state, replace(state.cluster, controls=controls or state.cluster.controls))
         await self._remove_stale_learners(registry)
@@ -191,7 +191,7 @@ def save_access(registry: Registry, records: dict[str, str]) -> None:
     """The gateway reads its keys from a file, so it has them also if it starts during an outage."""
     entries = [json.loads(value) for key, value in records.items() if key.startswith(registry.keys.api_keys)]
     _write_if_changed(FOLDER / "keys.yaml", units.KEYS_HEADER + json.dumps({"keys": entries}, indent=1))
-    _write_if_changed(snapshots.ACCESS_FILE, json.dumps(records))
+    _write_if_changed(snapshots.ACCESS_FILE, json.dumps({"machine": snapshots.identify_machine(), "records": records}))
 
 
 def _write_if_changed(path: Path, text: str) -> None:

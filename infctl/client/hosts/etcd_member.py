@@ -88,7 +88,8 @@ async def start(state: HostState, others: Mapping[str, str]) -> None:
         argv += ["--backend-bbolt-freelist-type", "array"]
     # A founder that has lost its data must not begin an empty cluster without roles at the same address.
     guard = [f"ExecStartPre=test -d {DATA}/member"] if has_data() else []
-    await units.write_unit(UNIT, "etcd", argv, "User=etcd", "StateDirectory=etcd", "StateDirectoryMode=0700", *guard)
+    settings = ("User=etcd", "StateDirectory=etcd", "StateDirectoryMode=0700", "Environment=NO_PROXY=*")
+    await units.write_unit(UNIT, "etcd", argv, *settings, *guard)
     await units.run("systemctl", "start", UNIT)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import socket
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from infctl import __version__
@@ -84,11 +86,26 @@ async def _check_unused(state: HostState) -> None:
     if existing := [str(path) for path in paths if path.exists()]:
         raise Conflict(f"this host was set up by hand: it has {', '.join(existing)}", hint="move them away")
     for port in _CONTROL_PORTS if state.is_control else (NODE_PORT,):
-        try:
-            socket.create_server((state.address, port), family=_family(state.address)).close()
-        except OSError as error:
-            message = f"cannot listen on port {port} of {state.address}: {str(error.strerror).partition(' (')[0]}"
-            raise ConfigError(message, reason="PortTaken", hint="see ss -ltnp, or choose another --address") from None
+        check_port(state.address, port)
+
+
+def check_port(address: str, port: int) -> None:
+    try:
+        socket.create_server((address, port), family=_family(address)).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise ConfigError(f"port {port} of {address} is taken", reason="PortTaken", hint="see ss -ltnp") from None
+        raise ConfigError(f"{address} is no address of this host", hint="see ip address") from None
+
+
+@contextlib.contextmanager
+def listen_as_member(state: HostState) -> Iterator[None]:
+    """Open etcd's ports, unless etcd has them, so that a control host can try them."""
+    with contextlib.ExitStack() as stack:
+        for port in (ETCD_PORT, ETCD_PEER_PORT) if state.is_control else ():
+            with contextlib.suppress(OSError):
+                stack.enter_context(socket.create_server((state.address, port), family=_family(state.address)))
+        yield
 
 
 async def check_cluster(state: HostState, reply: Reply) -> None:

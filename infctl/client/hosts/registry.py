@@ -19,13 +19,15 @@ from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.auth_init import grant_access
 from infctl.client.ops.identities import list_identities
 from infctl.config.host_address import in_url
-from infctl.domain.errors import Conflict, PermissionDenied
+from infctl.domain.errors import Conflict, PermissionDenied, StoreError
 from infctl.domain.ids import check_name
 from infctl.ports.store import Compare, Delete, Put
 from infctl.store.access_records import CONTROL, HOST_KINDS, Identity, TokenRecord
 from infctl.store.codec import decode, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.roles import Role
+
+Access = dict[str, str]  # all identities, tokens and API keys, by key
 
 _OUR_USER = re.compile(r"[a-z]+@.+\+[0-9a-f]{16}")  # an operator may have added others
 _TOKEN_HINT = "make a new one with infctl cluster token new"
@@ -91,9 +93,13 @@ class Registry:
             pass
 
     async def check_in(self, request: Request) -> Identity:
-        """Store the caller's report, and return who it is. Raises PermissionDenied."""
+        """Store the caller's report, and return who it is. Raises PermissionDenied or Conflict."""
         caller = _identity_of(request)
         kv = await self.store.get(self.keys.identities + caller.subject)
+        if kv is not None and decode(Identity, kv.value).is_removed:
+            raise Conflict(
+                f"{caller.subject} is being removed, and etcd may still need it", hint="infctl cluster status"
+            )
         if kv is None or not _is_same((stored := decode_stored(Identity, kv.value)).record, caller):
             raise PermissionDenied(
                 f"{caller.subject} is not in the cluster", hint="on a host, run infctl cluster leave"
@@ -112,9 +118,15 @@ class Registry:
         for kv in (await self.store.range(self.keys.join_tokens)).kvs:
             if decode(TokenRecord, kv.value).expires + DEFAULT_TTL < time.time():  # until then, the refusal says why
                 await self.store.txn([], [Delete(kv.key)])
+        failure = None
         for identity in identities:
             if identity.is_removed:
-                await self._finish_removal(identity)
+                try:
+                    await self._finish_removal(identity)
+                except StoreError as error:  # the next removal may be what this one waits for
+                    failure = error
+        if failure:
+            raise failure
 
     async def _finish_removal(self, identity: Identity) -> None:
         if identity.kind == CONTROL:
@@ -125,13 +137,12 @@ class Registry:
         if kv and decode(Identity, kv.value).is_removed:
             await self.store.txn([Compare.unchanged(kv.key, kv.mod_revision)], [Delete(kv.key)])
 
-    async def export_access(self) -> dict[str, str]:
-        """Return all identities, tokens and API keys."""
+    async def export_access(self) -> Access:
         listings = [await self.store.range(prefix) for prefix in (self.keys.identities, self.keys.access)]
         return {kv.key: kv.value.decode() for listing in listings for kv in listing.kvs}
 
-    async def import_access(self, records: Mapping[str, str]) -> None:
-        """Replace them, so that a restore neither locks a new host out nor revives a revoked key."""
+    async def import_access(self, records: Access) -> None:
+        """Replace the stored ones, so that a restore neither locks a new host out nor revives a revoked key."""
         for key in (await self.export_access()).keys() - records.keys():
             await self.store.txn([], [Delete(key)])
         for key, value in records.items():

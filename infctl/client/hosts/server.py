@@ -12,8 +12,18 @@ from aiohttp import web
 from infctl import __version__
 from infctl.client.hosts import certificates
 from infctl.client.hosts.api import REFUSALS
+from infctl.client.hosts.preflight import is_open
 from infctl.client.hosts.registry import Registry
-from infctl.client.hosts.state import FOLDER, JOIN_PORT, HostState, Reply, Request, require_state
+from infctl.client.hosts.state import (
+    ETCD_PEER_PORT,
+    ETCD_PORT,
+    FOLDER,
+    JOIN_PORT,
+    HostState,
+    Reply,
+    Request,
+    require_state,
+)
 from infctl.domain.errors import InfctlError, PermissionDenied, StoreUnavailable, UsageError
 from infctl.store.access_records import CONTROL, HOST_KINDS, WORKER
 from infctl.store.roles import Role
@@ -76,6 +86,9 @@ class JoinServer:
             hint = "hosts must reach each other without NAT; choose another --address"
             raise PermissionDenied(f"the request for {identity.address} comes from {http.remote}", hint=hint)
         if action == "check":
+            for port in (ETCD_PORT, ETCD_PEER_PORT) if identity.kind == CONTROL else ():
+                if not await is_open(identity.address, port):
+                    raise UsageError(f"{state.name} cannot reach port {port} of this host", hint="check the firewall")
             etcd_version = (await registry.store.status()).version
             return Reply(cluster=state.cluster, version=__version__, etcd_version=etcd_version)
         files = certificates.sign(identity, state.cluster, request.signing_requests)

@@ -11,6 +11,7 @@ import secrets
 import shutil
 import signal
 import socket
+import time
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from infctl import __version__
-from infctl.client.hosts import api, certificates, etcd_member, preflight, units
+from infctl.client.hosts import api, certificates, etcd_member, preflight, snapshots, units
 from infctl.client.hosts.agent import save_access
 from infctl.client.hosts.etcd_member import retry
 from infctl.client.hosts.registry import Registry
@@ -65,7 +66,7 @@ def _resume(options: HostOptions, kind: str, *, is_founder: bool) -> HostState |
 
 def _new_state(options: HostOptions, kind: str, cluster: ClusterInfo, command: str) -> HostState:
     return HostState(
-        name=options.name or socket.gethostname().partition(".")[0].lower(),
+        name=options.name or socket.gethostname().partition(".")[0].lower().replace("_", "-"),
         address=options.address or preflight.find_address(cluster.controls),
         kind=kind,
         secret=secrets.token_hex(32),
@@ -142,6 +143,7 @@ async def _set_up_etcd(registry: Registry, state: HostState) -> None:
     await registry.auth.enable()
     await registry.register(state.identity)
     await registry.store.put(registry.keys.dedicated, b"{}")
+    await registry.store.put(registry.keys.ca_digest, snapshots.read_ca_digest())
     await store_key(registry.store, registry.keys, {"name": "first", "sha256": digest_of(FIRST_KEY.read_text())})
 
 
@@ -158,7 +160,9 @@ async def join(options: HostOptions, token: Token) -> None:
     await preflight.check_host(state, options.on_progress, force=options.force)
     controls = [control, *cluster.controls]
     request = api.build_request(state, token=token.secret)
-    await preflight.check_cluster(state, await api.call(controls, ca, "check", request))
+    with preflight.listen_as_member(state):
+        reply = await api.call(controls, ca, "check", request)
+    await preflight.check_cluster(state, reply)
     if not _begin(state, options):
         return
     request = replace(request, signing_requests=certificates.make_signing_requests(state.kind))
@@ -209,6 +213,8 @@ async def leave(state: HostState) -> None:
     if state.is_control:
         data = etcd_member.DATA
         folders += [Path("/var/lib/infctl/gateway"), etcd_member.PROGRAMS, data, *data.parent.glob("infctl.old-*")]
+        with contextlib.suppress(OSError):  # or the next cluster would count and prune them as its own
+            snapshots.SNAPSHOTS.rename(f"{snapshots.SNAPSHOTS}.old-{time.time_ns()}")
         remove_context(state.cluster.name, Path(state.contexts_file))
     for folder in folders:
         shutil.rmtree(folder, ignore_errors=True)

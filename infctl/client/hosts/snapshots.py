@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import mmap
 import shutil
 import time
 from collections.abc import Callable
@@ -14,11 +15,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from infctl.client.hosts import certificates, etcd_member, units
+from infctl.client.hosts import certificates, etcd_member, preflight, units
 from infctl.client.hosts.etcd_member import DATA, PROGRAMS
-from infctl.client.hosts.preflight import is_open
 from infctl.client.hosts.registry import Registry, peer_url
-from infctl.client.hosts.state import ETCD_PORT, FOLDER, HostState
+from infctl.client.hosts.state import ETCD_PORT, FOLDER, STATE_FILE, HostState
+from infctl.client.hosts.tokens import digest_ca
 from infctl.client.ops.controller import set_paused
 from infctl.config.host_address import in_url
 from infctl.domain.errors import ConfigError, InfctlError, NodeUnreachable
@@ -29,6 +30,11 @@ SCHEDULED = "scheduled"
 MAX_SCHEDULED = 5
 _DATABASE = "member/snap/db"
 _DIGEST_BYTES = 32  # etcd appends the SHA-256
+
+
+def identify_machine() -> str:
+    """Tell the files that the agent keeps current from a backup of them, which may be older than a snapshot."""
+    return Path("/etc/machine-id").read_text().strip()
 
 
 def last_taken_at() -> float:
@@ -70,13 +76,29 @@ def verify(path: Path) -> None:
             raise ConfigError(f"{path} is damaged, or is no etcd snapshot", hint=f"choose another from {SNAPSHOTS}")
 
 
+def read_ca_digest() -> bytes:
+    return digest_ca((FOLDER / "ca.pem").read_text()).hex().encode()
+
+
+def _check_cluster(path: Path) -> None:
+    """`init` has stored the CA's digest, and etcd's file holds values as they are."""
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        if content.find(read_ca_digest()) < 0:
+            raise ConfigError(f"{path} is a snapshot of another cluster", hint=f"choose another from {SNAPSHOTS}")
+
+
 async def restore(state: HostState, snapshot: Path | None, on_progress: Callable[[str], None], *, force: bool) -> None:
     """Make this host the only member, with a snapshot or its own data. The others join it. Raises InfctlError."""
     access = json.loads(ACCESS_FILE.read_bytes())
+    preflight.check_port(state.address, 0)
     if snapshot:
         verify(snapshot)
+        _check_cluster(snapshot)
     elif not (DATA / _DATABASE).exists():
         raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
+    FOLDER.chmod(0o755)  # a copy may have lost its modes
+    for path in filter(Path.exists, [*preflight.list_files(state), FOLDER / STATE_FILE]):
+        path.chmod(0o644 if path.suffix == ".pem" else 0o600)
     certificates.sign_own(state)
     await etcd_member.install()
     restored_at = max(time.time(), state.cluster.restored_at + 1)
@@ -87,7 +109,8 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     state.save()
     on_progress("stopping etcd on all control hosts; engines and gateways keep serving")
     await etcd_member.stop()
-    if not (units.UNITS / f"{units.AGENT}.service").exists():  # a new machine with a copy of the old one's files
+    is_new_machine = access["machine"] != identify_machine()
+    if is_new_machine or not (units.UNITS / f"{units.AGENT}.service").exists():
         await units.install(state, force=force)
         units.write_context(state, make_current=True)
     await units.run("systemctl", "start", units.AGENT)  # which tells the others
@@ -100,7 +123,11 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
         if snapshot:
             pause = partial(set_paused, registry.store, registry.keys, paused=True, reason=f"restored {snapshot.name}")
             await etcd_member.retry("start etcd", pause)
-        await etcd_member.retry("restore the hosts' access", lambda: registry.import_access(access))
+        if is_new_machine:
+            on_progress("hosts, users, tokens and API keys are as in the snapshot")
+            await etcd_member.retry("register this host", lambda: registry.register(state.identity))
+        else:
+            await etcd_member.retry("restore the hosts' access", lambda: registry.import_access(access["records"]))
     await units.restart_daemons(state)
     state.unfinished = ""
     state.save()
@@ -128,5 +155,5 @@ async def _build_data(state: HostState, snapshot: Path | None, restored_at: floa
 
 async def _check_stopped(addresses: list[str]) -> None:
     for address in addresses:
-        if await is_open(address, ETCD_PORT):
+        if await preflight.is_open(address, ETCD_PORT):
             raise NodeUnreachable(f"etcd still runs on {address}")

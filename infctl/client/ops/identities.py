@@ -49,6 +49,11 @@ async def check_removal(store: Store, keys: Keys, subject: str, *, force: bool) 
         raise NotFound(f"{subject} not found", hint="infctl cluster status")
     if identity and list_controls(identities) == [identity.address]:
         raise Conflict(f"{subject} is the last control host", hint="to end the cluster, run infctl cluster leave there")
+    if identity and identity.kind == CONTROL and not force:
+        others = [host.name for host in identities if host.address in list_controls(identities) and host != identity]
+        down = [host for host in others if host not in snapshot.node_leases]
+        if down and name in snapshot.node_leases:
+            raise Conflict(f"the control host {down[0]} is down", hint="start or delete it first, or add --force")
     if kind == "user":
         return identity
     if identity is None and name in snapshot.node_leases:

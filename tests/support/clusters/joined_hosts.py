@@ -49,6 +49,7 @@ class JoinedHosts:
         shutil.copy(ETCDCTL, self.path(name, "usr/bin/etcdctl"))
         shutil.copytree(self.folder / "model", self.path(name, "models/llama-3.1-8b"))
         self.run(name, f"hostname {name}; ln -s {sys.prefix} /opt/sglang")
+        self.run(name, "systemctl set-environment https_proxy=http://127.0.0.1:9")  # which nothing may use
 
     def path(self, name, path):
         return self.machines[name].root / path
