@@ -9,6 +9,7 @@ from typing import Any
 
 COUNT = "infctl_k"
 RECEIPT = "infctl_ack"
+PROBE_PREFIX = "probe-"  # of the ids of the daemon's probes
 
 Original = Callable[..., Any]
 Hooks = dict[str, Callable[..., Any]]  # by target below `sglang.srt`; each gets the original function first

@@ -8,9 +8,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original
-
-PROBE_PREFIX = "probe-"  # of the ids of the daemon's probes
+from infctl_engine.replay import PROBE_PREFIX, Hooks, Original
 
 
 def _skip_compiler_for_probe(info: Any) -> contextlib.AbstractContextManager[Any]:

@@ -32,7 +32,9 @@ MAX_GROWTH_MIB = 16.0
 MAX_GROWTH_FILES = 8
 
 # See docs/reference/etcd-keys.md.
-_DURABLE_KEYS = re.compile(r"nodes/noded[^/]*/(spec|status|notification)|groups/[^/]+/generation|peer-key|format.*")
+_DURABLE_KEYS = re.compile(
+    r"nodes/noded[^/]*/(spec|status|notification|history)|groups/[^/]+/generation|peer-key|format.*"
+)
 _EXPIRING_KEYS = re.compile(
     r"(nodes|gateways|events|faults|suspicions|intents|streams|idem|responses|tools|tool-data)/.*"
 )

@@ -21,7 +21,7 @@ from infctl.store.records import GroupSpec
 from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
 from infctl_engine.protocol import streamed_deltas
-from infctl_engine.seeds import PROBE_PREFIX
+from infctl_engine.replay import PROBE_PREFIX
 
 DEADLINE = 60.0
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
