@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -43,18 +45,28 @@ def merge(older: Sequence[KeyValue], newer: Sequence[KeyValue]) -> tuple[KeyValu
 
 
 class MigratingStore:
-    """`prefixes` are read from etcd too; `run` narrows them to those that it has keys under."""
+    """`prefixes` are read from etcd too; `run` narrows them to those that it has keys under.
 
-    def __init__(self, etcd: Store, valkey: RequestStore, prefixes: Sequence[str]) -> None:
+    The file `marker` exists while it has none, for a process that starts during an etcd outage.
+    """
+
+    def __init__(self, etcd: Store, valkey: RequestStore, prefixes: Sequence[str], marker: Path | None = None) -> None:
         self._etcd = etcd
         self._valkey = valkey
         self._prefixes = tuple(prefixes)
-        self._in_etcd = self._prefixes
+        self._marker = marker
+        self._in_etcd = () if marker and os.path.exists(marker) else self._prefixes
 
     async def run(self) -> None:
         while True:
-            with contextlib.suppress(StoreError):
+            with contextlib.suppress(StoreError, OSError):
+                had_keys = bool(self._in_etcd)
                 self._in_etcd = tuple([prefix for prefix in self._prefixes if await self._has_keys(prefix)])
+                if self._marker and self._in_etcd:
+                    self._marker.unlink(missing_ok=True)
+                elif self._marker and had_keys:
+                    self._marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    self._marker.touch()
             await asyncio.sleep(CHECK_INTERVAL)
 
     async def _has_keys(self, prefix: str) -> bool:

@@ -114,13 +114,23 @@ async def test_scan_yields_each_key_of_several_pages_once(store, lease):
     assert sorted([kv.key async for kv in store.scan(KEYS.streams)]) == keys
 
 
-async def test_scan_during_migration_prefers_the_new_store(store, lease):
+async def test_scan_during_migration_prefers_the_new_store(store, lease, tmp_path):
     old_key, shared_key = KEYS.stream(new_request()), KEYS.stream(new_request())
     old_store = MemoryStore()
     await old_store.txn([], [Put(old_key, b"old"), Put(shared_key, b"old")])
     await store.txn([], [Put(shared_key, b"new", lease)])
-    both = MigratingStore(old_store, store, [KEYS.streams])
+    both = MigratingStore(old_store, store, [KEYS.streams], tmp_path / "migrated")
     assert [(kv.key, kv.value) async for kv in both.scan(KEYS.streams)] == [(shared_key, b"new"), (old_key, b"old")]
+
+
+async def test_a_start_during_an_etcd_outage_knows_that_the_migration_is_over(store, tmp_path):
+    etcd = MemoryStore()
+    marker = tmp_path / "migrated"
+    first_run = asyncio.create_task(MigratingStore(etcd, store, [KEYS.streams], marker).run())
+    await until(marker.exists, 10, "etcd is found empty")
+    first_run.cancel()
+    etcd.unavailable = True
+    assert await MigratingStore(etcd, store, [KEYS.streams], marker).get(KEYS.stream(new_request())) is None
 
 
 async def test_batch_over_partitions(store, lease):

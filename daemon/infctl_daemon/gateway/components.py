@@ -199,6 +199,7 @@ class Components:
                 *target,
                 etcd=store,
                 keys=context.keys,
+                migrated_marker=self.settings.state_file("migrated"),
                 ttl=_retention(context.limits),
                 on_loss=self._on_store_loss,
                 on_shards_changed=lambda: self.renewal.mark_all_lost(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from pathlib import Path
 
 import structlog
 
@@ -35,6 +36,7 @@ class ValkeyBackend:
         *,
         etcd: Store,
         keys: Keys,
+        migrated_marker: Path,
         ttl: float,
         on_loss: Callable[[], None],
         on_shards_changed: Callable[[], None],
@@ -44,7 +46,7 @@ class ValkeyBackend:
         self._url = address.url
         self._keys = keys
         self._valkey = ValkeyStore(address, credentials, keys.root)
-        self.store = MigratingStore(etcd, self._valkey, keys.request_data)
+        self.store = MigratingStore(etcd, self._valkey, keys.request_data, migrated_marker)
         self.is_shard_down = self._valkey.is_shard_down
         self.is_down = False  # as a whole
         self.disturbed_at = -math.inf  # when it last was down, or its primaries changed
