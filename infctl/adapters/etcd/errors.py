@@ -123,7 +123,7 @@ _TLS_FAILURES = (
 
 
 def _classify_tls(text: str) -> StoreUnavailable | None:
-    lower_text = text.lower()
+    lower_text = text.lower().replace("tcp handshaker", "")  # that is a host that does not answer
     for patterns, reason, message, hint in _TLS_FAILURES:
         if any(pattern in lower_text for pattern in patterns):
             return StoreUnavailable(f"{message} ({text})", reason=reason, hint=hint)

@@ -191,7 +191,7 @@ def save_access(registry: Registry, records: dict[str, str]) -> None:
     """The gateway reads its keys from a file, so it has them also if it starts during an outage."""
     entries = [json.loads(value) for key, value in records.items() if key.startswith(registry.keys.api_keys)]
     _write_if_changed(FOLDER / "keys.yaml", units.KEYS_HEADER + json.dumps({"keys": entries}, indent=1))
-    _write_if_changed(snapshots.ACCESS_FILE, json.dumps({"machine": snapshots.identify_machine(), "records": records}))
+    _write_if_changed(snapshots.ACCESS_FILE, json.dumps(records))
 
 
 def _write_if_changed(path: Path, text: str) -> None:

@@ -193,7 +193,7 @@ async def check_removed(state: HostState) -> None:
 
 
 async def leave(state: HostState) -> None:
-    """Stop and remove what `init` or `join` has set up. Snapshots, models and caches stay."""
+    """Stop and remove what `init` or `join` has set up. Snapshots are set aside; models and caches stay."""
     state.unfinished = "leave"
     state.save()
     for unit in (units.AGENT, *units.list_daemons(state), *([etcd_member.UNIT] if state.is_control else [])):

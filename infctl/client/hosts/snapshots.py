@@ -32,11 +32,6 @@ _DATABASE = "member/snap/db"
 _DIGEST_BYTES = 32  # etcd appends the SHA-256
 
 
-def identify_machine() -> str:
-    """Tell the files that the agent keeps current from a backup of them, which may be older than a snapshot."""
-    return Path("/etc/machine-id").read_text().strip()
-
-
 def last_taken_at() -> float:
     return max((file.stat().st_mtime for file in SNAPSHOTS.glob("*.db")), default=0.0)
 
@@ -89,13 +84,17 @@ def _check_cluster(path: Path) -> None:
 
 async def restore(state: HostState, snapshot: Path | None, on_progress: Callable[[str], None], *, force: bool) -> None:
     """Make this host the only member, with a snapshot or its own data. The others join it. Raises InfctlError."""
-    access = json.loads(ACCESS_FILE.read_bytes())
     preflight.check_port(state.address, 0)
     if snapshot:
         verify(snapshot)
         _check_cluster(snapshot)
     elif not (DATA / _DATABASE).exists():
         raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
+    if not (
+        units.UNITS / f"{units.AGENT}.service"
+    ).exists():  # a new machine, whose copy may be older than the snapshot
+        ACCESS_FILE.unlink(missing_ok=True)
+    access = json.loads(ACCESS_FILE.read_bytes()) if ACCESS_FILE.exists() else None
     FOLDER.chmod(0o755)  # a copy may have lost its modes
     for path in filter(Path.exists, [*preflight.list_files(state), FOLDER / STATE_FILE]):
         path.chmod(0o644 if path.suffix == ".pem" else 0o600)
@@ -109,8 +108,7 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
     state.save()
     on_progress("stopping etcd on all control hosts; engines and gateways keep serving")
     await etcd_member.stop()
-    is_new_machine = access["machine"] != identify_machine()
-    if is_new_machine or not (units.UNITS / f"{units.AGENT}.service").exists():
+    if access is None:
         await units.install(state, force=force)
         units.write_context(state, make_current=True)
     await units.run("systemctl", "start", units.AGENT)  # which tells the others
@@ -123,11 +121,11 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
         if snapshot:
             pause = partial(set_paused, registry.store, registry.keys, paused=True, reason=f"restored {snapshot.name}")
             await etcd_member.retry("start etcd", pause)
-        if is_new_machine:
+        if access is None:
             on_progress("hosts, users, tokens and API keys are as in the snapshot")
             await etcd_member.retry("register this host", lambda: registry.register(state.identity))
         else:
-            await etcd_member.retry("restore the hosts' access", lambda: registry.import_access(access["records"]))
+            await etcd_member.retry("restore the hosts' access", lambda: registry.import_access(access))
     await units.restart_daemons(state)
     state.unfinished = ""
     state.save()
