@@ -26,6 +26,7 @@ from infctl_daemon.engine.sim.ranks.request import Request
 from infctl_daemon.engine.sim.sampling.recite import recital
 from infctl_daemon.engine.sim.sampling.token_fault import TokenFault
 from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, origin
+from infctl_engine.replay import PROBE_PREFIX
 
 log = logging.getLogger("sim")
 
@@ -246,6 +247,8 @@ class Scheduler:
     def _compile(self, batch: list[Request]) -> float:
         """Return the seconds that `batch` stalls the scheduler for features that this launch has not used yet."""
         new = {feature for request in batch for feature in request.features} - self._compiled
+        if new and batch[0].rid.startswith(PROBE_PREFIX):  # the plugin runs their sampler without the compiler
+            new -= {"sampled", "seeded"}
         self._compiled |= new
         if self._options.first_use_seconds:
             for feature in sorted(new):
