@@ -42,7 +42,7 @@ def test_a_group_and_then_its_pool_are_deleted(infctl: Run, endpoint: str) -> No
         (("group/a", "--force"), 2, "pass --confirm group/a"),
         (("group/a", "--force", "--confirm", "b"), 2, "does not match"),
         (("group/b", "--confirm", "b"), 5, "group/b not found"),
-        (("node/n", "--confirm", "n"), 2, "is not an address"),
+        (("gateway/n", "--confirm", "n"), 2, "is not an address"),
     ):
         process = infctl("delete", *words, **CLUSTER_ENV)
         assert (process.returncode, process.stdout) == (code, ""), process.stderr

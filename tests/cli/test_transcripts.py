@@ -256,6 +256,24 @@ SESSIONS: dict[str, str] = {
     "auth.key.new": """
         auth key new amy --keys-file keys.yaml
         ! auth key new amy --keys-file keys.yaml""",
+    "auth.key.ls": "auth key ls -o json",
+    "auth.key.revoke": "auth key revoke 3f2a",
+    "login": """
+        login
+        ! login infctl-admin-cut""",
+    "cluster.status": "cluster status -o xml",
+    "cluster.token.new": """
+        cluster token new worker
+        ! cluster token new operator""",
+    "cluster.token.ls": "cluster token ls -o json",
+    "cluster.token.revoke": "cluster token revoke 3f2a",
+    # These would change this machine, so only tests/root runs them.
+    "cluster.init": "cluster init --dry-run --address 0.0.0.0",
+    "cluster.join": "cluster join",
+    "cluster.restore": "cluster restore a b",
+    "cluster.snapshot": "cluster snapshot now",
+    "cluster.leave": "cluster leave now",
+    "cluster.agent": "cluster agent now",
     "config.get-contexts": """
         config get-contexts
         ! config get-contexts""",
