@@ -243,3 +243,12 @@ def test_a_new_machine_restores_a_snapshot_that_is_newer_than_its_files(site):
     site.run("gpu-1", f"cp -r backup/infctl /etc; SNAPSHOT=backup/snapshot\n{RESTORE.strip()} --force")
     until(lambda: site.complete("gpu-1", new_key).status_code != 401, "the newer key is accepted")
     assert site.get("cluster status")["quorum"]
+
+
+def test_an_emptied_etcd_locks_no_client_out(site):
+    tls = "--cacert ca.pem --cert control.pem --key control.key"
+    endpoint = f"https://{site.network['gpu-1'].address}:2379"
+    site.run("gpu-1", f"cd /etc/infctl; etcdctl {tls} --endpoints {endpoint} del --prefix /infctl")
+    until(lambda: "has been emptied" in site.machines["gpu-1"].journal("infctl-cluster"), "the agent notices")
+    assert "first" in site.path("gpu-1", "etc/infctl/keys.yaml").read_text()
+    assert site.complete("gpu-1", site.key).status_code != 401

@@ -189,6 +189,8 @@ class Agent:
 
 def save_access(registry: Registry, records: dict[str, str]) -> None:
     """The gateway reads its keys from a file, so it has them also if it starts during an outage."""
+    if registry.keys.ca_digest not in records:  # copying its lack of keys would lock every client out
+        raise StoreUnavailable("etcd has been emptied; the API keys stay", hint="run infctl cluster restore FILE")
     entries = [json.loads(value) for key, value in records.items() if key.startswith(registry.keys.api_keys)]
     _write_if_changed(FOLDER / "keys.yaml", units.KEYS_HEADER + json.dumps({"keys": entries}, indent=1))
     _write_if_changed(snapshots.ACCESS_FILE, json.dumps(records))
