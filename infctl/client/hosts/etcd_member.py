@@ -29,7 +29,7 @@ T = TypeVar("T")
 UNIT = "etcd"
 DATA = Path("/var/lib/etcd/infctl")
 PROGRAMS = Path("/usr/local/lib/infctl")
-STEP_SECONDS = 120.0  # a learner copies a full database of 2 GB sooner
+STEP_SECONDS = 120.0  # for a learner to copy a full database of 2 GB at 20 MB/s
 
 
 async def retry(what: str, attempt: Callable[[], Awaitable[T]], hint: str = "see journalctl -u etcd") -> T:

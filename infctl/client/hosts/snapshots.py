@@ -90,9 +90,8 @@ async def restore(state: HostState, snapshot: Path | None, on_progress: Callable
         _check_cluster(snapshot)
     elif not (DATA / _DATABASE).exists():
         raise ConfigError("this host has no etcd data", hint=f"name a snapshot, for example from {SNAPSHOTS}")
-    if not (
-        units.UNITS / f"{units.AGENT}.service"
-    ).exists():  # a new machine, whose copy may be older than the snapshot
+    is_new_machine = not (units.UNITS / f"{units.AGENT}.service").exists()
+    if is_new_machine:  # its copy may be older than the snapshot
         ACCESS_FILE.unlink(missing_ok=True)
     access = json.loads(ACCESS_FILE.read_bytes()) if ACCESS_FILE.exists() else None
     FOLDER.chmod(0o755)  # a copy may have lost its modes

@@ -11,6 +11,7 @@ from hashlib import sha256
 import msgspec
 
 from infctl.client.hosts.state import digest_of
+from infctl.client.ops.cluster_keys import ID_LENGTH
 from infctl.config.host_address import host_address
 from infctl.domain.errors import UsageError
 from infctl.ports.store import Store
@@ -18,7 +19,6 @@ from infctl.store.access_records import TokenRecord
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 
-ID_LENGTH = 12
 DEFAULT_TTL = 24 * 3600.0  # as kubeadm's
 
 

@@ -23,7 +23,7 @@ from infctl.store.keys import Keys
 from infctl.store.pool_revisions import stored_settings
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
-from infctl_daemon.gateway.routing.lease_grace import PROBE_TTL_SECONDS
+from infctl_daemon.gateway.routing.lease_grace import PROBE_INTERVAL, PROBE_TTL_SECONDS
 from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
@@ -34,7 +34,6 @@ log = structlog.get_logger()
 FIRST_RETRY_SECONDS = 0.2
 MAX_RETRY_SECONDS = 5.0
 SNAPSHOT_AFTER = 0.5  # seconds that a start waits for etcd before it uses the snapshot
-RELIST_SECONDS = 1.0  # as often as the launches that etcd lacks are probed
 
 
 class RoutingWatcher(RoutingTable):
@@ -111,7 +110,7 @@ class RoutingWatcher(RoutingTable):
             tasks.create_task(self._keep_watching())
             while True:
                 await self._store.wait_replaced()
-                await asyncio.sleep(RELIST_SECONDS)  # calls to the old database end meanwhile
+                await asyncio.sleep(PROBE_INTERVAL)  # calls to the old database end meanwhile
                 self._store.accept_replacement()
 
     async def _keep_watching(self) -> None:
@@ -137,7 +136,7 @@ class RoutingWatcher(RoutingTable):
             self.ready.set()
             if self._forgotten:
                 self._mark_interrupted("")
-                await asyncio.sleep(RELIST_SECONDS)
+                await asyncio.sleep(PROBE_INTERVAL)
                 continue
             self._interrupted.clear()
             try:
