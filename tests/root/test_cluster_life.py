@@ -182,6 +182,8 @@ def test_certificates_have_renewed_twice(site):
 
     with site.without_failed_requests(*CONTROLS):
         until(have_renewed, "two renewals")
+    as_engine = "setpriv --reuid infctl-engine --regid infctl-engine --clear-groups"
+    site.run(WORKER, f"{as_engine} test -r /run/infctl/node/tls/key.pem")  # its daemon has restarted since the launch
     checks = [check["message"] for check in site.get("doctor")["checks"] if check["check"] == "certificates"]
     assert all(owner in str(checks) for owner in ("etcd ", "group/", "peer port", f"on node/{WORKER}")), checks
     assert "expired" not in str(checks)

@@ -11,6 +11,7 @@ import asyncio
 import os
 import ssl
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from infctl.config.security.tls_check import try_files
@@ -32,8 +33,11 @@ def try_engine_files(files: TlsFiles | None, address: str) -> None:
 class EngineTls:
     """`files` come from `engineTls`; the copies go into `folder`. `run` keeps them up to date."""
 
-    def __init__(self, files: TlsFiles, address: str, folder: Path, log: Logger) -> None:
-        """Raises ConfigError."""
+    def __init__(
+        self, files: TlsFiles, address: str, folder: Path, log: Logger, share: Callable[[Path], None] | None = None
+    ) -> None:
+        """`share` lets the engines' user read a copy. Raises ConfigError."""
+        self._share = share
         self._files = files
         self._address = address
         self._log = log
@@ -57,6 +61,8 @@ class EngineTls:
             try_engine_files(self._files, self._address)
             for source, copy in zip(self._files.paths, self._copies.paths, strict=True):
                 _write_in_place(copy, source.read_bytes())
+                if self._share:  # systemd closes the run directory again at each start of the daemon
+                    self._share(copy)
 
     def make_ready(self) -> None:
         """Ensure that a new engine has a valid certificate, if only the previous one. Raises ConfigError."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -156,8 +157,9 @@ class Agent:
         standbys = StateFile(settings.state_dir / "standby")
         recorded = [*states, *map(standbys.read, standbys.groups())]
         images.runtime.abandon_all_but([group.launch for group in recorded if group.unfinished])
+        share = partial(settings.engine_user.share, within=settings.run_dir) if settings.engine_user else None
         engine_tls = (
-            EngineTls(settings.engine_tls, settings.address, settings.run_dir / "tls", self._log)
+            EngineTls(settings.engine_tls, settings.address, settings.run_dir / "tls", self._log, share)
             if settings.engine_tls
             else None
         )
