@@ -173,7 +173,8 @@ class LeakCheck:
         delay = self._cluster.settings.resume_seconds + LONGEST_SECONDS + AFTERMATH_SECONDS  # the gateway may be frozen
         timeline = self._report.timeline
         has_outage = timeline.find(timeline.store_outages, Span(ended_at, ended_at + delay))
-        return not record.owner.startswith(GATEWAYS[1]) and not has_outage
+        is_gateway_gone = record.owner.startswith((GATEWAYS[1], "node/"))  # a daemon ends the orphans of a dead one
+        return not is_gateway_gone and not has_outage
 
     async def _find_files(self) -> list[str]:
         """Find whatever is named after a group or a launch, except the logs."""

@@ -25,6 +25,7 @@ from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
 from infctl_daemon.gateway.telemetry.bystanders import BystanderMonitor
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime import log as logging
+from infctl_daemon.runtime.tuning import collect_garbage
 
 log = structlog.get_logger()
 TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table and a first routable group
@@ -162,6 +163,7 @@ class Gateway(Components):
             self._run_once_open(self._probes.run),
             *(self._run_once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self._shedder.run(),
+            collect_garbage(self.registry.streams),
             *(component.run() for component in self._crash_handling),
             self.stream_metrics.impacts.run(self._write_impact),
             BystanderMonitor(self.context, self.table, self.registry, self.prefill_queue, self.stream_metrics).run(),
