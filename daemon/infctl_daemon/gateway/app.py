@@ -39,10 +39,13 @@ class Gateway(Components):
         super().__init__(settings, store, tokenizers)
         self._opened = asyncio.Event()
         self._replaced = asyncio.Event()
-        self.table.on_gap = self._rotate_leases
+        self.table.on_gap = self._renew_in_store
 
-    def _rotate_leases(self) -> None:
-        """A restored etcd does not know them, and nothing else would tell, because they are never renewed."""
+    def _renew_in_store(self) -> None:
+        """A restored etcd may lack our key and leases, and nothing else would tell, because they are never renewed."""
+        self._peer_key.may_be_lost.set()
+        if self._valkey:
+            self._valkey.etcd_lease.rotate()
         for lease in (self.expiring_lease, self._impact_lease, self.response_store.lease, *self._crash_handling):
             if isinstance(lease, RotatingLease):
                 lease.rotate()

@@ -102,7 +102,7 @@ async def serve(
                     instance.record(detached=url)
                     detached = True
                 else:
-                    await _supervise(cluster, groups, on_progress, terminated)
+                    await _supervise(cluster, store, groups, on_progress, terminated)
                     terminated.clear()
                     on_progress("waiting for running requests; send SIGTERM again to stop now")
                     await _drain(cluster, store, terminated)
@@ -321,7 +321,7 @@ async def _forget_last_run(store: Store, keys: Keys, instance: Instance, pool: s
 
 
 async def _supervise(
-    cluster: LocalCluster, groups: GroupWatch, on_progress: OnProgress, terminated: asyncio.Event
+    cluster: LocalCluster, store: EtcdStore, groups: GroupWatch, on_progress: OnProgress, terminated: asyncio.Event
 ) -> None:
     """Report changes of the groups, and restart infctl's own processes.
 
@@ -344,6 +344,9 @@ async def _supervise(
                 raise Crashed(f"{gone[0]} keeps exiting:\n{log_tail}", hint=f"logs are in {cluster.layout.root}")
             on_progress(f"{', '.join(gone)} exited; restarting")
             await cluster.revive()
+        if store.is_replaced:
+            on_progress("etcd has lost its data; the engines keep running, and infctl doctor says what to do")
+            store.accept_replacement()
         await groups.poll()
 
 

@@ -110,9 +110,11 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
         spec = cluster.template(name="a", pool="tiny", node="n1", tp=2, hosts=[Host(node="n1"), Host(node="n2")])
         await cluster.store.put(cluster.keys.group_spec("a"), encode(spec))
         endpoints = await cluster.ready("a", timeout=120)
+        peer_key = (await cluster.store.get(cluster.keys.peer_key)).value
         async with traffic(cluster.url, 3.0) as load:
             await restore(cluster)
             await assert_registered_again(cluster, endpoints)
             assert "pool/tiny was missing" in str(await find_differences(cluster))
+            assert (await until(lambda: cluster.store.get(cluster.keys.peer_key), 30, "the peer key")).value == peer_key
             await assert_registered_again(cluster, endpoints)
         assert not load.failures

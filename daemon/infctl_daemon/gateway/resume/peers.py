@@ -69,15 +69,17 @@ class PeerKey:
         self._store = store
         self._key = keys.peer_key
         self._table = table
+        self.may_be_lost = asyncio.Event()
 
     @property
     def text(self) -> str:
         return self._table.peer_key
 
     async def run(self) -> None:
-        """Fetch or create the key, retrying until that succeeds."""
+        """Fetch or create the key, and write it back to a store that has lost it."""
+        new_key = os.urandom(32).hex().encode()
         while True:
-            new_key = os.urandom(32).hex().encode()
+            self.may_be_lost.clear()
             try:
                 reply = await self._store.txn([Compare.absent(self._key)], [Put(self._key, new_key)], [Get(self._key)])
             except StoreError:
@@ -85,7 +87,8 @@ class PeerKey:
                 continue
             self._table.peer_key = (new_key if reply.succeeded else reply.gets[0][0].value).decode()
             self._table.changed.set()
-            return
+            new_key = self.text.encode()
+            await self.may_be_lost.wait()
 
     def matches(self, authorization: str) -> bool:
         raw = authorization.encode("utf-8", "surrogateescape")  # the original bytes

@@ -77,7 +77,8 @@ class KvFeed:
                 socket.bind(f"ipc://{path}")
                 try:
                     if user is not None:
-                        user.share(path, path.parent, write=True)
+                        # systemd closes the run directory again at each start of the daemon
+                        user.share(path, path.parents[1], write=True)
                     while True:
                         *_, sequence, payload = await socket.recv_multipart()
                         self.receive(replica, int.from_bytes(sequence, "big"), payload)
