@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 import zlib
@@ -48,6 +49,20 @@ def make_cubin_folder_writable() -> None:
         os.environ["FLASHINFER_CUBIN_DIR"] = str(folder)
     except Exception:
         log.exception("infctl: cannot give FlashInfer a writable folder")
+
+
+def reload_certificates(app: Any) -> None:
+    """Start SGLang's own reloading in one of several tokenizer workers, where it leaves that out.
+
+    uvicorn gives an application no way to its server's TLS context, so it is looked up among the live objects.
+    """
+    import uvicorn
+
+    for config in gc.get_objects():
+        if type(config) is uvicorn.Config and config.workers > 1 and config.loaded and config.ssl:
+            from sglang.srt.entrypoints.ssl_utils import SSLCertRefresher
+
+            app.state.infctl_refresher = SSLCertRefresher(config.ssl, config.ssl_keyfile, config.ssl_certfile)
 
 
 def prepare_gate(original: Original, server: Any, *args: Any, **kwargs: Any) -> None:

@@ -56,18 +56,20 @@ def test_promtool_accepts_the_rules_and_dashboard_queries(tmp_path: Path) -> Non
 def test_alerts_fire_only_after_the_fault(tmp_path: Path) -> None:
     """The series have one sample per minute and are healthy for the first five minutes."""
     instance = '{instance="gw1"}'
+    certificate = '{instance="gw1",file="etcd.pem"}'
     faulty_series = {
         "infctl_gateway_sequence_gaps_total" + instance: "0x5 1x9",
         'infctl_gateway_migrations_total{instance="gw1",kind="process",outcome="resumed"}': "0x5 4x9",
         'infctl_gateway_migrations_total{instance="gw1",kind="process",outcome="failed"}': "0x5 4x9",
         'infctl_gateway_endpoints{instance="gw1",state="ready"}': "2x5 0x9",
         "infctl_gateway_store_away" + instance: "0x5 1x9",
+        "infctl_process_certificate_expiry_seconds" + certificate: f"{21 * 86400 + 300}x14",
     }
-    alerts = ("InfctlSequenceGap", "InfctlStreamsNotResumed", "InfctlNoWorkers", "InfctlStoreAway", "InfctlPoison")
     firing_labels = {
         "InfctlSequenceGap": instance,
         "InfctlNoWorkers": instance,
         "InfctlStoreAway": instance,
+        "InfctlCertificateExpires": certificate,
         "InfctlStreamsNotResumed": "",
     }
     series = [{"series": name, "values": values} for name, values in faulty_series.items()]
@@ -78,7 +80,7 @@ def test_alerts_fire_only_after_the_fault(tmp_path: Path) -> None:
             "alertname": alert,
             "exp_alerts": [_expected_alert(alert_rules[alert], firing_labels[alert])] if fires else [],
         }
-        for alert in alerts
+        for alert in (*firing_labels, "InfctlPoison")
         for at, fires in (("4m", False), ("12m", alert in firing_labels))
     ]
     for model, groups, survives in (("alone", "1x30", "0x30"), ("pair", "2x5 1x25", "1x5 0x25")):

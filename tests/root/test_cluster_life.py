@@ -1,6 +1,7 @@
 """The production page and the etcd runbook on four hosts. Each test continues where the one before has ended."""
 
 import contextlib
+import hashlib
 import re
 import shutil
 import subprocess
@@ -33,6 +34,8 @@ POOL = read_blocks("start/production.md")[1].replace("engine: sglang", "engine: 
 POOL = POOL.replace(
     "  replicas: 2\n", "  replicas: 2\n  placement: {useGpus: false}\n  rollout: {minHealthySeconds: 1}\n"
 )
+STEPS_TO_ETCD = ("etc/infctl/cluster.json", "etc/infctl/ca.pem", "etc/systemd/system/etcd.service")
+STEPS_AFTER_ETCD = ("etc/infctl/keys.yaml", "etc/systemd/system/infctl-noded.service")
 REPLACE_HOST, RECOVER_QUORUM, RESTORE, *_ = read_blocks("operate/runbooks/etcd-member.md")
 
 
@@ -88,7 +91,8 @@ def test_init_checks_first_and_survives_a_kill(site):
     with site.network["gpu-1"].listen(8443):
         assert "port 8443" in site.run("gpu-1", INIT, code=2)
     site.run("gpu-1", f"{INIT} --dry-run; test ! -e /etc/infctl")
-    kill_at(site, "gpu-1", INIT, "etc/systemd/system/etcd.service")
+    for file in (*STEPS_TO_ETCD, *STEPS_AFTER_ETCD):
+        kill_at(site, "gpu-1", INIT, file)
     site.worker_token, site.control_token = re.findall(r"cluster join (\S+)", site.run("gpu-1", INIT))
     site.key = site.path("gpu-1", "etc/infctl/api.key").read_text()
 
@@ -106,6 +110,12 @@ def test_bad_tokens_and_names_are_refused(site):
     ):
         assert message in site.run(WORKER, f"{JOIN} {text}", code=77)
     assert "already has this name" in site.run(WORKER, f"{JOIN} {token.text} --name gpu-1", code=6)
+    for patch, message in (
+        ("import time; now = time.time; time.time = lambda: now() + 90", "this clock differs"),
+        ("import infctl; infctl.__version__ = str(9.9)", "this host has infctl 9.9"),
+    ):
+        patched = f"/opt/sglang/bin/python -c '{patch}; from infctl.cli.entry import main; exit(main())'"
+        assert message in site.run(WORKER, f"{JOIN.replace('infctl', patched)} {token.text}", code=2)
     rule = f"to {site.network[WORKER].address} ipproto tcp dport 2380 unreachable"
     netns.ip([f"rule add {rule}"], site.network.router)
     assert "cannot reach port 2380" in site.run(WORKER, f"{JOIN} {site.control_token}", code=2)
@@ -113,8 +123,11 @@ def test_bad_tokens_and_names_are_refused(site):
 
 
 def test_hosts_join_and_a_pool_serves(site):
-    kill_at(site, "gpu-2", f"{JOIN} {site.control_token}", "etc/systemd/system/etcd.service")
+    for file in STEPS_TO_ETCD:
+        kill_at(site, "gpu-2", f"{JOIN} {site.control_token}", file)
     assert [member["state"] for member in site.get("cluster status")["members"]].count("joining") == 1
+    for file in STEPS_AFTER_ETCD:
+        kill_at(site, "gpu-2", f"{JOIN} {site.control_token}", file)
     for host in CONTROLS[1:]:
         site.run(host, f"{JOIN} {site.control_token}")
     site.run(WORKER, f"echo {site.worker_token} | {JOIN} --token-file -")
@@ -146,11 +159,12 @@ def test_a_control_host_dies_and_is_replaced(site):
         assert "gpu-3" not in str(site.get("cluster status"))
         site.run("gpu-3", f"{JOIN} {token}")
         wait_until_whole(site)
+    old_files["pem"] = sign_again(site, old_files["pem"], timedelta(days=1))  # or it might merely have expired
     for suffix, text in old_files.items():
         site.machines["gpu-3"].write(f"/root/old.{suffix}", text, 0o600)
     as_old_host = "INFCTL_ETCD_CA=/etc/infctl/ca.pem INFCTL_ETCD_CERT=old.pem INFCTL_ETCD_KEY=old.key"
     command = f"! {as_old_host} infctl get groups --endpoints {site.network['gpu-1'].address}:2379 2>&1"
-    assert re.search("denied|expired", site.run("gpu-3", command), re.IGNORECASE)
+    assert "denied" in site.run("gpu-3", command).lower()
 
 
 def test_a_snapshot_from_before_a_rollout_is_restored(site):
@@ -165,6 +179,10 @@ def test_a_snapshot_from_before_a_rollout_is_restored(site):
         assert len(before) == 2
 
         assert "damaged" in site.run("gpu-2", f"head -c -1 {snapshot} >cut; SNAPSHOT=cut\n{RESTORE}", code=2)
+        ca_digest = parse_token(site.worker_token).ca_digest.hex().encode()
+        foreign = site.path("gpu-2", snapshot[1:]).read_bytes()[:-32].replace(ca_digest, b"0" * len(ca_digest))
+        site.path("gpu-2", "root/foreign").write_bytes(foreign + hashlib.sha256(foreign).digest())
+        assert "another cluster" in site.run("gpu-2", f"SNAPSHOT=foreign\n{RESTORE}", code=2)
         assert "empty" in site.run("gpu-2", RESTORE, code=2)
         site.run("gpu-2", f"SNAPSHOT={snapshot}\n{RESTORE}")
         wait_until_whole(site)
@@ -194,14 +212,19 @@ def test_certificates_have_renewed_twice(site):
     assert all(host["lastSnapshot"] for host in site.get("cluster status")["hosts"][:2])
 
 
+def sign_again(site, pem, time_left):
+    now = datetime.now(UTC)
+    ca, ca_key = load_ca(site.path("gpu-1", "etc/infctl"), now)
+    old = x509.load_pem_x509_certificate(pem.encode())
+    holder = Holder("", "daemon", old.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
+    new = issue(holder, old.public_key(), ca, ca_key, now - timedelta(days=1), now + time_left)
+    return new.public_bytes(Encoding.PEM).decode()
+
+
 def expire_certificates(site, host):
-    yesterday = datetime.now(UTC) - timedelta(days=1)
-    ca, ca_key = load_ca(site.path("gpu-1", "etc/infctl"), yesterday)
     for path in site.path(host, "etc/infctl").glob("*.pem"):
         if path.stem != "ca":
-            key = x509.load_pem_x509_certificate(path.read_bytes()).public_key()
-            expired = issue(Holder(host, path.stem, host), key, ca, ca_key, yesterday, yesterday)
-            path.write_bytes(expired.public_bytes(Encoding.PEM))
+            path.write_text(sign_again(site, path.read_text(), timedelta(days=-1)))
 
 
 def test_everything_returns_after_a_power_loss_that_outlasts_certificates(site):

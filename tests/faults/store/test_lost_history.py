@@ -13,8 +13,10 @@ from infctl.store.codec import encode
 from infctl.store.records import Host
 from tests.support.clients.stream_client import body, until, watch
 from tests.support.clients.traffic import traffic
+from tests.support.clusters.cluster import BIN
 from tests.support.clusters.templated import templated
 from tests.support.store.etcd import store_on
+from tests.support.store.valkey import running_valkey
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
@@ -118,3 +120,20 @@ async def test_a_group_on_two_hosts_outlives_a_wiped_store(tmp_path):
             assert (await until(lambda: cluster.store.get(cluster.keys.peer_key), 30, "the peer key")).value == peer_key
             await assert_registered_again(cluster, endpoints)
         assert not load.failures
+
+
+@pytest.mark.long
+async def test_one_replica_with_valkey_and_workers_outlives_a_wiped_store(tmp_path, monkeypatch):
+    async with running_valkey(tmp_path / "valkey") as valkey:
+        for name, value in valkey.env.items():
+            monkeypatch.setenv(name, value)
+        config = tmp_path / "workers.yaml"
+        config.write_text(json.dumps({"workers": 2, "requestStore": valkey.settings}))
+        gateway = (str(BIN / "infctl-gateway"), "--config", str(config))
+        async with templated(tmp_path, nodes=1, replicas=1, gateway=gateway) as cluster:
+            endpoints = await cluster.ready("tiny-0")
+            async with traffic(cluster.url, 3.0) as load:
+                await restore(cluster)
+                await assert_registered_again(cluster, endpoints)
+                await until(lambda: cluster.store.get(cluster.keys.request_store), 90, "Valkey's address is back")
+            assert not load.failures
