@@ -29,8 +29,7 @@ def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
     app = sys.modules["sglang.srt.entrypoints.http_server"].app
     routes.add_to(app)
     routes.add_relay(app, manager=args[0])
-    if type(args[0]).__name__ != "TokenizerManager":
-        startup.reload_certificates(app)
+    startup.reload_certificates(app)
 
 
 def _mentions(file: str, name: str) -> bool:

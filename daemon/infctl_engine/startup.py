@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import sys
+import traceback
 import zlib
 from importlib.util import find_spec
 from pathlib import Path
@@ -54,15 +54,18 @@ def make_cubin_folder_writable() -> None:
 def reload_certificates(app: Any) -> None:
     """Start SGLang's own reloading in one of several tokenizer workers, where it leaves that out.
 
-    uvicorn gives an application no way to its server's TLS context, so it is looked up among the live objects.
+    uvicorn gives an application no way to its server's TLS context, so it is taken from the caller that runs the
+    application's start-up.
     """
     import uvicorn
 
-    for config in gc.get_objects():
-        if type(config) is uvicorn.Config and config.workers > 1 and config.loaded and config.ssl:
+    for frame, _ in traceback.walk_stack(None):
+        config = getattr(frame.f_locals.get("self"), "__dict__", {}).get("config")
+        if isinstance(config, uvicorn.Config) and config.workers > 1 and config.ssl:
             from sglang.srt.entrypoints.ssl_utils import SSLCertRefresher
 
             app.state.infctl_refresher = SSLCertRefresher(config.ssl, config.ssl_keyfile, config.ssl_certfile)
+            return
 
 
 def prepare_gate(original: Original, server: Any, *args: Any, **kwargs: Any) -> None:

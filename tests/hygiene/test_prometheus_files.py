@@ -128,4 +128,5 @@ def _expected_alert(rule: dict[str, Any], labels: str) -> dict[str, Any]:
     """Return the expected alert, with its templates expanded."""
     filled = {word: text.replace("{{ $labels.instance }}", "gw1") for word, text in rule["annotations"].items()}
     filled["description"] = filled["description"].replace("{{ $value | humanizePercentage }}", "50%")
-    return {"exp_labels": rule["labels"] | ({"instance": "gw1"} if labels else {}), "exp_annotations": filled}
+    filled["description"] = filled["description"].replace("{{ $labels.file }}", "etcd.pem")
+    return {"exp_labels": rule["labels"] | dict(re.findall(r'(\w+)="(.*?)"', labels)), "exp_annotations": filled}
