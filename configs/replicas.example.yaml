@@ -32,6 +32,7 @@ spec:
   #   kvUsage: 0.8                  # or above this share of KV memory in use
   #   scaleUpSeconds: 15
   #   scaleDownSeconds: 300
+  #   minStaySeconds: 60
   rollout:
     maxSurge: 1                     # extra groups during a rollout, if there are free GPUs
     maxUnavailable: 1               # groups that may be missing if there are none

@@ -28,7 +28,9 @@ groups:
           summary: Requests are being rejected for overload
           description: "{{ $value | humanizePercentage }} of requests are rejected. Add groups or reduce the load."
       - alert: InfctlNoWorkers
-        expr: sum by (cluster, instance) (infctl_gateway_endpoints{state=~"ready|suspect"}) == 0
+        expr: |
+          sum by (cluster, instance) (infctl_gateway_endpoints{state=~"ready|suspect"}) == 0
+            unless on (cluster, instance) infctl_gateway_sleeping_pools > 0
         for: 1m
         labels: {severity: page}
         annotations:

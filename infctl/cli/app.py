@@ -18,6 +18,7 @@ SYNONYMS = {
     "tail": "logs",
     "create": "apply",
     "run": "serve",
+    "pull": "models fetch",
     "launch": "serve",
     "up": "dev up",
     "down": "dev down",
@@ -46,6 +47,7 @@ def build() -> LazyGroup:
         sections={
             "Serve": {
                 "serve": _lazy_command("serve", "Serve a model on this machine; takes SGLang's flags."),
+                "deploy": _lazy_command("deploy", "Run a model in the current cluster; takes SGLang's flags."),
                 "chat": _lazy_command("chat", "Chat with a pool, and see when a stream migrates."),
             },
             "Inspect": {
@@ -77,6 +79,7 @@ def build() -> LazyGroup:
                 "migrate": _lazy_command("migrate", "Move running streams to another group."),
                 "cancel": _lazy_command("cancel", "Cancel running streams."),
                 "tools": _lazy_command("tools", "List tool executions, and resolve unknown outcomes."),
+                "models": _lazy_command("models", "Fetch weights ahead, or remove unused ones."),
                 "kv": _lazy_command("kv", "Inspect, verify and clean the KV that groups share."),
                 "bump": _lazy_command("bump", "Fence a group's current launch, even if its daemon is down."),
                 "cordon": _lazy_command("cordon", "Block new launches on a node."),

@@ -12,7 +12,7 @@ from infctl.cli import io
 WIDTH = 80
 # Commands that only have subcommands. They print their help when run without one.
 GROUPS = (
-    *("", "debug", "streams", "gpu", "incident", "kv", "xid", "node", "dev", "drill"),
+    *("", "debug", "streams", "gpu", "incident", "kv", "models", "xid", "node", "dev", "drill"),
     *("auth", "auth key", "cluster", "cluster token", "config", "policy", "tools", "rollout", "controller"),
 )
 _FOLDER = os.path.join(os.path.dirname(__file__), "help")

@@ -59,6 +59,7 @@ class Cause(StrEnum):
     ARGUMENTS_REFUSED = "arguments-refused"
     ENGINE_TOO_OLD = "engine-too-old"
     MODEL_REFUSED = "model-refused"
+    MODEL_TOO_LARGE = "model-too-large"
     IMAGE_UNAVAILABLE = "image-unavailable"
     RANKS_UNSEEN = "ranks-unseen"
     LOAD_TIMEOUT = "load-timeout"
@@ -150,6 +151,10 @@ _TRAITS: dict[Cause, Traits] = {
         Kind.START, Recovery.NEVER, Routing.STOP,
         hint="check the id in spec.modelPath; a gated or private model needs a token (hub.tokenFile in node.yaml)",
     ),
+    Cause.MODEL_TOO_LARGE: Traits(
+        Kind.START, Recovery.NEVER, Routing.STOP,
+        hint="free space, for example with infctl models prune, or set hub.cacheDir in node.yaml to a larger disk",
+    ),
     Cause.IMAGE_UNAVAILABLE: Traits(
         Kind.START, Recovery.RESTART, Routing.STOP,
         hint="check the image's name, and that the daemon's user can pull it with podman or Docker",
@@ -184,6 +189,7 @@ _START_CAUSES = {
     "ImageUnavailable": Cause.IMAGE_UNAVAILABLE,
     "RanksUnseen": Cause.RANKS_UNSEEN,
     "HubRefused": Cause.MODEL_REFUSED,
+    "ModelTooLarge": Cause.MODEL_TOO_LARGE,
 }
 # what torch and SGLang print when a device is out of memory
 _DEVICE_FULL = (

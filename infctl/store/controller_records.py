@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from infctl.domain.operations.planner.spec import HostFailure, Move
+from infctl.domain.operations.planner.spec import HostFailure, Move, Sleep
 from infctl.store.codec import Record
 from infctl.store.kv_store import KvStore
 from infctl.store.records import RoleSpec
@@ -118,3 +118,7 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     host_failures: list[HostFailure] = msgspec.field(default_factory=list)
     retry_after: float = 0.0  # seconds from the newest revision's last failure to its next try; 0: none is planned
     failed_to_start: bool = False  # that failure came before its groups served
+    sleep: Sleep = Sleep()
+    # of a pool that may sleep, from its last endpoints: what a gateway must know to accept its requests
+    routes: list[str] = msgspec.field(default_factory=list)
+    context_length: int = 0

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from infctl.domain.operations.planner.cluster import ModelUse
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
 from infctl.store.key_usage import KeyUsage
@@ -76,6 +77,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     demands: dict[str, list[tuple[int, int, float]]] = msgspec.field(default_factory=dict)  # `Demand`s by model
     poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
+    model_use: dict[str, ModelUse] | None = None  # of the models that may sleep; None: its release wakes none
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
     reads_split_records: bool = False
     snapshot_revision: int = 0

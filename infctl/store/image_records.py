@@ -26,8 +26,9 @@ class ImageDigest(Record, frozen=True, kw_only=True):
 
 
 class PullStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a node is with the images of a pool's newest revision. Without a `message`, it can run them."""
+    """How far a node is with the images and weights of a pool's newest revision. Without a `message`, it has them."""
 
     template_hash: str
     message: str = ""
     has_failed: bool = False
+    is_refused: bool = False  # the weights do not exist or do not fit

@@ -53,6 +53,13 @@ class Keys:
     def controller_pause(self) -> str:
         return f"{self.nodes}@controller/pause"
 
+    @property
+    def wanted_models(self) -> str:
+        return f"{self.nodes}@controller/models"
+
+    def model_task(self, node: str, task: str) -> str:
+        return f"{self.nodes}{node}/model-tasks/{task}"
+
     # pools
     @property
     def pools(self) -> str:

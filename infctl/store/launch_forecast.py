@@ -11,6 +11,7 @@ from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.gpu.start_check import awaits_check, is_held
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.model import Role
+from infctl.domain.operations.planner.spec import SleepState
 from infctl.domain.request.launch_wait import Forecast, Prospect
 from infctl.store.codec import Record
 from infctl.store.controller_records import CONTROLLER, ControllerPause, Leader, PoolStatus
@@ -49,7 +50,7 @@ def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[
             forecast = _forecast_group(records, pool, group, draining, now_ms)
             by_role[group.role] = max(by_role.get(group.role, forecast), forecast, key=rank)
     for role, spec in pool.roles.items():
-        if role not in by_role and spec.replicas:
+        if role not in by_role and (spec.replicas or pool.may_sleep):
             prospect = Prospect.COMING if _can_create(records, pool, role) else Prospect.UNKNOWN
             reason = f"pool/{pool.name} waits for the controller to place a group"
             by_role[role] = Forecast(prospect, reason, capacity=_expected_capacity(spec.template))
@@ -58,8 +59,30 @@ def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[
         worse, better = sorted((by_role[Role.PREFILL], by_role[Role.DECODE]), key=rank)
         choices.append(better if worse.prospect is Prospect.UNKNOWN else worse)
     best = max(choices, key=rank, default=Forecast(Prospect.NONE, f"pool/{pool.name} has no group or pair"))
+    if waits_for_turn(records, pool):
+        best = _forecast_wake_up(records, pool)
     launch_time = records.launch_times.get(pool.name)
     return replace(best, max_wait=pool.launch_wait, duration=launch_time.seconds if launch_time else 0.0)
+
+
+def waits_for_turn(records: LaunchRecords, pool: PoolSpec) -> bool:
+    """Check whether the pool's next request has to wait for the controller to wake it."""
+    status = records.pool_status.get(pool.name)
+    return status is not None and status.sleep.state not in (SleepState.AWAKE, SleepState.WAKING)
+
+
+def _forecast_wake_up(records: LaunchRecords, pool: PoolSpec) -> Forecast:
+    sleep = records.pool_status[pool.name].sleep
+    name = f"pool/{pool.name}"
+    capacity = min((_expected_capacity(role.template) for role in pool.roles.values()), default=0)
+    if records.pauses:
+        return Forecast(Prospect.NONE, f"{name} sleeps, and the controller is paused")
+    if not records.leaders:
+        return Forecast(Prospect.UNKNOWN, f"{name} sleeps, and the controller has no leader", capacity=capacity)
+    if sleep.state == SleepState.NO_ROOM:
+        return Forecast(Prospect.NONE, f"{name} {sleep.message}")
+    message = "is waking up" if sleep.state == SleepState.ASLEEP else sleep.message
+    return Forecast(Prospect.COMING, f"{name} {message}", capacity=capacity, delay=sleep.delay, is_wake_up=True)
 
 
 def _expected_capacity(spec: GroupSpec) -> int:
@@ -89,7 +112,7 @@ def _judge_group(
 ) -> tuple[Prospect, str]:
     is_replaceable = bool(group.template_hash) and _can_create(records, pool, group.role)
     if (hold := records.holds.get(group.name)) is not None:
-        if hold.actor == CONTROLLER and any(role.replicas for role in pool.roles.values()):
+        if hold.actor == CONTROLLER and (pool.may_sleep or any(role.replicas for role in pool.roles.values())):
             return Prospect.COMING if is_replaceable else Prospect.UNKNOWN, "is being replaced"
         if hold.by.startswith("node/") and is_replaceable:  # unlike after the drain of a single group
             return Prospect.COMING, "is being replaced"

@@ -10,6 +10,7 @@ from infctl.store.controller_records import ControllerPause, Leader, PoolStatus,
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
+from infctl.store.model_records import ModelTask
 from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
 
 # For each prefix of `Keys`: the rest of the key, the snapshot's field and the record's type.
@@ -21,6 +22,7 @@ RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
         ("*/spec", "node_specs", records.NodeSpec),
         ("*/leader", "leaders", Leader),
         ("*/pause", "pauses", ControllerPause),
+        ("*/model-tasks/*", "model_tasks", ModelTask),
     ],
     "pools": [
         ("*/spec", "pools", records.PoolSpec),
@@ -28,6 +30,7 @@ RECORDS: dict[str, list[tuple[str, str, type[Record]]]] = {
         ("*/rollout", "rollouts", RolloutControl),
         ("*/answer", "answers", records.KnownAnswer),
         ("*/launch-time", "launch_times", LaunchTime),
+        ("*/commits/*", "commits", records.ModelCommit),
     ],
     "groups": [
         ("*/spec", "groups", records.GroupSpec),

@@ -11,11 +11,12 @@ from typing import Any
 import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
-from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy
+from infctl.domain.operations.planner.spec import Autoscale, Placement, RolloutPolicy, may_sleep
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.image_records import ImageSpec, PullStatus
 from infctl.store.kv_store import KvStore
+from infctl.store.model_records import ModelReport
 from infctl.store.preparation_record import PreparationRecord
 from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
@@ -37,6 +38,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
     kv_store: bool = False  # it follows `LaunchPlan.kv_store`
     images: bool = False  # it follows `GroupSpec.image`
+    models: bool = False  # it follows `WantedModels` and `ModelTask`, and pulls weights as it does images
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -52,6 +54,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     gpu_findings: list[FindingRecord] = msgspec.field(default_factory=list)
     gpu_driver: str = ""
     pulls: dict[str, PullStatus] = msgspec.field(default_factory=dict)  # by pool
+    models: ModelReport | None = None
     updated_at: str = ""
 
 
@@ -94,6 +97,10 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
     restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it
     kv_store: KvStore | None = None
+
+    @property
+    def may_sleep(self) -> bool:
+        return may_sleep(role.autoscale for role in self.roles.values())
 
 
 class Voice(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ class Kind(StrEnum):
     GATEWAY = "gateway"
     EVENT = "event"
     VERDICT = "verdict"
+    MODEL = "model"
 
     @property
     def plural(self) -> str:

@@ -53,7 +53,10 @@ def offered(*words: str, bash: bool = False) -> list[str]:
         (["get", "-o", "wide", "groups", "n"], ["new"]),
         (["get", "--output=wide", "groups", "n"], ["new"]),
         (["get", "group/"], ["group/a", "group/new"]),
-        (["get", "group/a", ""], ["node/", "gpu/", "pool/", "group/", "endpoint/", "stream/", "gateway/", "verdict/"]),
+        (
+            ["get", "group/a", ""],
+            ["node/", "gpu/", "pool/", "group/", "endpoint/", "stream/", "gateway/", "verdict/", "model/"],
+        ),
         (["describe", "group/a", "group/"], ["group/new"]),
         (["describe", "grop/"], []),
         (["get", "events", ""], []),

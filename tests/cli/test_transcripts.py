@@ -189,6 +189,16 @@ SESSIONS: dict[str, str] = {
         kv gc --all
         kv gc tiny --launch a
         ! kv gc tiny --all --path /nonexistent < y""",
+    "models.fetch": """
+        models fetch /models/llama
+        ! models fetch acme/tiny --node n9""",
+    "models.prune": """
+        models prune --dry-run
+        ! models prune -l rack=r9""",
+    "deploy": """
+        deploy acme/coder --engine sim --api-key KEY
+        deploy acme/coder --engine sim --idle 5m
+        ! deploy acme/tiny --engine sim""",
     "tools.ls": """
         tools ls
         ! tools ls --state lost""",

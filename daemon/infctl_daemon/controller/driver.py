@@ -23,6 +23,7 @@ from infctl_daemon.controller.election import Leadership, first_of
 from infctl_daemon.controller.inputs import cluster_of, needs_load
 from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
 from infctl_daemon.controller.status import build_statuses, describe_changes
+from infctl_daemon.controller.weights import have_all_reported, list_wanted
 from infctl_daemon.controller.writes import Writes, build_event
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.metrics import Metric, MetricStore, Rows
@@ -31,6 +32,7 @@ REST_SECONDS = (0.1, 5.0)  # least and most seconds between plans while the clus
 IDLE_PLAN_SECONDS = 1.0  # further seconds until the next plan if nothing changes
 MAX_WRITE_SECONDS = 2.0  # seconds after which the remaining actions are left to the next plan
 DRAIN_RETRY_SECONDS = 5.0  # a daemon may refuse a drain at once
+REPORT_SECONDS = 2.0  # for all nodes to look for a new path, or the first to find it would get every replica
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,17 +66,38 @@ class Driver:
         self._drained_at: dict[str, float] = {}  # by group and its creation time
         self._unreadable: set[str] = set()
         self._pools: set[str] = set()  # that may need cleaning up
+        self._has_sleeping_pools = asyncio.Event()
+        self._reports_due_at: float | None = None
 
     async def run(self, revision: int) -> None:
         """Drive the pools until none has templates or replicas. Raises Gap, Deposed or StoreError."""
-        await first_of(self._reader.follow(revision), self._loop())
+        await first_of(self._reader.follow(revision), self._follow_demand(), self._loop())
+
+    async def _follow_demand(self) -> None:
+        await self._has_sleeping_pools.wait()
+        await self._reader.follow_demand()
+
+    async def _awaits_reports(self, snapshot: Snapshot) -> bool:
+        """Tell the nodes which models are wanted, and return whether the next plan should wait for their answers."""
+        wanted = await asyncio.to_thread(list_wanted, snapshot)
+        has_changed = await Writes(self._store, self._leadership, snapshot, self._log).wanted_models(wanted)
+        if have_all_reported(snapshot, wanted):
+            self._reports_due_at = None
+            return False
+        if has_changed or self._reports_due_at is None:
+            self._reports_due_at = time.monotonic() + REPORT_SECONDS
+        return time.monotonic() < self._reports_due_at
 
     async def _loop(self) -> None:
         while True:
             began = time.monotonic()
             snapshot = await self._read()
+            if any(pool.may_sleep for pool in snapshot.pools.values()):
+                self._has_sleeping_pools.set()
             if snapshot.paused:
                 self._memory = Memory()
+                plan_seconds = time.monotonic() - began
+            elif await self._awaits_reports(snapshot):
                 plan_seconds = time.monotonic() - began
             else:
                 decision = await asyncio.to_thread(self._decide, snapshot)

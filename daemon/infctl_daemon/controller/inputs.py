@@ -6,6 +6,7 @@ earlier group of its name; no group is placed on a daemon of 0.1.0, which ignore
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -17,16 +18,16 @@ import msgspec
 from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
-from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, ModelUse, Node, Pool
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.gateway_records import LaunchLoad
-from infctl.store.image_records import PullStatus
 from infctl.store.intent_records import Intent
 from infctl.store.records import GroupSpec, NodeSpec, NodeStatus, PoolSpec
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_ms
 from infctl_daemon.controller.snapshot import Snapshot
+from infctl_daemon.controller.weights import WeightFinder
 from infctl_daemon.engine.argv import uses_gpus
 
 T = TypeVar("T")
@@ -50,12 +51,14 @@ def cluster_of(snapshot: Snapshot) -> Cluster:
     unreadable = set(_unreadable_pools(snapshot))
     hosts = {host.node for spec in snapshot.groups.values() for host in spec.placement}
     names = sorted({*snapshot.node_status, *snapshot.node_specs, *snapshot.node_leases, *hosts})
+    weights = WeightFinder(snapshot)
     return Cluster(
         nodes=[_build_node(snapshot, name, f"node/{name}" in drains) for name in names],
         groups=[_build_group(snapshot, spec, drains, loads) for spec in snapshot.groups.values()],
-        pools=[_build_pool(snapshot, spec) for name, spec in snapshot.pools.items() if name not in unreadable],
+        pools=[_build_pool(snapshot, spec, weights) for name, spec in snapshot.pools.items() if name not in unreadable],
         unreadable_pools=unreadable,
         reserved_names=set(_reserved_names(snapshot)),
+        weights=weights.by_template,
     )
 
 
@@ -170,15 +173,20 @@ def _merge_loads(reports: Sequence[LaunchLoad]) -> Load:
     return Load(**fields)
 
 
-def _build_pool(snapshot: Snapshot, spec: PoolSpec) -> Pool:
+def _build_pool(snapshot: Snapshot, spec: PoolSpec, weights: WeightFinder) -> Pool:
     control = snapshot.controls.get(spec.name)
     status = snapshot.pool_status.get(spec.name)
     # during and after the rollout of a new name, groups serve another one than the spec's
     models = {spec.model} | {endpoint.model for endpoint in snapshot.endpoints.values() if endpoint.pool == spec.name}
+    if status:
+        models |= {
+            past.settings.model for past in status.history if past.settings and past.template_hash == status.stable
+        }
     gateways = snapshot.gateways.values()
     queued = sum(gateway.queued_by_model.get(model, 0) for gateway in gateways for model in models)
     poison = [counts for gateway in gateways for model, counts in gateway.poison.items() if model in models]
-    pulls = _find_open_pulls(snapshot, spec)
+    pulled_on = weights.find_pulled(spec)
+    pulls = {} if pulled_on is None else weights.find_open_pulls(spec, pulled_on)
     return Pool(
         spec=convert(spec, domain.PoolSpec),
         template_hash=template_hash(spec),
@@ -188,26 +196,24 @@ def _build_pool(snapshot: Snapshot, spec: PoolSpec) -> Pool:
         refused_per_s=sum(gateway.refused_per_s.get(model, 0.0) for gateway in gateways for model in models),
         poison=PoisonCounts(sum(counts.suspects for counts in poison), sum(counts.finished for counts in poison)),
         is_probed=any(gateway.sends_probes for gateway in gateways),
-        missing_images={node: pull.message for node, pull in pulls.items()},
+        use=_merge_use(snapshot, models),
+        pulled_on=pulled_on,
+        open_pulls={node: pull.message for node, pull in pulls.items()},
         is_pulling=any(not pull.has_failed and snapshot.is_alive(node) for node, pull in pulls.items()),
     )
 
 
-def _find_open_pulls(snapshot: Snapshot, spec: PoolSpec) -> dict[str, PullStatus]:
-    """Return the hosts of the pool's groups that cannot run the images of its spec yet."""
-    if not any(role.template.image for role in spec.roles.values()):
-        return {}
-    revision = template_hash(spec)
-    pulls = {}
-    for node in {
-        host.node for group in snapshot.groups.values() if group.pool == spec.name for host in group.placement
-    }:
-        pull = snapshot.node_status[node].pulls.get(spec.name) if node in snapshot.node_status else None
-        if pull is None or pull.template_hash != revision:
-            pull = PullStatus(template_hash=revision, message="its daemon has not begun the pull", has_failed=True)
-        if pull.message:
-            pulls[node] = pull
-    return pulls
+def _merge_use(snapshot: Snapshot, models: set[str]) -> ModelUse | None:
+    reports = [gateway.model_use for gateway in snapshot.gateways.values()]
+    uses = [use for report in reports for model, use in (report or {}).items() if model in models]
+    waiting = sum(use.waiting for use in uses)
+    if not reports or (None in reports and not waiting):  # an older gateway may have requests, and can wake no pool
+        return None
+    return ModelUse(
+        running=sum(use.running for use in uses),
+        waiting=waiting,
+        idle_seconds=min((use.idle_seconds for use in uses), default=math.inf),
+    )
 
 
 def _unreadable_pools(snapshot: Snapshot) -> Iterator[str]:

@@ -7,6 +7,7 @@ again and save transferring values; an unreadable record is named in `unreadable
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -26,6 +27,7 @@ from infctl.store.records import (
     GroupSpec,
     GroupStatus,
     LaunchRecord,
+    ModelCommit,
     NodeLease,
     NodeSpec,
     NodeStatus,
@@ -47,6 +49,7 @@ class Snapshot:
     node_leases: dict[str, NodeLease] = field(default_factory=dict)
     pools: dict[str, PoolSpec] = field(default_factory=dict)
     pool_status: dict[str, PoolStatus] = field(default_factory=dict)
+    commits: dict[tuple[str, str], ModelCommit] = field(default_factory=dict)
     controls: dict[str, RolloutControl] = field(default_factory=dict)
     groups: dict[str, GroupSpec] = field(default_factory=dict)
     group_status: dict[str, GroupStatus] = field(default_factory=dict)
@@ -74,6 +77,8 @@ class Snapshot:
         match match_key(self.keys.parts(key)):
             case ("rollouts", _, (pool,)):
                 self.controls[pool] = decode(RolloutControl, value)
+            case ("commits", _, (pool, name)):
+                self.commits[pool, name] = decode(ModelCommit, value)
             case ("parts", _, _):
                 self.ranks[key] = decode(RankPart, value)
             case ("intent_status", _, (intent, executor)):
@@ -153,6 +158,23 @@ class ClusterReader:
     async def follow(self, revision: int) -> None:
         """Watch for changes after `revision`. Raises Gap."""
         await first_of(*(self._follow(prefix, revision) for prefix in self._known))
+
+    async def follow_demand(self) -> None:
+        """Also set `changed` when a sleeping model is wanted or a busy one falls idle. Raises Gap or StoreError."""
+        revision = (await self._store.range(self._keys.gateways, keys_only=True)).revision
+        demands: dict[str, object] = {}
+        async with watching(self._store, self._keys.gateways, revision) as items:
+            async for item in items:
+                for event in item.events if isinstance(item, Events) else ():
+                    before = demands.pop(event.key, None)
+                    with contextlib.suppress(BadRecord):
+                        if event.value and (uses := decode(GatewayRecord, event.value).model_use):
+                            demands[event.key] = [
+                                (name, use.waiting > 0, use.running > 0) for name, use in uses.items()
+                            ]
+                    if demands.get(event.key) != before:
+                        self.changed.set()
+        raise Gap
 
     async def _follow(self, prefix: str, revision: int) -> None:
         async with watching(self._store, prefix, revision) as items:

@@ -38,13 +38,24 @@ def build_statuses(snapshot: Snapshot, cluster: Cluster, plan: Plan) -> dict[str
             may_stop=_find_stoppable(snapshot, cluster, plan, status) if is_goal_stored else {},
             updated_at=before.updated_at if before else "",
         )
+        if snapshot.pools[name].may_sleep:
+            by_pool[name] = _remember_endpoints(snapshot, by_pool[name], before or status)
     return by_pool
+
+
+def _remember_endpoints(snapshot: Snapshot, status: PoolStatus, before: PoolStatus) -> PoolStatus:
+    endpoints = [endpoint for endpoint in snapshot.endpoints.values() if endpoint.pool == status.pool]
+    routes = sorted({route for endpoint in endpoints for route in endpoint.routes})
+    context_length = min((endpoint.context_length for endpoint in endpoints), default=before.context_length)
+    return replace(status, routes=routes or before.routes, context_length=context_length)
 
 
 def describe_changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
     subject = f"pool/{status.pool}"
     if before is None or _rollout_of(before) != _rollout_of(status):
         yield build_event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
+    if before is not None and before.sleep.state != status.sleep.state:
+        yield build_event(f"pool.{status.sleep.state}", subject, status.sleep.message)
     reported_groups = {failure.group for failure in before.host_failures} if before else set()
     for failure in status.host_failures:
         if failure.group and failure.group not in reported_groups:

@@ -21,6 +21,7 @@ from infctl.store.controller_records import CONTROLLER, PoolStatus, RolloutContr
 from infctl.store.fence import BY_INFCTL, NOTICE_TTL, fence
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
+from infctl.store.model_records import WantedModels
 from infctl.store.notifications import notify, notify_hosts
 from infctl.store.records import EventRecord, GroupSpec, Host
 from infctl.store.stamp import event_id, intent_id, now_text
@@ -104,6 +105,14 @@ class Writes:
             stored = decode_stored(RolloutControl, self._snapshot.kvs[key].value)
             ops.append(Put(key, stored.encode(replace(control, promoted=""))))
         return await self._write(status.pool, [], ops, events)
+
+    async def wanted_models(self, wanted: WantedModels) -> bool:
+        key = self._keys.wanted_models
+        stored = self._snapshot.kvs.get(key)
+        value = encode(wanted) if wanted.paths or wanted.pulls else None
+        if value == (stored.value if stored else None):
+            return False
+        return await self._leadership.write([], [Put(key, value) if value else Delete(key)])
 
     async def forget(self, pool: str) -> bool:
         """Delete the status of a pool without templates, and whatever daemons wrote for a deleted one."""

@@ -95,6 +95,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--accept-any-model", action="store_true", default=None, help="serve unknown model names with the default model"
     )
+    parser.add_argument("--lone-model-takes-any-name", action="store_true", help=argparse.SUPPRESS)  # for infctl serve
     parser.add_argument(
         "--cors-origins", metavar="ORIGINS", help="comma-separated web origins that browsers may call from, or '*'"
     )
@@ -133,6 +134,7 @@ class GatewaySettings:
     always_ids: bool
     default_model: str
     accept_any_model: bool
+    lone_model_takes_any_name: bool
     cors_origins: frozenset[str]
     state_dir: Path
     snapshot_max_age: float
@@ -195,6 +197,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         always_ids=(arguments.stream_ids or config.stream_ids) == "always",
         default_model=arguments.default_model or config.default_model,
         accept_any_model=arguments.accept_any_model or config.accept_any_model,
+        lone_model_takes_any_name=arguments.lone_model_takes_any_name,
         cors_origins=cors_origins(arguments, config),
         state_dir=Path(arguments.state_dir or config.state_dir).absolute(),
         snapshot_max_age=max_age(arguments, config),

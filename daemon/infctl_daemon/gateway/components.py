@@ -70,6 +70,7 @@ from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.load_limits import LoadLimits
 from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
@@ -415,14 +416,15 @@ class Components:
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
         self._shedder = LoadShedder(context, self.poller, self.last_seen)
-        names = ModelNames(table, settings.default_model, settings.accept_any_model)
+        names = ModelNames(table, settings.default_model, settings.accept_any_model, settings.lone_model_takes_any_name)
+        demand = ModelDemand(context, table, self._launches, registry, self.admission)
         launch_queue = LaunchQueue(
             context=context, table=table, registry=registry, admission=self.admission, launches=self._launches,
             keep_alive=settings.keep_alive,
         )  # fmt: skip
         retries = RetryLoop(
             context=context, names=names, variants=self.variants, launches=self._launches, queue=launch_queue,
-            idempotency=keys,
+            idempotency=keys, demand=demand,
         )  # fmt: skip
         routes = ClientRoutes(
             context=context,
@@ -458,6 +460,7 @@ class Components:
             breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
             clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
             etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease, prefill_queue=self.prefill_queue,
+            demand=demand,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)

@@ -125,6 +125,7 @@ ORPHANS = _counter("orphan_alarms", "Times that an engine had requests that no g
 
 # workers, as this gateway sees them
 ENDPOINTS = _gauge("endpoints", "Routable groups, by state; ready and suspect ones get requests.", state=EndpointState)
+SLEEPING = _gauge("sleeping_pools", "Pools that are scaled to zero or waking up, and accept requests.")
 SURVIVES = _gauge(
     "survives_largest_loss",
     "1 if every model could survive the loss of its busiest group; see infctl plan.",

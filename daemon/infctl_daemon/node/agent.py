@@ -64,9 +64,11 @@ from infctl_daemon.node.host_conditions import HostConditions, list_probes
 from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.intents.reconciler import Reconciler
 from infctl_daemon.node.launch import hosts
-from infctl_daemon.node.launch.image_pulls import ImagePulls
 from infctl_daemon.node.launch.prepare import why_unsupported
+from infctl_daemon.node.launch.pulls import Pulls
 from infctl_daemon.node.launch.state import digest
+from infctl_daemon.node.model_report import ModelReporter
+from infctl_daemon.node.model_tasks import ModelTasks
 from infctl_daemon.node.watch_handler import WatchHandler
 from infctl_daemon.proc import drivers
 from infctl_daemon.proc.container import Kind
@@ -196,7 +198,9 @@ class Agent:
             for group_state in states:
                 if group_state.unfinished:
                     self._context.launch_lock.register(group_state.group, group_state.launch)
-            self._pulls = ImagePulls(self._context, settings.labels, self._publish_node_status)
+            self._pulls = Pulls(self._context, settings.labels, self._publish_node_status)
+            self._models = ModelReporter(self._context, self._publish_model_report)
+            self._model_tasks = ModelTasks(self._context, settings.labels, self._models.refresh)
             self._host = HostConditions(lambda: list_probes(self._context), self._publish_node_status)
             self._members = MemberRegistry(replace(self._context, state=member_files))
             self._history = History(self._context, member_files)
@@ -218,6 +222,7 @@ class Agent:
             finally:
                 await self._api.close()
                 await cancel_and_wait(*self._tasks)
+                await self._model_tasks.close()
                 for loop in self._loops.values():
                     await loop.close()
                 await self._members.close()
@@ -250,6 +255,7 @@ class Agent:
         if self._gpus is not None:
             self._start_tasks(self._gpus.run())
         self._start_tasks(self._watch_store(watcher), self._api.run(), self._pulls.run(), self._host.run())
+        self._start_tasks(self._models.run())
         self._start_tasks(self._controller.run())
         controller_task = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
@@ -315,6 +321,7 @@ class Agent:
 
     def _on_change(self, key: str, value: bytes | None, revision: int) -> None:
         self._history.note_change(key)
+        self._model_tasks.changed(key, value, revision)
         self._watch_handler.changed(key, value, revision)
 
     async def _hold_lease(self) -> None:
@@ -406,6 +413,10 @@ class Agent:
         if self._gpus is not None:
             self._gpus.policy_changed()
 
+    def _publish_model_report(self) -> None:
+        if self.synced.is_set():
+            self._publish_node_status()
+
     def _publish_node_status(self) -> None:
         status = NodeStatus(
             node=self._settings.node,
@@ -414,6 +425,7 @@ class Agent:
             memory_bytes=self._memory_bytes,
             groups=sorted(self._context.cluster.specs),
             pulls=self._pulls.statuses,
+            models=self._models.report,
             conditions=[*setup.conditions(self._settings.gpu, self._gpus), *self._host.conditions],
         )
         if self._gpus is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,6 +13,7 @@ import aiohttp
 from infctl.adapters.migrating_store import MigratingStore
 from infctl.adapters.request_store_finder import RequestStoreFinder
 from infctl.domain.engine.cores import Share
+from infctl.domain.engine.hub import Repo
 from infctl.domain.model import Limits
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
@@ -56,6 +58,29 @@ class HubSettings:
 
 
 @dataclass(slots=True)
+class Download:
+    """One commit's download, which all who need it share. Sizes are in bytes. One that has failed keeps its `error`."""
+
+    repo: Repo
+    task: asyncio.Task[str] | None = None
+    waiters: int = 0
+    done: int = 0
+    total: int = 0
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Downloads:
+    by_receipt: dict[Path, Download] = field(default_factory=dict)
+    removal: asyncio.Lock = field(default_factory=asyncio.Lock)  # no download begins while it is held
+    changed: asyncio.Event = field(default_factory=asyncio.Event)  # the node's report on its models is due
+
+    @property
+    def running(self) -> list[Download]:
+        return [download for download in self.by_receipt.values() if download.task and not download.task.done()]
+
+
+@dataclass(slots=True)
 class NodeContext:
     """Created once by the agent."""
 
@@ -92,6 +117,7 @@ class NodeContext:
     kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
     gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()
+    downloads: Downloads = field(default_factory=Downloads)
     inherited_env: dict[str, str] = field(default_factory=dict, repr=False)  # beyond the basic variables
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens

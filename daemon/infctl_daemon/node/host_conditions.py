@@ -7,22 +7,21 @@ daemon's exit. Messages name thresholds instead of readings, so the status is wr
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
+from infctl.adapters.hub_cache import find_cache
 from infctl.domain.engine.hub import repo_of
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.proc import host_checks
 from infctl_daemon.proc.host_checks import HostProblem
+from infctl_daemon.runtime.own_thread import start_probe
 
 INTERVAL = 5.0  # about as long as an operator takes from a repair to the next command
 HUNG_SECONDS = 10.0  # a file server that is busy with a model's load answers sooner
+_NO_THREAD = HostProblem("PidLimit", "the daemon cannot start a thread", host_checks.TASKS_HINT)
 
 Probe = Callable[[], HostProblem | None]
 Probes = dict[tuple[str, str], Probe]  # by the condition's type and what is probed
@@ -39,7 +38,7 @@ def list_probes(context: NodeContext) -> Probes:
     disks = [context.state_dir, context.state_dir / "logs"]
     for spec, _ in context.cluster.specs.values():
         if repo_of(spec.model_path):
-            cache = _find_hub_cache(context)  # it may be read-only on purpose
+            cache = find_cache(context.hub.cache_dir)  # it may be read-only on purpose
             probes["Storage", str(cache)] = partial(host_checks.check_space, cache, host_checks.MIN_FREE_BYTES)
         else:
             probes["Model", spec.model_path] = partial(host_checks.check_model, Path(spec.model_path))
@@ -53,12 +52,6 @@ def list_probes(context: NodeContext) -> Probes:
     for folder in disks:
         probes["Storage", str(folder)] = partial(host_checks.check_folder, folder, host_checks.MIN_FREE_BYTES)
     return probes
-
-
-def _find_hub_cache(context: NodeContext) -> Path:
-    """Follow huggingface_hub's rules, without the cost of importing it."""
-    home = os.environ.get("HF_HOME") or f"{os.environ.get('XDG_CACHE_HOME', '~/.cache')}/huggingface"
-    return Path(os.path.expanduser(context.hub.cache_dir or os.environ.get("HF_HUB_CACHE") or f"{home}/hub"))
 
 
 class HostConditions:
@@ -78,7 +71,7 @@ class HostConditions:
     async def refresh(self) -> None:
         probes = self._list_probes()
         self._running = {key: future for key, future in self._running.items() if not future.done()}
-        started = {key: _start_probe(probe) for key, probe in probes.items() if key not in self._running}
+        started = {key: start_probe(probe, _NO_THREAD) for key, probe in probes.items() if key not in self._running}
         self._running |= started
         if started:
             await asyncio.wait(started.values(), timeout=HUNG_SECONDS)
@@ -91,21 +84,3 @@ class HostConditions:
         if list(conditions.values()) != self.conditions:
             self.conditions = list(conditions.values())
             self._on_change()
-
-
-def _start_probe(probe: Probe) -> asyncio.Future[HostProblem | None]:
-    result: Future[HostProblem | None] = Future()
-
-    def run() -> None:
-        problem = None
-        try:
-            with contextlib.suppress(OSError, ValueError):  # what cannot be read is unknown, and no finding
-                problem = probe()
-        finally:
-            result.set_result(problem)
-
-    try:
-        threading.Thread(target=run, name="host-check", daemon=True).start()
-    except RuntimeError:
-        result.set_result(HostProblem("PidLimit", "the daemon cannot start a thread", host_checks.TASKS_HINT))
-    return asyncio.wrap_future(result)

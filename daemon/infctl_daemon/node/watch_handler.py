@@ -12,6 +12,7 @@ from infctl.domain.group import events as ev
 from infctl.store.codec import BadRecord, decode
 from infctl.store.gpu_records import Policy
 from infctl.store.intent_records import Hold
+from infctl.store.model_records import WantedModels
 from infctl.store.records import (
     FaultNotice,
     Generation,
@@ -72,6 +73,9 @@ class WatchHandler:
                     self._on_node_lease(node, value)
                 case ("nodes", node, "status"):
                     self._on_node_status(node, value)
+                case ("nodes", "@controller", "models"):
+                    self._context.cluster.wanted_models = decode(WantedModels, value) if value else WantedModels()
+                    self._context.downloads.changed.set()
                 case ("policy",):
                     self._context.cluster.policy = decode(Policy, value) if value is not None else Policy()
                     self._on_policy_changed()

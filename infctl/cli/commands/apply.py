@@ -62,12 +62,12 @@ async def _apply(files: list[str], dry_run: bool, confirm_flags: ConfirmFlags, c
         confirm_change(question, Risk.LOW, cluster_target.cluster, confirm_flags, cluster_target, ask_reason=False)
     async with open_cluster(cluster_target) as (store, keys):
         async for applied in apply_specs(store, keys, specs, reason=confirm_flags.reason, dry_run=dry_run):
-            changes = io.printable(_format_changes(applied))
+            changes = io.printable(format_changes(applied))
             io.out(f"{applied.address} {applied.outcome}{changes}{' (dry run)' if dry_run else ''}")
             note_rollout(applied, done=not dry_run)
 
 
-def _format_changes(applied: ApplyResult) -> str:
+def format_changes(applied: ApplyResult) -> str:
     """List the changed fields, grouped by when they take effect."""
     from infctl.client.ops.diff import TakesEffect
 

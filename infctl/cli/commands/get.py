@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
     from infctl.view.documents.build import Doc
 
-HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts.
+HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events, verdicts, models.
 
-Verdicts are refused requests and the load limits of pools.
+Verdicts are refused requests and the load limits of pools. Models are the weights on the nodes' disks.
 
 With -w, print the current objects and then one line per change. With -w -o json, each line is a JSON object whose type
 is ADDED, MODIFIED, DELETED, BOOKMARK (caught up with etcd) or DISCONNECTED (etcd is unreachable).

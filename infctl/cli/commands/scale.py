@@ -31,7 +31,7 @@ def scale(
     cluster_flags: ClusterFlags,
     target: Pool,
     replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=0, help="Number of groups.")] = None,
-    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=1, help="Autoscaling's minimum.")] = None,
+    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=0, help="Autoscaling's minimum.")] = None,
     maximum: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
     role: Annotated[
         str, typer.Option("--role", metavar="unified|prefill|decode", help="Role to scale. Default: unified.")

@@ -9,6 +9,7 @@ import typer
 
 from infctl.cli.commands.dev import Engine, parse_engine
 from infctl.cli.options import check_output
+from infctl.cli.output.first_request import print_first_request
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -115,10 +116,10 @@ def serve(
             has_image=bool(image),
         )
         if image:
-            add_image(plan, image, mounts or ())
+            add_image(plan.document["spec"]["template"], plan.notes, image, mounts or ())
             plan = replace(plan, runtime=runtime or plan.runtime)
         if kv_store is not None:
-            add_kv_store(plan, kv_store, dry_run=dry_run)
+            add_kv_store(plan.document, kv_store, dry_run=dry_run)
         if gateway_limits:
             add_gateway_limits(plan, gateway_limits)
         for note in plan.notes:
@@ -126,7 +127,7 @@ def serve(
         return plan
 
     def announce(plan: ServePlan, url: str, task: str) -> None:
-        _print_url(plan, url, task)
+        print_first_request(plan.model, url, task, needs_key="client" in plan.keys)
         show_progress(
             f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
         )
@@ -182,24 +183,3 @@ def _print_pool(plan: ServePlan) -> None:
     if plan.keys or plan.tls:
         io.err("note: API keys and TLS are settings of the gateway, and not part of this document")
     print_yaml(plan.document)
-
-
-def _print_url(plan: ServePlan, url: str, task: str) -> None:
-    import json
-    import shlex
-
-    from infctl.cli import io
-    from infctl.config.host_address import dialable
-    from infctl.domain.engine.embedding import TASK_PATHS, make_probe
-
-    url = dialable(url)
-    body = {"model": plan.model, "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 64}
-    if task:
-        body = {"model": plan.model, **make_probe(task, "Hello")}
-    path = TASK_PATHS.get(task, "/v1/chat/completions")
-    key = ' -H "authorization: Bearer $INFCTL_API_KEY"' if "client" in plan.keys else ""
-    io.out(f"serving {io.printable(plan.model)} at {url}")
-    io.out(f"  curl {url}{path} -H 'content-type: application/json'{key} -d {shlex.quote(json.dumps(body))}")
-    io.flush()
-    if key:
-        io.err("set INFCTL_API_KEY to your key for this line and for infctl chat")

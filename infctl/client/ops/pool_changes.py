@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.diff import canonical, changes
+from infctl.client.ops.specs import with_launch_wait
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.config.documents.load import load_documents
 from infctl.domain.errors import Conflict, NotFound, UsageError
@@ -74,7 +75,7 @@ def scale(
             hint="lower minReady, or pass --allow-below-min",
         )
     stops = new.autoscale.max < old.autoscale.max if new.autoscale and old.autoscale else lowers_minimum
-    spec = _validate(replace(pool, roles=pool.roles | {role: new}))
+    spec = _validate(with_launch_wait(replace(pool, roles=pool.roles | {role: new})))
     return PoolChange(f"scaled to {_format_size(role, new)}", "pool.scaled", spec, stops=stops)
 
 
@@ -88,7 +89,8 @@ def _scale_role(name: str, role: RoleSpec, replicas: int | None, minimum: int | 
             f"pool/{name} autoscales between {autoscale.min} and {autoscale.max} replicas",
             hint=f"change the limits instead; --min {replicas} --max {replicas} fixes the count",
         )
-    autoscale = dataclasses.replace(autoscale, min=minimum or autoscale.min, max=maximum or autoscale.max)
+    minimum = autoscale.min if minimum is None else minimum
+    autoscale = dataclasses.replace(autoscale, min=minimum, max=maximum or autoscale.max)
     if autoscale.min > autoscale.max:
         raise UsageError(
             f"the minimum ({autoscale.min}) would exceed the maximum ({autoscale.max})", hint="pass --min and --max"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from infctl.domain.operations.planner.spec import Autoscale
+from infctl.domain.operations.planner.spec import SLEEPING_LAUNCH_WAIT, Autoscale
 from infctl.store.gpu_records import Policy, XidRule
 from infctl.store.image_records import ImageSpec
 from infctl.store.keys import Keys
@@ -93,7 +93,7 @@ def policy(document: PolicyDocument) -> Policy:
 
 def pool_spec(document: PoolDocument) -> PoolSpec:
     spec = document.spec
-    return _to_record(
+    pool = _to_record(
         PoolSpec,
         spec,
         name=document.metadata.name,
@@ -101,6 +101,14 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
         canary_tokens=spec.canary.token_count,
         roles={name: _role_spec(name, role) for name, role in spec.roles.items()},
     )
+    if pool.may_sleep and "min_ready" not in spec.model_fields_set:
+        pool = replace(pool, min_ready=0)
+    return with_launch_wait(pool)
+
+
+def with_launch_wait(pool: PoolSpec) -> PoolSpec:
+    """Only a request that waits can wake a pool."""
+    return replace(pool, launch_wait=SLEEPING_LAUNCH_WAIT) if pool.may_sleep and not pool.launch_wait else pool
 
 
 def _role_spec(name: str, role: RolePart) -> RoleSpec:

@@ -41,3 +41,12 @@ def trust_cluster(cluster_target: ClusterTarget) -> ssl.SSLContext:
     if cluster_target.tls and cluster_target.tls.ca:
         context.load_verify_locations(cluster_target.tls.ca)
     return context
+
+
+async def asks_for_key(cluster_target: ClusterTarget, url: str) -> bool:
+    """Check whether a gateway needs an API key. In doubt it does."""
+    try:
+        async with httpx.AsyncClient(verify=trust_cluster(cluster_target), trust_env=False) as http:
+            return not (await http.get(f"{dialable(url)}/v1/models")).is_success
+    except httpx.HTTPError:
+        return True

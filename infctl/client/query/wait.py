@@ -25,6 +25,7 @@ _PREFIXES: dict[Kind, tuple[str, ...]] = {
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
     Kind.VERDICT: ("verdicts",),
+    Kind.MODEL: ("nodes",),
 }
 
 

@@ -51,11 +51,12 @@ _NEEDLESS = {
     "--disaggregation-bootstrap-port": "only a prefill worker has one",
     "--ssl-ca-certs": "SGLang needs it only to call itself",
 }
+_ONE_MACHINE = "serve runs on one machine; for a group on several hosts, use infctl deploy"
 _FLEET = "edit the output of --dry-run and run infctl apply"
 # flags that are accepted only with SGLang's default value: that value, and what to do for another
 _ONLY_DEFAULT = {
-    "--nnodes": ("1", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
-    "--node-rank": ("0", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
+    "--nnodes": ("1", _ONE_MACHINE),
+    "--node-rank": ("0", _ONE_MACHINE),
     "--disaggregation-mode": ("null", f"a prefill/decode pair needs a group of each role; {_FLEET}"),
     "--ssl-keyfile-password": ("", "the gateway reads only plain keys; decrypt it with openssl pkey"),
 }
@@ -105,7 +106,7 @@ class SglangArguments:
         return int(value)
 
 
-def read_arguments(words: Sequence[str]) -> SglangArguments:
+def read_arguments(words: Sequence[str], *, spans_hosts: bool = False) -> SglangArguments:
     """Parse `[MODEL] FLAGS...` with its `--config` file, which the flags override. Raises UsageError or ConfigError."""
     if list(words[1:3]) == ["-m", "sglang.launch_server"]:
         words = words[3:]
@@ -119,7 +120,7 @@ def read_arguments(words: Sequence[str]) -> SglangArguments:
     problems = [
         f"{flag} cannot be honoured: {instead}"
         for flag, (default, instead) in _ONLY_DEFAULT.items()
-        if taken.pop(flag, default) != default
+        if not (spans_hosts and flag in ("--nnodes", "--node-rank")) and taken.pop(flag, default) != default
     ]
     if value_of(rest, TOKENIZER_PATH) == taken.get("--model-path"):
         rest = without(rest, [TOKENIZER_PATH])

@@ -30,6 +30,7 @@ from infctl.domain.gpu.sample import NodeSample
 
 ONLY_REPLICA_ATTEMPTS = 10  # a poison request uses up to five before it is known
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
+CPU_ENV = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO}
 _CPU_TOKENS = "32768"
 # Variables that belong in the spec, because an image or another host does not inherit our environment.
 _FOR_ENGINE = re.compile(
@@ -40,7 +41,15 @@ _FOR_ENGINE = re.compile(
 )
 _HUB_URL = re.compile(r"(?:(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://)([\w.-]+/[\w.-]+)")
 _OLLAMA_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?:[\w.-]+")
-_GATEWAY_LIMITS = ("maxChoices", "maxTopLogprobs", "maxBodyBytes", "connections", "images", "admission")
+_GATEWAY_LIMITS = (
+    "maxChoices",
+    "maxTopLogprobs",
+    "maxBodyBytes",
+    "connections",
+    "images",
+    "admission",
+    "acceptAnyModel",
+)
 _READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
 
 
@@ -83,10 +92,10 @@ def make_plan(
     A dry run may be meant for another machine, so what this one lacks is only noted.
     """
     listen = arguments.taken.get("--host", LOOPBACK).strip("[]") or "0.0.0.0"
-    model, path = _model(arguments, engine, layout, dry_run)
+    model, path = read_model(arguments, engine, str(layout.sim_model), may_be_elsewhere=dry_run)
     keys = _keys(arguments)
     tls = _tls(arguments)
-    env, skipped = _environment(os.environ, is_inherited=not (dry_run or has_image))
+    env, skipped = read_environment(os.environ, is_inherited=not (dry_run or has_image))
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
     ranks = _count_ranks(arguments)
@@ -110,7 +119,7 @@ def make_plan(
         notes.append("this is infctl's build of SGLang for CPUs: it is slow, and meant for trials")
         if not shutil.which("g++"):  # the sampler would crash when it compiles
             env.setdefault("TORCHDYNAMO_DISABLE", "1")
-    spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
+    spec = read_sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
     placement = Placement({"useGpus": False})
     try:
         if engine is Engine.SGLANG and device != "cpu":
@@ -121,7 +130,7 @@ def make_plan(
         notes.append(f"{error.message}; check spec.placement")
         placement = Placement({})
     notes += placement.notes
-    cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
+    cpu = CPU_ENV if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
     health = {"warmup": warm_up, "warmupServed": not warm_up}
     restart = {"loadDeadlineSeconds": LOAD_DEADLINE}
@@ -146,7 +155,7 @@ def make_plan(
     )
 
 
-def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
+def add_kv_store(document: dict[str, Any], folder: str, *, dry_run: bool) -> None:
     """Give the pool a KV store, and create its folder unless this is a dry run. Raises UsageError."""
     hint = "name a folder that you can write to; its parent must exist"
     if not folder or folder.startswith("--"):
@@ -159,7 +168,7 @@ def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
             raise UsageError(f"--kv-store: cannot create the folder {path}: {error.strerror}", hint=hint) from None
         if not os.access(path, os.W_OK | os.X_OK):
             raise UsageError(f"--kv-store: {path} is not writable", hint=hint)
-    plan.document["spec"]["kvStore"] = {"path": path}
+    document["spec"]["kvStore"] = {"path": path}
 
 
 def add_gateway_limits(plan: ServePlan, path: str) -> None:
@@ -170,7 +179,9 @@ def add_gateway_limits(plan: ServePlan, path: str) -> None:
     plan.gateway_limits.update(settings)
 
 
-def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:
+def read_model(
+    arguments: SglangArguments, engine: Engine, sim_model: str, *, may_be_elsewhere: bool
+) -> tuple[str, str]:
     """Return the served name and the group's `modelPath`. Raises UsageError."""
     flag_model = arguments.text("--model-path")
     folder = os.path.expanduser(flag_model)
@@ -199,10 +210,10 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
         )
     if repo := repo_of(flag_model):
         return arguments.text("--served-model-name") or repo.id, flag_model
-    if dry_run and os.path.isabs(folder):
+    if may_be_elsewhere and os.path.isabs(folder):
         return name, folder
-    if engine is Engine.SIM and "/" not in flag_model:
-        return name or "demo", str(layout.sim_model)
+    if engine is Engine.SIM and sim_model and "/" not in flag_model:
+        return name or "demo", sim_model
     raise UsageError(
         f"{flag_model!r} is neither a folder nor a Hugging Face ID" if flag_model else "no model is given",
         hint="put a folder or an ID of the form owner/name before the flags",
@@ -210,11 +221,11 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
 
 
 def _count_ranks(arguments: SglangArguments) -> int:
-    sizes = _sizes(arguments, cpu=False, shares_memory=False)
+    sizes = read_sizes(arguments, cpu=False, shares_memory=False)
     return int(sizes["tensorParallel"] * sizes["pipelineParallel"] * sizes["dataParallel"])
 
 
-def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dict[str, Any]:
+def read_sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dict[str, Any]:
     """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
     number = arguments.number
     rest = list(arguments.rest)
@@ -251,7 +262,7 @@ def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dic
     }
 
 
-def _environment(variables: Mapping[str, str], *, is_inherited: bool) -> tuple[dict[str, str], list[str]]:
+def read_environment(variables: Mapping[str, str], *, is_inherited: bool) -> tuple[dict[str, str], list[str]]:
     """Return the variables for the spec, and notes on those that will not reach the engine."""
     env = {}
     notes = []

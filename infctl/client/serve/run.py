@@ -85,6 +85,10 @@ async def serve(
             store = EtcdStore(endpoints)
             try:
                 await _forget_last_run(store, cluster.keys, instance, pool.name)
+                for other in (await read_prefixes(store, cluster.keys, ("pools",))).pools:
+                    on_progress(
+                        f"note: pool/{other} of an earlier run starts too; infctl delete pool/{other} removes it"
+                    )
                 groups = GroupWatch(
                     store, cluster.keys, layout, (), on_progress, _START_DEADLINE, retries=False, pool=pool
                 )
@@ -258,8 +262,8 @@ def _check_port(host: str, port: int) -> None:
 
 def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) -> DaemonOptions:
     """Write the daemons' files and return their arguments. Raises ConfigError."""
-    # like plain SGLang: no event ids unless a client asks for them, and any model name is accepted
-    gateway = ["--stream-ids", "on-request", f"--default-model={plan.model}", "--accept-any-model"]
+    # like plain SGLang: no event ids unless a client asks for them, and a single model answers to any name
+    gateway = ["--stream-ids", "on-request", f"--default-model={plan.model}", "--lone-model-takes-any-name"]
     if cors_origins:
         gateway.append(f"--cors-origins={cors_origins}")
     gateway.append("--public-metrics")  # who may use which route is as in SGLang, too

@@ -24,7 +24,7 @@ def replica_problems(document: Document) -> list[Problem]:
     roles |= {role: spec.inner(role, RolePart) for role in ("prefill", "decode") if role in spec.spec}
     violations = {ROLE_PATHS[name]: _check_role(name, role) for name, role in roles.items()}
     violations["spec", "rollout"] = _check_rollout(spec.inner("rollout", RolloutPart), roles)
-    violations[()] = chain(_check_pairs(roles), _check_ports(roles), _check_name(document, roles))
+    violations[()] = chain(_check_pairs(roles), _check_sleep(roles), _check_ports(roles), _check_name(document, roles))
     return [document.problem((*path, *key), text, hint) for path in violations for key, text, hint in violations[path]]
 
 
@@ -101,6 +101,16 @@ def _check_pairs(roles: dict[str, RawSection]) -> Iterator[Violation]:
     for role, other in (("prefill", "decode"), ("decode", "prefill")):
         if role in roles and other not in roles:
             yield ROLE_PATHS[role], f"{role} groups cannot serve without {other} groups", f"add spec.{other}"
+
+
+def _check_sleep(roles: dict[str, RawSection]) -> Iterator[Violation]:
+    sleeping = [name for name, role in roles.items() if role.number("autoscale", "minReplicas") == 0]
+    for name in sleeping:
+        if len(sleeping) < len(roles):
+            key = (*ROLE_PATHS[name], "autoscale", "minReplicas")
+            yield key, "a pool sleeps as a whole", "give every role a minReplicas of 0, or none"
+        if roles[name].number("spares"):
+            yield (*ROLE_PATHS[name], "spares"), "a pool that scales to zero cannot keep spares", "raise minReplicas"
 
 
 def _check_ports(roles: dict[str, RawSection]) -> Iterator[Violation]:

@@ -59,14 +59,15 @@ class PlacementPart(Part):
 
 
 class AutoscalePart(Part):
-    """The minimum is at least 1, because a pool without groups has no queue that could show demand."""
+    """With a minimum of 0, an idle pool sleeps."""
 
-    min_replicas: int = Field(ge=1, le=MAX_REPLICAS)
+    min_replicas: int = Field(ge=0, le=MAX_REPLICAS)
     max_replicas: int = Field(ge=1, le=MAX_REPLICAS)
     queue: float = Field(default=1.0, gt=0)
     kv_usage: float = Field(default=0.8, gt=0, le=1)
     scale_up_seconds: Seconds = 15.0
     scale_down_seconds: Seconds = 300.0
+    min_stay_seconds: Seconds | None = None
 
 
 class RolloutPart(Part):
@@ -89,4 +90,6 @@ class RolePart(Part):
     @property
     def count(self) -> int:
         """The number of replicas to start with."""
-        return self.replicas or (self.autoscale.min_replicas if self.autoscale else 0)
+        if self.replicas is None and self.autoscale:
+            return max(1, self.autoscale.min_replicas)
+        return self.replicas or 0

@@ -65,3 +65,12 @@ def needed_files(names: Collection[str], load_format: str = "") -> list[str]:
     candidates = (name for name in names if "/" not in name.removeprefix("additional_chat_templates/"))
     support = sorted(name for name in candidates if name.endswith(_SUPPORT) or name.startswith("tokenizer."))
     return [*support, *weight_files(names, load_format)]
+
+
+def describe_lack_of_room(needed: int, room: int) -> str:
+    return f"the download needs {needed / 1e6:,.0f} MB, and the disk has room for {max(0, room) / 1e6:,.0f} MB"
+
+
+def describe_download(model: str, commit: str, done: int, total: int) -> str:
+    sizes = f"{done / 1e6:,.0f} of {total / 1e6:,.0f} MB"
+    return f"downloading {model}@{commit[:12]}: {done * 100 // max(total, 1)}% ({sizes})"

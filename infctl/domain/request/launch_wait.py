@@ -23,6 +23,7 @@ class Forecast:
     """A pool's next launch, which has run for `elapsed` seconds. The last one took `duration`; 0 if unknown.
 
     `max_wait` is the pool's `launchWaitSeconds`, and `capacity` the requests that the launch will hold.
+    It begins in `delay` seconds at the earliest.
     """
 
     prospect: Prospect
@@ -31,13 +32,15 @@ class Forecast:
     capacity: int = 0
     duration: float = 0.0
     elapsed: float = 0.0
+    delay: float = 0.0
+    is_wake_up: bool = False
 
     @property
     def seconds_left(self) -> int:
         """The expected time until it serves; 0 if it is unknown or overdue."""
         if self.prospect is not Prospect.COMING:
             return 0
-        return max(0, math.ceil(self.duration - self.elapsed))
+        return max(0, math.ceil(self.delay + self.duration - self.elapsed))
 
     def __str__(self) -> str:
         return self.reason + (f"; expected to serve in about {self.seconds_left} s" if self.seconds_left else "")
@@ -49,6 +52,9 @@ def why_not_wait(forecast: Forecast, *, waited: float, since_coming: float, unti
         return f"no launch is on its way: {forecast}"
     if waited >= forecast.max_wait:
         return f"no launch was ready within {forecast.max_wait:g} s (launchWaitSeconds): {forecast}"
-    if forecast.prospect is Prospect.COMING and until_deadline < FASTEST_SHARE * forecast.duration - forecast.elapsed:
+    fastest = forecast.delay + FASTEST_SHARE * forecast.duration - forecast.elapsed
+    if forecast.is_wake_up and forecast.max_wait - waited < fastest:
+        return f"it cannot be ready within {forecast.max_wait:g} s (launchWaitSeconds): {forecast}"
+    if forecast.prospect is Prospect.COMING and until_deadline < fastest:
         return f"the request's deadline is too near to wait: {forecast}"
     return ""

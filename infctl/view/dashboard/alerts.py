@@ -12,6 +12,7 @@ from infctl.view.humanize import reason_and_message
 from infctl.view.state.drains import AT_REST, group_phase, list_groups_by_node, node_phase
 from infctl.view.state.gpus import class_weight, short_name
 from infctl.view.state.pool_problems import all_problems
+from infctl.view.state.replicas import sleep_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
@@ -53,7 +54,7 @@ def _pool_alerts(snapshot: Snapshot) -> Iterator[Alert]:
     for name, pool in snapshot.pools.items():
         ready = count_complete_workers(roles.get(name, ()))
         needed = max(1, pool.min_ready)
-        if name in pools_with_groups and ready < needed:
+        if name in pools_with_groups and ready < needed and not sleep_phase(snapshot, name):
             tone = Tone.WARN if ready else Tone.BAD
             yield Alert(tone, f"pool/{name}", f"{ready} ready, {needed} needed" if ready else "no ready groups")
 

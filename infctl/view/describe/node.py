@@ -43,6 +43,9 @@ def describe(ctx: PageContext, name: str) -> Page:
     if status:
         page.fact("Host", f"{status.cpus} CPUs" if status.cpus else "", f"{size(status.memory_bytes)} of memory",
                   f"GPU driver {status.gpu_driver}" if status.gpu_driver else "")  # fmt: skip
+        if status.models:
+            held = size(sum(copy.size for copy in status.models.copies))
+            page.fact("Weights", f"{held} held", f"room to download {size(status.models.room)}")
         if status.labels:
             page.fact("Labels", *(f"{key}={value}" for key, value in status.labels.items()))
         page.fact("Last change", ctx.ago(status.updated_at))

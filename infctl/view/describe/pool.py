@@ -11,7 +11,7 @@ from infctl.view.humanize import reason_and_message, short, some_of
 from infctl.view.state.drains import group_state
 from infctl.view.state.load import count_serving
 from infctl.view.state.pool_problems import controller_problems, pool_problems
-from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare
+from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare, sleep_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
@@ -24,6 +24,9 @@ def describe(ctx: PageContext, name: str) -> Page:
     ready = [e for e in endpoints if e.state == "ready"]
     serving = count_serving(snapshot, name)
     state, tone = _judge_readiness(serving, pool.min_ready)
+    if not serving and (phase := sleep_phase(snapshot, name)):
+        state = phase
+        tone = Tone.PLAIN
     readiness = f"{len(ready)} of {count(len(groups), 'group')} ready" if groups else "no groups"
     page = Page(f"pool/{name}", state, tone, f"{readiness}, {pool.min_ready} needed")
     page.fact(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from infctl.view.describe import endpoint, event, gateway, gpu, group, node, pool, stream, verdict
+from infctl.view.describe import endpoint, event, gateway, gpu, group, model, node, pool, stream, verdict
 from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
 from infctl.view.kinds import Kind
@@ -19,5 +19,6 @@ DESCRIBE: dict[Kind, Callable[[PageContext, str], Page]] = {
     Kind.GATEWAY: gateway.describe,
     Kind.EVENT: event.describe,
     Kind.VERDICT: verdict.describe,
+    Kind.MODEL: model.describe,
 }
 SHOW_TOKENS = frozenset({Kind.ENDPOINT, Kind.GATEWAY, Kind.GROUP, Kind.STREAM})  # pages with streams' positions

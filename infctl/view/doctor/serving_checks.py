@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from infctl.domain.causes import traits
 from infctl.domain.operations.disruption import count_complete_workers
+from infctl.domain.operations.planner.spec import SleepState
 from infctl.store.records import FaultNotice
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import duration, reason_and_message, some_of
 from infctl.view.state.load import failing_groups
 from infctl.view.state.outages import Outage, OutageKind, find_outage, serving_gateways
 from infctl.view.state.pool_problems import controller_problems, unplaced_text
-from infctl.view.state.replicas import awaits_controller
+from infctl.view.state.replicas import awaits_controller, sleep_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.state.verdicts import list_verdicts
 
@@ -31,6 +32,15 @@ def _check_pool(snapshot: Snapshot, pool: str, groups: Sequence[str]) -> Iterato
     subject = f"pool/{pool}"
     spec = snapshot.pools[pool]
     wanted = _count_replicas(snapshot, pool) + sum(not snapshot.groups[group].template_hash for group in groups)
+    status = snapshot.pool_status.get(pool)
+    if status and not wanted and not status.sleep.wants_groups:
+        if status.sleep.state == SleepState.NO_ROOM:
+            yield Check("pools", "bad", f"{subject} {status.sleep.message}", "add GPUs, or let another pool sleep")
+        elif snapshot.pause:
+            yield Check("pools", "bad", f"{subject} cannot wake: the controller is paused", "infctl controller resume")
+        else:
+            yield Check("pools", "ok", f"{subject}: {status.sleep.message}")
+        return
     if not wanted:
         yield Check("pools", "ok", f"{subject} {'is scaled to zero' if spec.roles else 'has no groups'}")
         return
@@ -114,6 +124,8 @@ def _report_outage(snapshot: Snapshot, pool: str, causes: Sequence[Outage], read
     has_served = pool in snapshot.pool_status and bool(snapshot.pool_status[pool].stable)
     if causes[0].kind is OutageKind.FIRST_START and not has_served:
         return Check("pools", "warn", f"{subject} is starting: {text}", f"infctl wait {subject} --for ready")
+    if causes[0].kind is OutageKind.FIRST_START and sleep_phase(snapshot, pool):
+        return Check("pools", "ok", f"{subject} is waking up: {text}")
     return Check("pools", "bad", f"{subject} does not serve: {text}", causes[0].hint or f"infctl describe {subject}")
 
 

@@ -9,6 +9,7 @@ import msgspec
 
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.gateway_workers import merge_workers
+from infctl.store.model_use import find_users
 from infctl.store.preparation_record import PreparationRecord
 from infctl.store.records import Condition, StandbyStatus, StreamRecord
 from infctl.view.kinds import Kind
@@ -30,9 +31,10 @@ from infctl.view.state.drains import (
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
 from infctl.view.state.hosts import HostPart, host_parts
 from infctl.view.state.load import count_serving, find_slowdown
-from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
+from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare, sleep_phase
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.state.verdicts import list_verdicts
+from infctl.view.state.weights import list_models, state_of
 
 Doc = dict[str, Any]
 T = TypeVar("T")
@@ -143,7 +145,7 @@ def _pool_views(snapshot: Snapshot) -> list[m.PoolView]:
         ]
         serving = count_serving(snapshot, name)
         if not serving:
-            phase = "NotReady"
+            phase = sleep_phase(snapshot, name) or "NotReady"
         elif serving < pool.min_ready:
             phase = "Degraded"
         else:
@@ -428,6 +430,29 @@ def _verdict_views(snapshot: Snapshot) -> Iterator[m.VerdictView]:
         )
 
 
+def _model_views(snapshot: Snapshot) -> Iterator[m.ModelView]:
+    for name, copies in list_models(snapshot).items():
+        largest = max(copies.values(), key=lambda copy: copy.full_size)
+        views = [
+            m.ModelCopyView(
+                node=node,
+                state=state_of(copy),
+                size_bytes=copy.size,
+                removable=copy.is_ours,
+                message=copy.problem or None,
+            )
+            for node, copy in copies.items()
+        ]
+        status = m.ModelStatusView(
+            source=largest.model,
+            commit=largest.commit or None,
+            size_bytes=largest.full_size or None,
+            pools=find_users(snapshot, largest),
+            copies=views,
+        )
+        yield m.ModelView(api_version=m.API_VERSION, metadata=_meta(name), spec=None, status=status)
+
+
 _BUILDERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
     Kind.NODE: _node_views,
     Kind.GPU: _gpu_views,
@@ -438,4 +463,5 @@ _BUILDERS: dict[Kind, Callable[[Snapshot], Iterable[Any]]] = {
     Kind.GATEWAY: _gateway_views,
     Kind.EVENT: _event_views,
     Kind.VERDICT: _verdict_views,
+    Kind.MODEL: _model_views,
 }

@@ -19,6 +19,7 @@ from infctl.view.kinds import Kind
 from infctl.view.state.hosts import running_spec
 from infctl.view.state.load import find_slowdown
 from infctl.view.state.snapshot import Snapshot
+from infctl.view.state.weights import list_models
 
 Parts = tuple[str, ...]
 Key = tuple[str, str]
@@ -33,6 +34,7 @@ NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
     Kind.VERDICT: ("verdicts",),
+    Kind.MODEL: ("nodes", "pools", "groups", "endpoints"),
 }
 # the snapshot fields that enumerate each kind
 _LISTING_FIELDS: dict[Kind, tuple[str, ...]] = {
@@ -45,6 +47,7 @@ _LISTING_FIELDS: dict[Kind, tuple[str, ...]] = {
     Kind.GATEWAY: ("gateways",),
     Kind.EVENT: ("events",),
     Kind.VERDICT: ("poison_requests", "load_limits"),
+    Kind.MODEL: (),
 }
 
 
@@ -91,6 +94,9 @@ class DocumentTracker:
             names = {name for field in _LISTING_FIELDS[self.kind] for name in getattr(snapshot, field)}
             if self.kind is Kind.GATEWAY:
                 names = set(group_workers(snapshot.gateways))
+            if self.kind is Kind.MODEL:
+                names = set(list_models(snapshot))
+                batch_size = 0  # no field of the snapshot lists them
             names.update(name for name, _ in self._reported)
             self._record_hosts(snapshot)
         pending = sorted(names)

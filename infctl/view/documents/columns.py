@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from infctl.view.documents.build import Doc
-from infctl.view.humanize import age, clock, reason_and_message, short, size
+from infctl.view.humanize import age, clock, reason_and_message, short, size, some_of
 from infctl.view.kinds import Kind
 from infctl.view.state.drains import state_text
 from infctl.view.state.gpus import short_name
@@ -68,6 +68,17 @@ def _format_event(document: Doc) -> str:
     reason = document["status"]["reason"] or ""
     message = document["status"]["message"] or ""
     return reason_and_message(reason, message) or "-"
+
+
+def _format_copies(status: Doc) -> str:
+    nodes_by_state: dict[str, list[str]] = {}
+    for copy in sorted(status["copies"], key=lambda copy: copy["state"]):
+        node = copy["node"]
+        if copy["state"] == "Downloading":
+            node += f" ({copy['sizeBytes'] * 100 // status['sizeBytes']}%)"
+        label = "" if copy["state"] == "Complete" else f"{copy['state'].lower()} on "
+        nodes_by_state.setdefault(label, []).append(node)
+    return "; ".join(label + some_of(nodes) for label, nodes in nodes_by_state.items())
 
 
 def _is_stale(status: Doc) -> bool:
@@ -247,6 +258,13 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         Column("EXPIRES", lambda d, now: clock(d["status"]["expiresAt"], now)),
         _status("STREAM", "stream", wide=True),
         Column("MESSAGE", lambda d, _: _format_cell(d["status"]["message"]), flex=True),
+    ),
+    Kind.MODEL: (
+        _name(),
+        _status("SOURCE", "source", wide=True),
+        Column("SIZE", lambda d, _: size(d["status"]["sizeBytes"]), right=True),
+        Column("POOLS", lambda d, _: _format_cell(some_of(d["status"]["pools"]))),
+        Column("NODES", lambda d, _: _format_copies(d["status"]), flex=True),
     ),
 }
 

@@ -14,12 +14,13 @@ from infctl.view.state.gpus import every_gpu
 from infctl.view.state.load import count_serving
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.state.verdicts import list_verdicts
+from infctl.view.state.weights import list_models
 
 READY = "Ready"
 # the other group conditions that daemons report (docs/concepts/health.md)
 OF_GROUPS = ("Live", "Progressing", "ModelServed", "AnswersRight")
 _DRAINABLE = (Kind.GROUP, Kind.NODE, Kind.GATEWAY)
-_WITHOUT_READY = (Kind.STREAM, Kind.EVENT, Kind.VERDICT)
+_WITHOUT_READY = (Kind.STREAM, Kind.EVENT, Kind.VERDICT, Kind.MODEL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,7 @@ def exists(snapshot: Snapshot, kind: Kind, name: str) -> bool:
         Kind.GATEWAY: lambda: name in group_workers(snapshot.gateways),
         Kind.EVENT: lambda: name in snapshot.events,
         Kind.VERDICT: lambda: name in list_verdicts(snapshot),
+        Kind.MODEL: lambda: name in list_models(snapshot),
     }
     return checks[kind]()
 

@@ -146,9 +146,9 @@ class RolloutStateView(View, frozen=True, kw_only=True):
 
 
 class PoolStatusView(View, frozen=True, kw_only=True):
-    """`phase`: Ready, Degraded (some ready, fewer than minReady) or NotReady. `revisions` are those served now.
+    """`phase`: Ready, Degraded (some ready, fewer than minReady), NotReady, Sleeping or Waking.
 
-    Groups that fail their requests do not count towards the phase.
+    `revisions` are those served now. Groups that fail their requests do not count towards the phase.
     `outdated` counts the groups that run an older spec. Without a template, `roles` is empty and `rollout` null.
     """
 
@@ -376,8 +376,46 @@ class VerdictView(View, frozen=True, kw_only=True, tag_field="kind", tag="Verdic
     status: VerdictStatusView
 
 
+class ModelCopyView(View, frozen=True, kw_only=True):
+    """`removable`: infctl has downloaded it. `message` says why a folder is missing or a download has failed."""
+
+    node: str
+    state: Literal["Complete", "Downloading", "Partial", "Missing"]
+    size_bytes: int
+    removable: bool
+    message: str | None
+
+
+class ModelStatusView(View, frozen=True, kw_only=True):
+    """`source` is a Hugging Face id or a path. `pools` need it, if only for a kept revision."""
+
+    source: str
+    commit: str | None
+    size_bytes: int | None
+    pools: list[str]
+    copies: list[ModelCopyView]
+
+
+class ModelView(View, frozen=True, kw_only=True, tag_field="kind", tag="Model"):
+    """Weights on the nodes' disks: a commit from Hugging Face, or a folder that a pool's template names."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: ModelStatusView
+
+
 AnyView: TypeAlias = (
-    NodeView | GpuView | PoolView | GroupView | EndpointView | StreamView | GatewayView | EventView | VerdictView
+    NodeView
+    | GpuView
+    | PoolView
+    | GroupView
+    | EndpointView
+    | StreamView
+    | GatewayView
+    | EventView
+    | VerdictView
+    | ModelView
 )
 
 
@@ -473,4 +511,5 @@ OF_KIND: dict[Kind, type[AnyView]] = {
     Kind.GATEWAY: GatewayView,
     Kind.EVENT: EventView,
     Kind.VERDICT: VerdictView,
+    Kind.MODEL: ModelView,
 }

@@ -39,6 +39,7 @@ _PATHS: dict[type, dict[str, str | None]] = {
         "max": "max_replicas",
         "up_after": "scale_up_seconds",
         "down_after": "scale_down_seconds",
+        "min_stay": "min_stay_seconds",
     },
     RolloutPolicy: {"min_healthy": "min_healthy_seconds", "progress_deadline": "progress_deadline_seconds"},
     GroupSpec: {
@@ -209,6 +210,10 @@ class PlacementView(_SpecView, frozen=True, kw_only=True):
 class AutoscaleView(_SpecView, frozen=True, kw_only=True):
     """Groups are added above `queue` waiting requests per group, or above the share `kvUsage` of KV memory in use."""
 
+    min_replicas: int
+    max_replicas: int
+    min_stay_seconds: float | UnsetType = UNSET
+
 
 @_derived_from(RolloutPolicy)
 class RolloutPolicyView(_SpecView, frozen=True, kw_only=True):
@@ -347,7 +352,10 @@ def role_spec(role: RoleSpec) -> RoleSpecView:
         gpu_model=role.placement.gpu_model or UNSET,
         min_gpu_memory=_format_memory(min_gpu_memory) if min_gpu_memory else UNSET,
     )
-    autoscale = _to_view(AutoscaleView, role.autoscale) if role.autoscale else UNSET
+    autoscale: AutoscaleView | UnsetType = UNSET
+    if role.autoscale:
+        min_stay = UNSET if role.autoscale.min_stay is None else role.autoscale.min_stay
+        autoscale = _to_view(AutoscaleView, role.autoscale, min_stay_seconds=min_stay)
     return _to_view(RoleSpecView, role, template=template, placement=placement, autoscale=autoscale)
 
 

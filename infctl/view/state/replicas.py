@@ -6,6 +6,7 @@ from functools import lru_cache
 
 import msgspec
 
+from infctl.domain.operations.planner.spec import SleepState
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.kv_store import KvStore
 from infctl.store.pool_revisions import pool_for_revision
@@ -86,3 +87,11 @@ def is_spare(snapshot: Snapshot, name: str) -> bool:
     spec = snapshot.groups.get(name)
     status = snapshot.pool_status.get(spec.pool) if spec else None
     return status is not None and any(name in role.spares for role in status.roles.values())
+
+
+def sleep_phase(snapshot: Snapshot, pool: str) -> str:
+    """Return Sleeping or Waking if the pool has no engine by design, else ""."""
+    status = snapshot.pool_status.get(pool)
+    if status is None or status.sleep.state not in (SleepState.ASLEEP, SleepState.WAITING, SleepState.WAKING):
+        return ""
+    return "Sleeping" if status.sleep.state == SleepState.ASLEEP else "Waking"

@@ -8,6 +8,7 @@ from infctl.store.controller_records import ControllerPause, Leader, PoolStatus,
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
+from infctl.store.model_records import ModelTask
 from infctl.store.poison_records import LoadLimitRecord, PoisonRecord
 from infctl.store.records import (
     EndpointRecord,
@@ -19,6 +20,7 @@ from infctl.store.records import (
     KnownAnswer,
     LaunchPlan,
     LaunchRecord,
+    ModelCommit,
     NodeLease,
     NodeSpec,
     NodeStatus,
@@ -41,6 +43,7 @@ class Snapshot:
     node_leases: dict[str, NodeLease] = field(default_factory=dict)
     node_status: dict[str, NodeStatus] = field(default_factory=dict)
     node_specs: dict[str, NodeSpec] = field(default_factory=dict)
+    model_tasks: dict[tuple[str, str], ModelTask] = field(default_factory=dict)
     leaders: dict[str, Leader] = field(default_factory=dict)
     pauses: dict[str, ControllerPause] = field(default_factory=dict)
     pools: dict[str, PoolSpec] = field(default_factory=dict)
@@ -49,6 +52,7 @@ class Snapshot:
     rollouts: dict[str, RolloutControl] = field(default_factory=dict)
     rollout_revisions: dict[str, int] = field(default_factory=dict)
     launch_times: dict[str, LaunchTime] = field(default_factory=dict)
+    commits: dict[tuple[str, str], ModelCommit] = field(default_factory=dict)
     answers: dict[str, KnownAnswer] = field(default_factory=dict)
     groups: dict[str, GroupSpec] = field(default_factory=dict)
     spec_revisions: dict[str, int] = field(default_factory=dict)

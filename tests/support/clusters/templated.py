@@ -108,9 +108,13 @@ async def templated(
     *,
     limits: Mapping[str, float] = LIMITS,
     gateway: Sequence[str] = (),
+    own_disks: bool = False,
     **pool: Any,
 ) -> AsyncIterator[TemplatedCluster]:
-    """Start the cluster. With `replicas`, apply the pool (see `apply_pool`) and wait for its groups."""
+    """Start the cluster. With `replicas`, apply the pool (see `apply_pool`) and wait for its groups.
+
+    With `own_disks`, each daemon has its own model cache, and `/proc/self/cwd` is its folder.
+    """
     etcd = await LiveEtcd(BINARIES[0], folder / "etcd").start()
     cluster = TemplatedCluster(folder, etcd, record=False)
     calm = {"loadsPollSeconds": 1.0, "probeSeconds": 5.0, **limits}
@@ -118,6 +122,8 @@ async def templated(
     try:
         write_model(folder / "model")
         for daemon in cluster.daemons.values():
+            if own_disks:
+                daemon.inside = ["env", f"--chdir={daemon.folder}", f"HF_HUB_CACHE={daemon.folder}/cache"]
             daemon.start()
         config = folder / "gateway.yaml"
         config.write_text(json.dumps({"apiVersion": "infctl/v1", "kind": "GatewayConfig", "limits": dict(limits)}))

@@ -13,6 +13,10 @@ from aiohttp import web
 CHUNK = 10 * 2**20  # huggingface_hub writes this much at a time
 
 
+def _digest(data: bytes) -> str:
+    return hashlib.sha1(data).hexdigest()
+
+
 class Hub:
     """Serves one repository. With a `token` it is gated. While `flowing` is clear, files leave one chunk at a time."""
 
@@ -25,6 +29,7 @@ class Hub:
         self.requests = 0
         self.flowing = asyncio.Event()
         self.flowing.set()
+        self.claimed_sizes: dict[str, int] = {}  # in the listing, by file name
         self.url = ""
         app = web.Application()
         app.router.add_get("/api/models/{owner}/{name}/revision/{ref}", self._info)
@@ -54,13 +59,19 @@ class Hub:
 
     async def _tree(self, request: web.Request) -> web.Response:
         files = self.commits[self._commit(request)].items()
-        return web.json_response([{"type": "file", "path": n, "size": len(data), "oid": n} for n, data in files])
+        sizes = self.claimed_sizes
+        return web.json_response(
+            [
+                {"type": "file", "path": name, "size": sizes.get(name, len(data)), "oid": _digest(data)}
+                for name, data in files
+            ]
+        )
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
         commit = self._commit(request)
         name = request.match_info["file"]
         data = self.commits[commit][name]
-        response = web.StreamResponse(headers={"x-repo-commit": commit, "etag": hashlib.sha1(data).hexdigest()})
+        response = web.StreamResponse(headers={"x-repo-commit": commit, "etag": _digest(data)})
         response.content_length = len(data)
         await response.prepare(request)
         if request.method == "GET":

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
-from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool, Weights
 from infctl.domain.operations.planner.inventory import is_held
 from infctl.domain.operations.planner.plan import Plan, plan
 from infctl.domain.operations.planner.spec import (
@@ -37,6 +37,7 @@ class Template:
     drain: object = None
     standby: bool = False
     image: object = None
+    model_path: str = "/model"
 
 
 def role(
@@ -63,6 +64,7 @@ class ModelCluster:
         self.nodes = {node.name: node for node in nodes}
         self.groups: dict[str, Group] = {}
         self.pools: dict[str, Pool] = {}
+        self.weights: dict[tuple[str, str, str], Weights] = {}
         self.memory = Memory()
         self.now = 0.0
         self.load_ticks = 1
@@ -128,7 +130,7 @@ class ModelCluster:
 
     def plan(self) -> Plan:
         groups = [replace(group, load=self.load(group)) if group.ready else group for group in self.groups.values()]
-        cluster = Cluster(list(self.nodes.values()), groups, list(self.pools.values()))
+        cluster = Cluster(list(self.nodes.values()), groups, list(self.pools.values()), weights=self.weights)
         result = plan(cluster, self.memory, self.now, f"t{self.now:g}")
         self.memory = result.memory
         self.blocked = result.blocked

@@ -63,6 +63,7 @@ class GatewayMetricsCollector:
             of.MIGRATING: sum(stream.state.phase is Phase.MIGRATING for stream in status.registry.streams.values()),
             of.DETACHED: sum(stream.state.detached for stream in status.registry.streams.values()),
             of.WORKERS: 1,
+            of.SLEEPING: len(status.demand.launches.list_sleeping()),
             of.CONNECTIONS: status.clients.open,
             of.CONNECTIONS_REFUSED: status.clients.refused,
             of.QUEUED: admission["waiting"],

@@ -22,6 +22,7 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.prefill_queue import PrefillQueue
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
@@ -55,6 +56,7 @@ class GatewayStatus:
     aborts: AbortCheck
     usage: UsageMeter
     poison: PoisonReport
+    demand: ModelDemand
     etcd_writer: JournalWriter
     journal_lease: RotatingLease
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
@@ -126,6 +128,7 @@ class GatewayStatus:
             queued_by_model=self.admission.queued_by_model(),
             demands={model: list(rows) for model, rows in self.admission.slot_queue.slots.demands().items()},
             refused_per_s=self.admission.refused_per_s(),
+            model_use=self.demand.report(),
             sends_probes=not context.drained and not context.replaced_by,
             reads_split_records=True,
             drained=context.drained,

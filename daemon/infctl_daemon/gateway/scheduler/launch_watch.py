@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import math
 import sys
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from infctl.domain.model import EndpointState
+from infctl.domain.operations.planner.spec import SleepState
 from infctl.domain.request import events as ev
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.request.phases import Phase
@@ -18,7 +20,7 @@ from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus
 from infctl.store.intent_records import Hold
-from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank
+from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank, waits_for_turn
 from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
@@ -71,6 +73,27 @@ class LaunchWatch:
     def has_worker(self, model: str) -> bool:
         return not isinstance(self._table.candidates().serving(model), NoRoute)
 
+    def is_giving_way(self, model: str) -> bool:
+        """Check whether new requests must leave the model's engines alone, because these are about to sleep.
+
+        Without a controller nothing would follow, so they are served.
+        """
+        pools = self._table.pools_of(model)
+        if not pools or not all(waits_for_turn(self, pool) for pool in pools):
+            return False
+        has_controller = self.leaders and not self.pauses and not self._table.is_interrupted
+        endpoints = (endpoint for endpoint in self._table.endpoints() if endpoint.model == model)
+        return bool(has_controller) and all(endpoint.template_hash for endpoint in endpoints)
+
+    def list_sleeping(self) -> list[str]:
+        """Return the pools that need no engine now to accept a request."""
+        states = (SleepState.ASLEEP, SleepState.WAITING, SleepState.WAKING)
+        return sorted(name for name, status in self.pool_status.items() if status.sleep.state in states)
+
+    def last_context_length(self, model: str) -> int | None:
+        statuses = filter(None, (self.pool_status.get(pool.name) for pool in self._table.pools_of(model)))
+        return min((status.context_length for status in statuses), default=0) or None
+
     def has_group(self, model: str, name: str) -> bool:
         return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
 
@@ -101,7 +124,11 @@ class LaunchWatch:
         if key not in self._forecasts:
             ending = {record.group for record in table.records() if record.state == EndpointState.DRAINING}
             ending.update(name for name, status in self.group_status.items() if table.fault_of(status.launch))
-            self._forecasts[key] = forecast_launch(self, pool, ending, now_ms())
+            forecast = forecast_launch(self, pool, ending, now_ms())
+            if forecast.is_wake_up and table.is_interrupted:
+                reason = f"pool/{pool.name} sleeps, and etcd is unreachable"
+                forecast = replace(forecast, prospect=Prospect.UNKNOWN, reason=reason)
+            self._forecasts[key] = forecast
             asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, key)
         return self._forecasts[key]
 
@@ -167,3 +194,6 @@ class LaunchWatch:
                     return
                 with contextlib.suppress(BadRecord):
                     records[name] = decode(record_type, value)
+                if isinstance(status := records.get(name), PoolStatus):
+                    self._table.known_routes.update(status.routes)
+                    self._table.longest_context = max(self._table.longest_context, status.context_length)

@@ -131,7 +131,8 @@ class LaunchQueue:
     def _poll(self, model: str) -> None:
         queue = self._queues[model]
         forecast = self.launches.forecast(model)
-        if self.launches.has_worker(model) or self.context.stopping:
+        is_served = self.launches.has_worker(model) and not self.launches.is_giving_way(model)
+        if is_served or self.context.stopping:
             while (first := queue.head()) is not None:
                 queue.serve(first, first.cost)
                 self._release(model, first, None)

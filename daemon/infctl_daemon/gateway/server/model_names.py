@@ -38,11 +38,15 @@ class ResolvedModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelNames:
-    """`default` serves requests without a model, and with `accept_any` also those with an unknown one."""
+    """`default` serves requests without a model, and with `accept_any` also those with an unknown one.
+
+    `accept_any_alone` does the same only while there is no second model, which the client might have meant.
+    """
 
     table: RoutingTable
     default: str = ""
     accept_any: bool = False
+    accept_any_alone: bool = False
 
     def allowed(self, request: web.Request) -> list[str]:
         """Return the models that the caller may use."""
@@ -55,15 +59,30 @@ class ModelNames:
         """
         model, _, adapter = name.partition(":")
         model = self._choose(request, self.table.aliases().get(model, [model]))
-        if not model or (self.accept_any and model not in self.table.models()):
+        if not model or self._stands_for_default(model):
             model = self._find_default(request) or model
         if not model:
             if models := self.allowed(request):
                 raise invalid(f"model is required: this gateway serves {', '.join(models)}", "model")
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway serves no model yet")
         if not rate_limiter_of(request).limits.allows(model):
-            raise ClientError(ErrorType.MODEL_NOT_FOUND, f"this key may not use {name or model!r}", param="model")
+            raise self.not_found(request, f"this key may not use {name or model!r}")
         return ResolvedModel(name, model, adapter.strip())
+
+    def not_found(self, request: web.Request, message: str) -> ClientError:
+        if models := self.allowed(request):
+            message += f"; the models are {', '.join(models)}"
+        return ClientError(ErrorType.MODEL_NOT_FOUND, message, param="model")
+
+    def _stands_for_default(self, model: str) -> bool:
+        if not (self.accept_any or self.accept_any_alone) or model in (models := self.table.models()):
+            return False
+        return self.accept_any or not models or self._are_one_model(models)
+
+    def _are_one_model(self, models: Sequence[str]) -> bool:
+        """A model that is being renamed has two names."""
+        pools = [self.table.pools_of(model) for model in models]
+        return len(models) == 1 or (bool(pools) and all(other and other == pools[0] for other in pools))
 
     def _find_default(self, request: web.Request) -> str:
         """Return the configured default if the caller may use it, else the caller's only model, else ""."""
@@ -71,9 +90,7 @@ class ModelNames:
         if default and rate_limiter_of(request).limits.allows(default):
             return default
         models = self.allowed(request)
-        pools = [self.table.pools_of(model) for model in models]
-        is_renamed = bool(pools) and all(other and other == pools[0] for other in pools)
-        return self._choose(request, models) if len(models) == 1 or is_renamed else ""
+        return self._choose(request, models) if self._are_one_model(models) else ""
 
     def _choose(self, request: web.Request, models: Sequence[str]) -> str:
         """Choose between the names of a model that is being renamed, in proportion to their ready groups."""

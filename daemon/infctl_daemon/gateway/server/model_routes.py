@@ -17,6 +17,7 @@ from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.server.model_names import ModelNames
 
 FRESH_WAIT = 2.0  # a scheduler answers between two steps, so one that takes longer is in a long prefill or stuck
@@ -39,6 +40,7 @@ class ModelRoutes:
     names: ModelNames
     variants: Variants
     rpc: WorkerRpc
+    launches: LaunchWatch
     _infos: dict[tuple[str, str], _Info] = field(default_factory=dict)  # by path and model
 
     def add_to(self, router: web.UrlDispatcher) -> None:
@@ -68,7 +70,8 @@ class ModelRoutes:
         for model in models:
             replicas = [endpoint for endpoint in endpoints if endpoint.model == model]
             card = {"id": model, "object": "model", "created": 0, "owned_by": "infctl", "root": model, "parent": None}
-            card |= {"max_model_len": min((endpoint.context_length for endpoint in replicas), default=None)}
+            lengths = (endpoint.context_length for endpoint in replicas)
+            card |= {"max_model_len": min(lengths, default=self.launches.last_context_length(model))}
             cards.append(card)
             own_aliases = [alias for alias, targets in aliases.items() if model in targets and alias not in listed]
             listed.update(own_aliases)

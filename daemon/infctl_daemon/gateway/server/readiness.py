@@ -14,14 +14,14 @@ def store_state(table: RoutingWatcher) -> str:
     return "away" if table.is_interrupted or table.source != "store" else "ok"
 
 
-def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[dict[str, Any], int]:
+def readiness(table: RoutingWatcher, now: float, *, can_wake: bool, leaving: str = "") -> tuple[dict[str, Any], int]:
     """Return the body and status: 200 if the table is loaded and a group is ready, else 503 with the reason.
 
-    `leaving` is why load balancers should move on anyway.
+    `leaving` is why load balancers should move on anyway. `can_wake`: a pool sleeps, and only a request can wake it.
     """
     groups = sorted(endpoint.group for endpoint in complete(table.endpoints()))
     is_loaded = table.ready.is_set()
-    if groups:
+    if groups or can_wake:
         reason = None
     elif table.source == "snapshot":
         reason = "from snapshot: no worker in it has answered a probe"
@@ -30,7 +30,7 @@ def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[
     else:
         reason = "routing table not loaded yet"
     body = {
-        "ready": bool(is_loaded and groups and not leaving),
+        "ready": bool(is_loaded and (groups or can_wake) and not leaving),
         "groups": groups,
         "store": store_state(table),
         "from_snapshot": table.source == "snapshot",

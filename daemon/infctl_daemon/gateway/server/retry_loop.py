@@ -21,6 +21,7 @@ from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, context_
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
 from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover, Variants
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.scheduler.model_demand import ModelDemand
 from infctl_daemon.gateway.server.launch_queue import UNKNOWN_SECONDS, LaunchQueue
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.pipeline import OTHER_VARIANTS
@@ -49,6 +50,7 @@ class RetryLoop:
     variants: Variants
     launches: LaunchWatch
     queue: LaunchQueue
+    demand: ModelDemand
     idempotency: IdempotencyKeys
 
     async def serve(
@@ -62,6 +64,24 @@ class RetryLoop:
     ) -> web.StreamResponse:
         """Call `respond` until it succeeds, or another try cannot help. Raises ClientError."""
         search = _Search(self.context.now(), stream, choices)
+        if not self.demand.begin(target.model):
+            return await self._retry(request, target, respond, search)
+        try:
+            if BODY in request and self.launches.is_giving_way(target.model) and self.launches.has_worker(target.model):
+                repeated = await self._repeat_or_wait(request, target.model, search)
+                if repeated is not None:
+                    return repeated
+            return await self._retry(request, target, respond, search)
+        finally:
+            self.demand.end(target.model)
+
+    async def _retry(
+        self,
+        request: web.Request,
+        target: ResolvedModel,
+        respond: Callable[[ResolvedModel], Awaitable[web.StreamResponse]],
+        search: _Search,
+    ) -> web.StreamResponse:
         is_new = BODY in request  # otherwise a reconnect
         for _ in range(MAX_TRIES - 1):
             had_worker = bool(self.variants.of(target.model))
@@ -78,14 +98,28 @@ class RetryLoop:
                     continue
                 self._note_loss(search, error, is_last_gone=had_worker and not self.variants.of(target.model))
                 if not self._may_wait(request, target.model, search, error):
+                    if error.error is ErrorType.MODEL_NOT_FOUND and not self.names.table.serves(target.model):
+                        raise self.names.not_found(request, error.message) from None
                     raise
-            if is_new:
-                repeated = await self.idempotency.repeat(request, context_of(request), stream=stream)
-                if repeated is not None:
-                    return repeated
-            with abortable(request):
-                await self._wait(request, target.model, search)
+            if (repeated := await self._repeat_or_wait(request, target.model, search)) is not None:
+                return repeated
         return await respond(target)
+
+    async def _repeat_or_wait(self, request: web.Request, model: str, search: _Search) -> web.StreamResponse | None:
+        """Return the response of an earlier request with the same key, which needs no worker. Raises ClientError."""
+        if BODY in request:
+            repeated = await self.idempotency.repeat(request, context_of(request), stream=search.stream)
+            if repeated is not None:
+                return repeated
+        self.demand.publish(model)
+        try:
+            with abortable(request):
+                await self._wait(request, model, search)
+        except BaseException:
+            self.demand.gave_up(model)
+            raise
+        self.demand.publish(model)
+        return None
 
     async def serve_reconnect(
         self, request: web.Request, respond: Callable[[], Awaitable[web.StreamResponse]], *, stream: bool = False

@@ -104,7 +104,7 @@ class ClientRoutes:
         for prefix in ("", "/v1"):
             app.router.add_post(f"{prefix}/tokenize", self.tokenize)
             app.router.add_post(f"{prefix}/detokenize", self.detokenize)
-        ModelRoutes(self.names, self.pipeline.variants, self.pipeline.rpc).add_to(app.router)
+        ModelRoutes(self.names, self.pipeline.variants, self.pipeline.rpc, self.retries.launches).add_to(app.router)
         app.router.add_get("/v1/streams/{id}", self.resume, allow_head=False)
         app.router.add_delete("/v1/streams/{id}", self.cancel)
         app.router.add_get("/health", self.health)
@@ -252,7 +252,8 @@ class ClientRoutes:
             leaving = "gateway is shutting down"
         elif context.drained:
             leaving = "gateway is drained"
-        return json_response(*readiness(self.table, context.now(), leaving=leaving))
+        can_wake = bool(self.retries.launches.list_sleeping())
+        return json_response(*readiness(self.table, context.now(), can_wake=can_wake, leaving=leaving))
 
     async def cancel(self, request: web.Request) -> web.Response:
         """End a stream, whichever gateway has it."""

@@ -24,6 +24,7 @@ _NOT_SUMMED: dict[Metric, Callable[[float, float], float]] = {
     metrics.MODEL_GROUPS: min,
     metrics.MODEL_SURVIVES: min,
     metrics.QUARANTINED: max,
+    metrics.SLEEPING: min,
     metrics.SNAPSHOT_AGE: max,
     metrics.STORE_AWAY: max,
     metrics.SURVIVES: min,

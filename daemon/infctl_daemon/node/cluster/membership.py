@@ -67,6 +67,7 @@ class Membership:
             version=__version__,
             content_revisions=True,
             kv_events=True,
+            models=True,
             engine_plugin=True,
             kv_store=True,
             images=True,

@@ -1,7 +1,7 @@
 """Watches only the keys that concern one node, so that a daemon's traffic does not grow with the cluster.
 
-These are its own keys, the policy, its open intents, and its groups with their faults, suspicions, pools and hosts.
-Invariants:
+These are its own keys, the policy, the wanted models, its open intents, and its groups with their faults, suspicions,
+pools and hosts. Invariants:
 * groups and intents are found by notifications, and by a full list at the start and after a gap;
 * a group's pool, hosts and hold are delivered before its specification;
 * a group stays watched while anything of it runs here, and until a fresh read shows that it no longer concerns this
@@ -40,7 +40,7 @@ class NodeWatcher(StoreWatcher):
         on_change: OnChange,
         running: Callable[[], set[str]] = set,
     ) -> None:
-        super().__init__(store, (keys.node(node), keys.policy), log, on_change)
+        super().__init__(store, (keys.node(node), keys.policy, keys.wanted_models), log, on_change)
         self._keys = keys
         self._node = node
         self._running = running

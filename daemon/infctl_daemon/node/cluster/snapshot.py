@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from infctl.store.gpu_records import GpuRecord, Policy
 from infctl.store.intent_records import Hold
+from infctl.store.model_records import WantedModels
 from infctl.store.records import GroupSpec, NodeLease, PoolSpec, RankPart, Suspicion
 
 
@@ -27,6 +28,7 @@ class ClusterSnapshot:
     cordons: set[str] = field(default_factory=set)
     gpus: dict[str, list[GpuRecord]] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
+    wanted_models: WantedModels = field(default_factory=WantedModels)
     parts: dict[str, dict[str, RankPart]] = field(default_factory=dict)
     watched: Container[str] = frozenset()
     listed: bool = False

@@ -58,7 +58,6 @@ class _Download:
     launch: Launch
     extend_deadline: Callable[[], None]
     show: Callable[[str], None]
-    _bytes_done: int = 0  # bytes
 
     async def run(self, repo: Repo | None) -> None:
         """Fetch the image and the model, or stop as soon as the launch is ended."""
@@ -90,15 +89,10 @@ class _Download:
         await check_engine(context, launch.spec, lambda _: None)  # before a long download; `prepare` warns
         self._report(f"resolving {repo}")
         launch.commit = launch.plan.commit if launch.plan else await hub.commit_of(context, launch.spec.pool, repo)
-        name = f"{repo.id}@{launch.commit[:12]}"
 
-        def progress(done: int, total: int) -> None:
-            if done > self._bytes_done:
-                self._bytes_done = done
-                self.extend_deadline()
-            self._report(
-                f"downloading {name}: {done * 100 // max(total, 1)}% ({done / 1e6:,.0f} of {total / 1e6:,.0f} MB)"
-            )
+        def progress(message: str) -> None:
+            self.extend_deadline()
+            self._report(message)
 
         load_format = value_of(launch.spec.engine_args, "--load-format") or ""
         launch.snapshot = await hub.snapshot_of(context, Repo(repo.id, launch.commit), load_format, progress)

@@ -1,13 +1,13 @@
 """Talks to the Hugging Face hub in a child process of the daemon.
 
-The daemon writes one `HubJob` to stdin and reads `HubReport` lines from stdout. The child exits when stdin closes, so
-it never outlives its daemon. huggingface_hub is imported only here, to keep it out of the daemon's memory.
+The daemon writes one `HubJob` to stdin and reads `HubReport` lines from stdout. A download begins once the daemon has
+answered its first report with a line. The child exits when stdin closes, so it never outlives its daemon.
+huggingface_hub is imported only here, to keep it out of the daemon's memory.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
 import sys
@@ -15,24 +15,29 @@ import threading
 import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 import psutil
 
+from infctl.adapters import hub_cache
 from infctl.domain.engine.hub import needed_files, weight_files
 
 PARALLEL_FILES = 4
-REPORT_INTERVAL = 1.0
+REPORT_INTERVAL = 0.25  # at 25 Gbit/s, less than the reserved space arrives between two checks of the disk
 API_TIMEOUT = 10.0
+_may_download = threading.Event()
 
 
 class HubJob(msgspec.Struct, frozen=True, kw_only=True):
-    """Resolve `ref` to a commit; with `download`, fetch the files of `ref`, which is a commit then."""
+    """Resolve `ref` to a commit; with `download` or `remove`, do that to the files of `ref`, which is a commit then."""
 
     repo: str
     ref: str
     download: bool = False
+    remove: bool = False
+    own_files: str = ""  # the folder of `OwnFiles`
+    partial_files: str = ""  # where to note unfinished files, in case the child is killed
     load_format: str = ""
     cache_dir: str | None = None
     token: str | None = None
@@ -49,10 +54,17 @@ class HubReport(msgspec.Struct, frozen=True, kw_only=True):
 
     done: int = 0
     total: int = 0
+    room: int | None = None
+    freed: int = 0
     snapshot: str = ""
     files: list[str] = msgspec.field(default_factory=list)
     error: str = ""
     refused: bool = False  # trying again would not help
+
+
+class _File(NamedTuple):
+    size: int
+    blob: str
 
 
 class _Unusable(Exception):
@@ -67,71 +79,87 @@ def _fetch(job: HubJob, name: str) -> Path:
     """Download one file unless it is cached. If the hub is unreachable, a cached ref is used."""
     from huggingface_hub import hf_hub_download
 
-    return Path(hf_hub_download(job.repo, name, revision=job.ref, cache_dir=job.cache_dir, token=job.token))
+    snapshots = hub_cache.repo_folder(hub_cache.find_cache(job.cache_dir or ""), job.repo) / "snapshots"
+    cached_in = {snapshot.name for snapshot in snapshots.glob("*") if (snapshot / name).exists()}
+    path = Path(hf_hub_download(job.repo, name, revision=job.ref, cache_dir=job.cache_dir, token=job.token))
+    snapshot = path.parents[name.count("/")]
+    if snapshot.name not in cached_in:
+        hub_cache.OwnFiles(Path(job.own_files), snapshot).add(name)
+    return path
 
 
-def _list_files(job: HubJob) -> dict[str, int]:
-    """Return the size of every file of the commit."""
+def _list_files(job: HubJob) -> dict[str, _File]:
+    """Return every file of the commit by name."""
     from huggingface_hub import HfApi
+    from huggingface_hub.hf_api import RepoFile
 
     api = HfApi(token=job.token)
     api.model_info(job.repo, revision=job.ref, timeout=API_TIMEOUT)  # the listing has no timeout of its own
     tree = api.list_repo_tree(job.repo, revision=job.ref, recursive=True)
-    return {entry.path: size for entry in tree if (size := getattr(entry, "size", None)) is not None}
+    files = (entry for entry in tree if isinstance(entry, RepoFile))
+    return {file.path: _File(file.size, file.lfs.sha256 if file.lfs else file.blob_id) for file in files}
 
 
-def _looks_complete(snapshot: Path, job: HubJob) -> bool:
-    """Check a snapshot without the hub's listing: it has a tokenizer, weights, and every shard of their index."""
-    names = {path.name for path in snapshot.iterdir() if path.is_file()}
-    has_tokenizer = not names.isdisjoint(("tokenizer.json", "tekken.json", "tiktoken.model", "tokenizer.model"))
-    if job.tokenizer_only:
-        return has_tokenizer
-    weights = weight_files(names, job.load_format)
-    for index in snapshot.glob("*.index.json"):
-        shards = set(json.loads(index.read_bytes()).get("weight_map", {}).values())
-        if shards & set(weights) and not shards <= names:
-            return False
-    return bool(weights) and has_tokenizer
-
-
-def _bytes_in_cache(snapshot: Path, files: list[str], since: float) -> int:
-    """Count finished files and running downloads, also those of another process that holds a file's lock."""
-    total = 0
-    for path in (*(snapshot / name for name in files), *snapshot.parents[1].glob("blobs/*.incomplete")):
+def _measure_progress(snapshot: Path, files: dict[str, _File], since: float) -> HubReport:
+    """Count finished files, also of other commits, and running downloads, also those of other processes."""
+    blobs = snapshot.parents[1] / "blobs"
+    missing = {name: file for name, file in files.items() if not (snapshot / name).exists()}
+    bytes_left = {file.blob: file.size for file in missing.values()}
+    for path in blobs.glob("*"):
+        blob = path.name.partition(".")[0]
         with contextlib.suppress(OSError):
-            stat = path.stat()
-            is_abandoned = path.suffix == ".incomplete" and stat.st_mtime < since
-            if not is_abandoned:
-                total += stat.st_size
-    return total
+            is_abandoned = path.suffix == ".incomplete" and path.stat().st_mtime < since
+            if blob in bytes_left and not is_abandoned:
+                bytes_left[blob] = max(0, bytes_left[blob] - path.stat().st_size)
+    total = sum(file.size for file in files.values())
+    return HubReport(done=total - sum(bytes_left.values()), total=total, room=hub_cache.measure_room(blobs))
 
 
 def _run(job: HubJob) -> HubReport:
-    began = time.time() - 1.0  # file times are coarse
+    if job.remove:
+        snapshot = hub_cache.repo_folder(hub_cache.find_cache(job.cache_dir or ""), job.repo) / "snapshots" / job.ref
+        return HubReport(snapshot=str(snapshot), freed=hub_cache.OwnFiles(Path(job.own_files), snapshot).remove())
     snapshot = _fetch(job, job.config_file).parent
     if not job.download:
         return HubReport(snapshot=str(snapshot))
     try:
-        sizes = _list_files(job)
+        listing = _list_files(job)
     except Exception:
-        if _looks_complete(snapshot, job):
+        present = frozenset(hub_cache.list_files(snapshot))
+        if hub_cache.looks_complete(snapshot, present, job.load_format, job.tokenizer_only):
             return HubReport(snapshot=str(snapshot))
         raise
-    weights = weight_files(sizes, job.load_format)
-    files = needed_files(sizes, job.load_format)
+    weights = weight_files(listing, job.load_format)
+    names = needed_files(listing, job.load_format)
     if job.tokenizer_only:
-        files = [name for name in files if name not in weights]
+        names = [name for name in names if name not in weights]
     elif not weights:
         raise _Unusable("it has no weights that SGLang can load")
-    total = sum(sizes[name] for name in files)
+    _download(job, snapshot, {name: listing[name] for name in names})
+    return HubReport(snapshot=str(snapshot), files=names)
+
+
+def _download(job: HubJob, snapshot: Path, files: dict[str, _File]) -> None:
+    began = time.time() - 1.0  # file times are coarse
+    _send(_measure_progress(snapshot, files, began))
+    _may_download.wait()
     pool = ThreadPoolExecutor(PARALLEL_FILES)  # never shut down: the process exits without waiting for it
     running = {pool.submit(_fetch, job, name) for name in files}
-    while running:
-        _send(HubReport(done=min(total, _bytes_in_cache(snapshot, files, began)), total=total))
-        finished, running = wait(running, REPORT_INTERVAL, FIRST_EXCEPTION)
-        for download in finished:
-            download.result()
-    return HubReport(snapshot=str(snapshot), files=files)
+    noted: set[str] = set()
+    Path(job.partial_files).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(job.partial_files, "a", buffering=1) as partial_files:
+        while running:
+            finished, running = wait(running, REPORT_INTERVAL, FIRST_EXCEPTION)
+            for path in _list_partial_files() - noted:
+                print(path, file=partial_files)
+                noted.add(path)
+            _send(_measure_progress(snapshot, files, began))
+            for download in finished:
+                download.result()
+
+
+def _list_partial_files() -> set[str]:
+    return {file.path for file in psutil.Process().open_files() if file.path.endswith(".incomplete")}
 
 
 def _explain(error: BaseException, job: HubJob) -> HubReport:
@@ -163,15 +191,14 @@ def _explain(error: BaseException, job: HubJob) -> HubReport:
 def _exit() -> NoReturn:
     """Remove our partial downloads, which the library does not resume, and exit without waiting for threads."""
     with contextlib.suppress(OSError, psutil.Error):
-        for file in psutil.Process().open_files():
-            if file.path.endswith(".incomplete"):
-                Path(file.path).unlink(missing_ok=True)
+        for path in _list_partial_files():
+            Path(path).unlink(missing_ok=True)
     os._exit(0)
 
 
 def _exit_with_daemon() -> None:
     while os.read(sys.stdin.fileno(), 1):
-        pass
+        _may_download.set()
     _exit()
 
 

@@ -9,18 +9,20 @@ from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
 from infctl.domain.operations.planner.autoscale import bounded
 from infctl.domain.operations.planner.availability import Availability
-from infctl.domain.operations.planner.cluster import Group, Pool
+from infctl.domain.operations.planner.cluster import Group, Pool, Weights
 from infctl.domain.operations.planner.evidence import LOAD_TIMEOUT, Sample, describe_evidence, missing_evidence
+from infctl.domain.operations.planner.placement import matches
 from infctl.domain.operations.planner.regression import (
     Regression,
     find_crashes,
     find_worse_service,
 )
 from infctl.domain.operations.planner.replicas import Context, Replicas, sort_replicas
-from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
+from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, SleepState, State
 from infctl.domain.operations.planner.steps import count_canaries
 
 GOOD_FOR_SECONDS = 10.0
+NO_WEIGHTS_SECONDS = 10.0  # every node looks again several times meanwhile
 
 
 class Assessment:
@@ -31,7 +33,7 @@ class Assessment:
         specs = history.role_specs(status, status.target)
         counts = {role: role_status.desired for role, role_status in status.roles.items()}
         roles = {
-            role: replace(status.roles.get(role, RoleStatus()), desired=bounded(spec, counts.get(role)))
+            role: replace(status.roles.get(role, RoleStatus()), desired=bounded(spec, counts.get(role), status.sleep))
             for role, spec in specs.items()
         }
         self.status = status = replace(status, roles=roles)
@@ -104,12 +106,32 @@ class Assessment:
         groups = (group for replicas in self.roles.values() for group in replicas.new + replicas.old + replicas.evicted)
         return [g for g in groups if g.phase == Phase.FAILED and g.template_hash == self.pool.template_hash]
 
+    def find_missing_weights(self) -> str:
+        """Say why a role of the target template can start nowhere for lack of its weights, or return ""."""
+        for role, replicas in self.roles.items():
+            if replicas.spec is None or replicas.new or not (replicas.wanted or self.status.sleep.is_kept_waiting):
+                continue
+            key = (self.status.pool, self.status.target, role)
+            obstacles = self.context.inventory.weights.get(key, Weights()).obstacles
+            if not obstacles:
+                continue
+            nodes = self.context.nodes.by_name.values()
+            hosts = {node for group in replicas.old for node in group.nodes}  # any other with room would have a group
+            hosts = hosts or {node.name for node in nodes if node.alive and matches(node, replicas.spec)}
+            is_leaving = any(other.leaving for other in self.roles.values())
+            is_blocked = hosts and hosts <= obstacles.keys() and not is_leaving and not self.is_waiting
+            if is_blocked and self.context.timers.age("no weights", self.key, role) >= NO_WEIGHTS_SECONDS:
+                return f"node/{min(hosts)}: {obstacles[min(hosts)]}"
+        return ""
+
     def is_overdue(self) -> bool:
         """Check whether nothing has happened within the progress deadline. Drains and loads have their own."""
         roles = self.roles.values()
         draining = any(not group.stopped for replicas in roles for group in replicas.leaving)
         loading = self.pool.is_pulling or any(group.is_starting for group in self.new)
-        making_room = self.status.pool in self.context.inventory.moves.pools
+        making_room = (
+            self.status.pool in self.context.inventory.moves.pools or self.status.sleep.state == SleepState.WAITING
+        )
         awaits_operator = self.is_waiting or self.has_failed or (self.in_canary and self.has_healthy_canaries)
         is_in_doubt = bool(self.awaited or self.regressions)
         # the stable template would have filled the gap if there were room, so the new one is not to blame

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from infctl.domain.engine.settings import choose_max_running
 from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.replicas import Replicas
-from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
+from infctl.domain.operations.planner.spec import Autoscale, RoleSpec, Sleep
 from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.routing.headroom import GroupUsage, headroom
 
@@ -49,12 +49,14 @@ class _ScaleDowns(NamedTuple):
     backoff: int = 1
 
 
-def bounded(spec: RoleSpec, current: int | None) -> int:
+def bounded(spec: RoleSpec, current: int | None, sleep: Sleep) -> int:
     """Return the count to start from: `replicas`, or with autoscaling the `current` count within its bounds."""
     if spec.autoscale is None:
         return spec.replicas
+    if not sleep.wants_groups:
+        return 0
     count = spec.replicas if current is None else current
-    return max(spec.autoscale.min, min(spec.autoscale.max, count))
+    return min(spec.autoscale.max, max(1, spec.autoscale.min, count))
 
 
 def measure_load_time(replicas: Replicas, load_seconds: float, timers: Timers) -> float:

@@ -111,6 +111,23 @@ class Group:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelUse:
+    """A model's requests: those that need its engines now, those that wait for one, and the time since the last."""
+
+    running: int = 0
+    waiting: int = 0
+    idle_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Weights:
+    """The nodes that hold a template's weights, and those that cannot get them, each with the reason."""
+
+    held_on: Set[str] = frozenset()
+    obstacles: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class Pool:
     """`queued`: the requests for its model that wait in gateways; None if no gateway reports."""
 
@@ -122,8 +139,10 @@ class Pool:
     refused_per_s: float = 0.0
     poison: PoisonCounts = field(default_factory=PoisonCounts)
     is_probed: bool = False  # a gateway runs that gathers evidence during a rollout
-    missing_images: Mapping[str, str] = field(default_factory=dict)  # why a node cannot run the spec's images yet
+    open_pulls: Mapping[str, str] = field(default_factory=dict)  # why a node lacks the spec's images or weights
     is_pulling: bool = False
+    pulled_on: Set[str] | None = None  # the nodes that have them; None: the spec needs none
+    use: ModelUse | None = None  # None: not every gateway reports it, or there is none
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,3 +158,4 @@ class Cluster:
     pools: Sequence[Pool] = ()
     unreadable_pools: Set[str] = frozenset()
     reserved_names: Set[str] = frozenset()
+    weights: Mapping[tuple[str, str, str], Weights] = field(default_factory=dict)  # by pool, template hash and role

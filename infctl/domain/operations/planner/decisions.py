@@ -31,6 +31,8 @@ def decide(rollout: Assessment) -> PoolStatus:
         return status if status.target == status.stable else history.mark(status, State.PROGRESSING)
     if (changed := _watch_after_rollout(rollout) or _assign_blame(rollout)) is not None:
         return changed
+    if rollout.is_judged and (why := rollout.find_missing_weights()):
+        return _fail(rollout, why, failed_to_start=True)
     if rollout.on_trial and rollout.is_overdue():
         return _fail(rollout, f"no progress for {rollout.policy.progress_deadline:g} s: {status.message}")
     if rollout.in_canary and not rollout.has_failed:
@@ -97,7 +99,7 @@ def _scale(rollout: Assessment, replicas: Replicas) -> RoleStatus:
     status = rollout.status
     timers = rollout.context.timers
     role_status = status.roles[replicas.role]
-    if replicas.spec is None or replicas.spec.autoscale is None:
+    if replicas.spec is None or replicas.spec.autoscale is None or not status.sleep.wants_groups:
         return role_status
     inventory = rollout.context.inventory
     placer = Placer(inventory, status.pool, replicas.role, status.target, replicas.spec, status.host_failures)

@@ -41,6 +41,7 @@ def visible_gpus(node: Node) -> list[Gpu]:
 class Inventory:
     def __init__(self, cluster: Cluster, nodes: Mapping[str, Node]) -> None:
         self.nodes = nodes
+        self.weights = cluster.weights
         self.reports_gpus = any(node.gpus for node in nodes.values())
         self.models = sorted({gpu.model for node in nodes.values() for gpu in node.gpus})
         self.moves = Moves(cluster)

@@ -1,8 +1,8 @@
 """Chooses hosts and GPUs for the groups of one role.
 
 A group gets all its ranks, on GPUs of one model, or is not placed. Nodes on which the pool has failed come last. Groups
-are spread over the values of `spread_by`, then over nodes; among equals the fullest node wins, which keeps whole nodes
-free for large groups.
+are spread over the values of `spread_by`, then over nodes; among equals one that has the weights wins, and then the
+fullest, which keeps whole nodes free for large groups.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import lru_cache
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
-from infctl.domain.operations.planner.cluster import Gpu, Group, Node
+from infctl.domain.operations.planner.cluster import Gpu, Group, Node, Weights
 from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, is_usable, visible_gpus
 from infctl.domain.operations.planner.spec import Host, HostFailure, Placement, RoleSpec
 
@@ -84,6 +84,7 @@ class Placer:
         self.hosts = spec.placement.hosts
         self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
         self.gpus_per_host = self.gpus_per_group // self.hosts
+        self._weights = inventory.weights.get((pool, template_hash, role), Weights())
         self._suspects = {node for failure in failures for node in failure.nodes}
         self._backing_off = _find_backing_off(failures, template_hash)
         # the hosts of a group must agree on a model; None: each node may use any of its own
@@ -115,13 +116,14 @@ class Placer:
         in_zone: Counter[str] = Counter()
         for name, groups in on_node.items():
             in_zone[nodes[name].labels.get(label, "")] += groups
-        zones: dict[str, list[tuple[int, int, str]]] = defaultdict(list)
+        zones: dict[str, list[tuple[int, tuple[bool, int], str]]] = defaultdict(list)
 
         def offer(node: Node) -> None:
             if node.name not in avoided and (slots := self._count_slots(node, model=model)):
                 # a group with several hosts needs that many nodes with room, so it takes the emptiest ones
                 fit = len(self._free_gpus(node)) if self.hosts == 1 else -slots
-                heappush(zones[node.labels.get(label, "")], (on_node[node.name], fit, node.name))
+                lacks_weights = node.name not in self._weights.held_on
+                heappush(zones[node.labels.get(label, "")], (on_node[node.name], (lacks_weights, fit), node.name))
 
         for node in nodes.values():
             offer(node)
@@ -264,7 +266,8 @@ class Placer:
 
     def _is_open(self, node: Node) -> bool:
         takes_groups = node.alive and not node.cordoned and not node.drained and not self._is_too_old(node)
-        return takes_groups and node.name not in self._backing_off and matches(node, self._spec)
+        is_avoided = node.name in self._backing_off or node.name in self._weights.obstacles
+        return takes_groups and not is_avoided and matches(node, self._spec)
 
     def _is_too_old(self, node: Node) -> bool:
         return not node.knows_images and bool(self._spec.template.image)
@@ -314,6 +317,8 @@ class Placer:
             return "drained" if node.drained else "cordoned"
         if self._is_too_old(node):
             return "its daemon is too old for images: upgrade it"
+        if node.name in self._weights.obstacles:
+            return self._weights.obstacles[node.name]
         if node.name in self._backing_off:
             return f"backing off, because {self._backing_off[node.name]}"
         if self._count_slots(node):

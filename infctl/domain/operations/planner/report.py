@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from infctl.domain.engine.hub import repo_of
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.availability import Availability
 from infctl.domain.operations.planner.cluster import DrainedBy, Group
@@ -55,8 +56,12 @@ def describe(
     """Return what the pool most waits for, or "" if its groups are as wanted, and a hint."""
     for role, replicas in roles.items():
         outcome = outcomes[role]
-        if outcome.missing_image:
-            return f"waiting for the image on {outcome.missing_image}", ""
+        if outcome.open_pull and replicas.spec:
+            template = replicas.spec.template
+            files = "the image"
+            if repo_of(template.model_path):
+                files = "the image and the weights" if template.image else "the weights"
+            return f"waiting for {files} on {outcome.open_pull}", ""
         if outcome.refusal and replicas.shortfall:
             missing = _format_groups(replicas, replicas.shortfall)
             return (

@@ -23,17 +23,19 @@ from infctl.domain.operations.planner.report import (
     describe_progress,
     role_status,
 )
-from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
+from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, Sleep, SleepState, State
 from infctl.domain.operations.planner.steps import Stage, Steps
 
 EVIDENCE_INTERVAL = 15.0  # every gateway and daemon receives each change of a status
 NO_BUDGET = "budgets.disruptions is 0, so no group that serves may be drained"
 
 
-def plan_pool(pool: Pool, groups: Sequence[Group], context: Context, stamp: str) -> tuple[list[Action], PoolStatus]:
+def plan_pool(
+    pool: Pool, groups: Sequence[Group], context: Context, sleep: Sleep, stamp: str
+) -> tuple[list[Action], PoolStatus]:
     """Plan a pool that has templates. `groups` include the hand-written ones."""
     status = host_failures.expire(history.record_spec(pool, stamp), groups, context)
-    rollout = Assessment(pool, status, groups, context)
+    rollout = Assessment(pool, replace(status, sleep=sleep), groups, context)
     if (decided := decide(rollout)) != rollout.status:
         rollout = Assessment(pool, decided, groups, context)
     is_stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
@@ -50,8 +52,8 @@ def _decisions(status: PoolStatus) -> object:
 
 
 def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
-    missing_images = rollout.pool.missing_images if rollout.status.target == rollout.pool.template_hash else {}
-    steps = Steps(rollout.pool.spec, rollout.status, rollout.roles, rollout.available, rollout.context, missing_images)
+    open_pulls = rollout.pool.open_pulls if rollout.status.target == rollout.pool.template_hash else {}
+    steps = Steps(rollout.pool.spec, rollout.status, rollout.roles, rollout.available, rollout.context, open_pulls)
     if rollout.is_retrying:
         for group in rollout.find_broken():
             steps.retire(group, "the rollout is retried")
@@ -63,7 +65,9 @@ def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
     else:
         steps.run(Stage.ALL)
     status = rollout.status
-    is_unfinished = rollout.has_old or (rollout.on_trial and halted) or rollout.in_canary
+    is_unfinished = (
+        rollout.has_old or (rollout.on_trial and halted) or rollout.in_canary or status.sleep.is_kept_waiting
+    )
     if not is_unfinished and _is_target_serving(rollout, steps):
         previous = status.stable if rollout.on_trial else status.previous
         status = replace(status, stable=status.target, previous=previous)
@@ -126,9 +130,13 @@ def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tu
         message = f"{verb} to revision {stable.number}, because revision {newest.number} failed: {newest.message}"
         hint = "; otherwise ".join(filter(None, (RETRY_HINT.format(name), retry.describe(status))))
         return State(newest.state), "; ".join(filter(None, (message, waiting))), hint
+    if why := rollout.find_missing_weights():
+        return State.FAILED, f"no host can get the weights ({why})", "see `infctl get models`"
+    if status.sleep.state == SleepState.NO_ROOM or (status.sleep.is_kept_waiting and status.stable != status.target):
+        return State.PROGRESSING, status.sleep.message, ""
     rolling = status.stable != status.target or rollout.has_old
     if not waiting and not rolling:
-        return State.COMPLETE, describe_progress(rollout.roles), hint
+        return State.COMPLETE, status.sleep.message or describe_progress(rollout.roles), hint
     if rollout.context.nodes.blocked:
         return State.PROGRESSING, "; ".join(filter(None, (waiting, rollout.context.nodes.blocked))), ""
     if not rollout.pool.spec.disruptions and (rollout.is_waiting or steps.lacks_budget):

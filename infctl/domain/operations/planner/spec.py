@@ -7,7 +7,7 @@ are, so their fields keep their names.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Protocol, runtime_checkable
@@ -31,6 +31,8 @@ class Template(Protocol):
     def standby(self) -> bool: ...
     @property
     def image(self) -> object: ...
+    @property
+    def model_path(self) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,7 @@ class Autoscale:
     """Add groups above `queue` waiting requests per group, or above the share `kv_usage` of KV memory in use.
 
     Pressure must last `up_after` seconds, and its absence `down_after` seconds for each group that is removed.
+    With a `min` of 0, a woken pool keeps its GPUs for `min_stay` seconds; None: by the time that it takes to load.
     """
 
     min: int
@@ -64,6 +67,46 @@ class Autoscale:
     kv_usage: float = 0.8
     up_after: float = 15.0
     down_after: float = 300.0
+    min_stay: float | None = None
+
+
+SLEEPING_LAUNCH_WAIT = 3600.0  # another pool's load and stay and then its own load, at 10 to 20 minutes each
+
+
+def may_sleep(roles: Iterable[Autoscale | None]) -> bool:
+    """Check whether a pool whose roles have these settings scales to zero."""
+    return {autoscale is not None and autoscale.min == 0 for autoscale in roles} == {True}
+
+
+class SleepState(StrEnum):
+    AWAKE = "awake"
+    YIELDING = "yielding"  # its requests finish and new ones wait, so that another pool can have its GPUs
+    ASLEEP = "asleep"
+    WAITING = "waiting"  # for GPUs or weights
+    NO_ROOM = "no-room"  # it is wanted, but would not fit if every other pool slept
+    WAKING = "waking"
+
+
+@dataclass(frozen=True, slots=True)
+class Sleep:
+    """Where a pool that scales to zero stands. It is stored as it is.
+
+    Waiting pools wake in the order of their `turn`, in `delay` seconds or more. The nodes `pull_on` fetch its files.
+    """
+
+    state: str = SleepState.AWAKE
+    message: str = ""
+    turn: int = 0
+    delay: float = 0.0
+    pull_on: tuple[str, ...] = ()
+
+    @property
+    def wants_groups(self) -> bool:
+        return self.state in (SleepState.AWAKE, SleepState.YIELDING, SleepState.WAKING)
+
+    @property
+    def is_kept_waiting(self) -> bool:
+        return self.state in (SleepState.WAITING, SleepState.NO_ROOM)
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,3 +241,4 @@ class PoolStatus:
     host_failures: Sequence[HostFailure] = ()
     retry_after: float = 0.0
     failed_to_start: bool = False
+    sleep: Sleep = Sleep()

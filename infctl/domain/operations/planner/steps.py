@@ -1,7 +1,7 @@
 """Creates, drains and removes the groups of one pool, to bring them one step closer to the target template.
 
 Invariants: a group is removed only once it has stopped or its owner is lost; a serving group is drained only within
-`Availability`; old groups make room only if all new ones would then fit, and once their hosts have the new image.
+`Availability`; old groups make room only if all new ones would then fit, and once their hosts have the new files.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from enum import Enum, auto
 from itertools import islice
 from math import ceil
 
+from infctl.domain.engine.hub import repo_of
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
 from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
@@ -42,7 +43,7 @@ class Outcome:
     unplaced: int = 0
     reasons: dict[str, str] = field(default_factory=dict)
     refusal: str = ""
-    missing_image: str = ""
+    open_pull: str = ""
 
 
 def count_canaries(replicas: Replicas, canary: int) -> int:
@@ -62,9 +63,9 @@ class Steps:
         roles: Mapping[str, Replicas],
         available: Availability,
         context: Context,
-        missing_images: Mapping[str, str] | None = None,
+        open_pulls: Mapping[str, str] | None = None,
     ) -> None:
-        self._missing_images = missing_images or {}
+        self._open_pulls = open_pulls or {}
         self._spec = spec
         self._status = status
         self._roles = roles
@@ -95,7 +96,7 @@ class Steps:
             if replicas.spec and PARTNER.get(replicas.role) not in stuck:
                 self._make_room(replicas, replicas.spec, goals[replicas.role], stage)
                 outcome = self.outcomes[replicas.role]
-                if (outcome.unplaced or outcome.missing_image) and not replicas.new:
+                if (outcome.unplaced or outcome.open_pull) and not replicas.new:
                     stuck.add(replicas.role)
 
     def retire(self, group: Group, reason: str) -> None:
@@ -365,7 +366,7 @@ class Steps:
 
         candidates = self._find_candidates(replicas, departing, stage)
         if places_to_free > 0 and candidates and self._fits_in_the_end(replicas, spec):
-            candidates.sort(key=lambda group: bool(self._find_missing_image([group])))
+            candidates.sort(key=lambda group: bool(self._find_open_pull([group])))
             candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
             has_room = room > upcoming_places
@@ -387,8 +388,8 @@ class Steps:
                 outcome.refusal = refusal
                 break
             places += 1
-            if why := self._find_missing_image(groups):
-                outcome.missing_image = why
+            if why := self._find_open_pull(groups):
+                outcome.open_pull = why
                 break
             for group in groups:
                 self.retire(group, replicas.trouble.get(group.name, "makes room for a new group"))
@@ -397,19 +398,19 @@ class Steps:
         return places
 
     def _find_vacated_hosts(self, replicas: Replicas) -> set[str]:
-        """Return the hosts that lost a group in this rollout without surge. Others may not have pulled its image."""
+        """Return the hosts that lost a group in this rollout without surge. Others may not have pulled its files."""
         status = self._status
-        has_image = replicas.spec and replicas.spec.template.image
-        if not has_image or self._spec.rollout.max_surge or status.stable == status.target:
+        needs_pull = replicas.spec and (replicas.spec.template.image or repo_of(replicas.spec.template.model_path))
+        if not needs_pull or self._spec.rollout.max_surge or status.stable == status.target:
             return set()
         groups_by_host = Counter(node for group in replicas.new + replicas.old for node in group.nodes)
         at_start = self._context.timers.first(("hosts", status.pool, replicas.role, status.target), groups_by_host)
         return set(at_start - groups_by_host)
 
-    def _find_missing_image(self, groups: Sequence[Group]) -> str:
+    def _find_open_pull(self, groups: Sequence[Group]) -> str:
         """Return why a host of these groups could not start their successor yet, or "". Only serving groups wait."""
-        nodes = (node for group in groups if group.ready for node in group.nodes if node in self._missing_images)
-        return next((f"node/{node}: {self._missing_images[node]}" for node in nodes), "")
+        nodes = (node for group in groups if group.ready for node in group.nodes if node in self._open_pulls)
+        return next((f"node/{node}: {self._open_pulls[node]}" for node in nodes), "")
 
     def _find_candidates(self, replicas: Replicas, departing: set[str], stage: Stage) -> list[Group]:
         """List the groups that may make room, in the order in which they should."""

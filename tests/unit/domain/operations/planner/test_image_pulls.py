@@ -14,7 +14,7 @@ def test_missing_image_drains_nothing(is_pulling, state):
     cluster.apply("v1", role(2))
     cluster.run(20)
     cluster.apply("v2", role(2), progress_deadline=100)
-    cluster.pools["chat"] = replace(cluster.pools["chat"], missing_images={"a": "why"}, is_pulling=is_pulling)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], open_pulls={"a": "why"}, is_pulling=is_pulling)
     cluster.run(300)
     assert not cluster.did(Drain)
     assert cluster.status.state == state and "waiting for the image on node/a: why" in cluster.status.message

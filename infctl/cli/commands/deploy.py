@@ -1,0 +1,147 @@
+"""`infctl deploy`: run a model in the current cluster, from an SGLang command line."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from infctl.cli import io
+from infctl.cli.commands.apply import format_changes
+from infctl.cli.commands.dev import parse_engine
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.options import ClusterFlags, Timeout, Wait, Yes, check_output
+from infctl.cli.output.data import print_yaml
+from infctl.cli.output.first_request import print_first_request
+from infctl.cli.pool_session import PoolSession, open_pool
+from infctl.cli.progress import parse_duration
+from infctl.cli.runner import run_async
+from infctl.cli.tree import leaf
+from infctl.client.connect import open_cluster
+from infctl.client.local.cluster import specs_of
+from infctl.client.ops.apply import ApplyOutcome, apply_specs
+from infctl.client.ops.pool_changes import resume
+from infctl.client.query.chat import asks_for_key
+from infctl.client.serve.arguments import read_arguments
+from infctl.client.serve.deployment import Deployment, DeployOptions, check_flags
+from infctl.client.state.read import read_prefixes
+from infctl.domain.engine.embedding import task_of
+from infctl.domain.errors import UsageError
+from infctl.view.state.labels import labels_of
+from infctl.view.state.outages import serving_gateways
+
+HELP = """Create or change a model's pool in the current cluster, and wait until it serves.
+
+MODEL is a Hugging Face ID, or a folder on the nodes. The flags of `python -m sglang.launch_server` can follow, and
+replace those that the pool had. With --min 0 it gives up its GPUs while idle, and a request wakes it. Exit code 4:
+timed out, and the controller continues.
+
+\b
+Examples:
+  infctl deploy Qwen/Qwen3-8B --replicas 2
+  infctl deploy Qwen/Qwen3-32B --tp 2 --min 0 --idle 10m
+  infctl deploy /models/r1 --tp 16 --nnodes 2 --python /opt/sglang/bin/python
+  infctl deploy Qwen/Qwen3-8B --dry-run > pool.yaml
+"""
+
+
+def command() -> Any:
+    deploy_command = leaf("deploy", deploy, HELP)
+    deploy_command.context_settings["ignore_unknown_options"] = True
+    return deploy_command
+
+
+def deploy(
+    cluster_flags: ClusterFlags,
+    words: Annotated[list[str] | None, typer.Argument(metavar="MODEL [SGLANG FLAGS]...", show_default=False)] = None,
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="The pool. Default: after the model.")] = "",
+    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=1, help="Number of groups.")] = None,
+    minimum: Annotated[int | None, typer.Option("--min", metavar="N", min=0, help="Autoscaling's minimum.")] = None,
+    maximum: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
+    idle: Annotated[str, typer.Option("--idle", metavar="TIME", help="Scale down after this long. Default: 5m.")] = "",
+    min_stay: Annotated[
+        str, typer.Option("--min-stay", metavar="TIME", help="Keep the GPUs this long once awake.")
+    ] = "",
+    engine: Annotated[str, typer.Option("--engine", metavar="sglang|sim", help="Default: sglang.")] = "",
+    python: Annotated[str, typer.Option("--python", metavar="PATH", help="The nodes' interpreter with SGLang.")] = "",
+    image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
+    mounts: Annotated[
+        list[str] | None, typer.Option("--mount", metavar="SRC[:DST][:rw]", help="Show a path to the image.")
+    ] = None,
+    labels: Annotated[str, typer.Option("--selector", metavar="KEY=VALUE,...", help="Use only these nodes.")] = "",
+    gpus: Annotated[str, typer.Option("--gpus", metavar="GPU,...", help="Use only these GPUs of a node.")] = "",
+    kv_store: Annotated[
+        str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
+    ] = None,
+    warm_up: Annotated[
+        bool | None, typer.Option("--warm-up/--no-warm-up", help="Compile sampling code before serving.")
+    ] = None,
+    standby: Annotated[
+        bool | None, typer.Option("--standby/--no-standby", help="Keep the next engine waiting, for short restarts.")
+    ] = None,
+    wait: Wait = True,
+    timeout: Timeout = "24h",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
+    output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, recorded in the audit log.")] = "",
+    yes: Yes = False,
+) -> None:
+    check_output(output or "yaml", "yaml")
+    if output and not dry_run:
+        raise UsageError("--output needs --dry-run")
+    if mounts and not image:
+        raise UsageError("--mount needs --image")
+    seconds = parse_duration(timeout, "--timeout")
+    arguments = read_arguments(words or (), spans_hosts=True)
+    notes = check_flags(arguments)
+    options = DeployOptions(
+        name=name,
+        replicas=replicas,
+        minimum=minimum,
+        maximum=maximum,
+        idle_seconds=parse_duration(idle, "--idle") if idle else None,
+        min_stay_seconds=parse_duration(min_stay, "--min-stay") if min_stay else None,
+        engine=parse_engine(engine) if engine else None,
+        python=python,
+        image=image,
+        mounts=mounts or (),
+        selector=labels_of(labels) if labels else {},
+        gpus=gpus.split(",") if gpus else (),
+        kv_store=kv_store,
+        warm_up=warm_up,
+        standby=standby,
+    )
+    cluster_target = cluster_flags.resolve()
+
+    async def run() -> None:
+        async with open_cluster(cluster_target) as (store, keys):
+            deployment = Deployment(arguments, options, await read_prefixes(store, keys, ("nodes", "pools", "groups")))
+            specs = specs_of([deployment.document])
+            for note in (*notes, *deployment.notes):
+                io.err(io.printable(f"note: {note}"))
+            if dry_run:
+                return print_yaml(deployment.document)
+            flags = ConfirmFlags(reason, yes)
+            confirm_change("Deploy it?", Risk.LOW, cluster_target.cluster, flags, cluster_target, ask_reason=False)
+            (applied,) = [result async for result in apply_specs(store, keys, specs, reason=reason)]
+        io.out(io.printable(f"{applied.address} {applied.outcome}{format_changes(applied)}"))
+        io.flush()
+        async with open_pool(applied.address, "text", cluster_flags) as pool:
+            retry = resume(pool.snapshot, pool.name)
+            if applied.outcome is ApplyOutcome.UNCHANGED and retry.event == "rollout.retried":
+                await pool.write(retry, reason)  # the cause of its failure may have been fixed
+            if wait:
+                await pool.follow(seconds)
+                await _announce(pool)
+
+    run_async(run())
+
+
+async def _announce(pool: PoolSession) -> None:
+    snapshot = await read_prefixes(pool.store, pool.keys, ("endpoints", "gateways"))
+    if not (gateways := serving_gateways(snapshot)):
+        return io.err("note: no gateway is running, so no client can reach it yet")
+    url = gateways[0].url
+    tasks = (task_of(endpoint.role) for endpoint in snapshot.endpoints.values() if endpoint.pool == pool.name)
+    ca = pool.place.tls.ca if pool.place.tls else None
+    print_first_request(pool.pool.model, url, next(tasks, ""), needs_key=await asks_for_key(pool.place, url), ca=ca)

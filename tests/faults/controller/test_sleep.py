@@ -1,0 +1,130 @@
+"""Two deployed models share room for one replica. Each test continues where the one before has ended."""
+
+import asyncio
+import hashlib
+import json
+import signal
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from infctl.store.controller_records import PoolStatus
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN
+from tests.support.clusters.lenient_timers import SHORT_LEASE
+from tests.support.clusters.templated import templated
+from tests.support.doctor import wait_until_clean
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600)]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    """The leader has no groups."""
+    folder = tmp_path_factory.mktemp("sleep")
+    keys = [{"name": "all"}, {"name": "narrow", "models": ["b"]}]
+    keys = [key | {"sha256": hashlib.sha256(key["name"].encode()).hexdigest()} for key in keys]
+    (folder / "keys.yaml").write_text(json.dumps({"keys": keys}))
+    config = {"limits": SHORT_LEASE, "workers": 2, "keysFile": str(folder / "keys.yaml")}
+    (folder / "workers.yaml").write_text(json.dumps(config))
+    gateway = (str(BIN / "infctl-gateway"), "--config", str(folder / "workers.yaml"))
+    async with templated(folder, limits=SHORT_LEASE, gateway=gateway) as cluster:
+        await cluster.cli("cordon", f"node/{await cluster.leader()}")
+        yield cluster
+
+
+async def deploy(cluster, model, *options):
+    command = ("deploy", str(cluster.folder / "model"), "--served-model-name", model, "--engine", "sim", "--gpus", "0")
+    code, out, err = await cluster.cli(*command, *options, "--timeout", "3m", timeout=200)
+    assert code == 0, err
+    return out
+
+
+async def call(cluster, path, body=None, key="all", **headers):
+    async with (
+        aiohttp.ClientSession(headers={"authorization": f"Bearer {key}", **headers}) as http,
+        http.request("POST" if body else "GET", cluster.url + path, json=body) as response,
+    ):
+        return response.status, await response.text()
+
+
+async def ask(cluster, model, tokens=5, **options):
+    chat = {"model": model, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": tokens, "ignore_eos": True}
+    return await call(cluster, "/v1/chat/completions", chat, **options)
+
+
+async def assert_served(cluster, model, tokens=5):
+    status, text = await ask(cluster, model, tokens)
+    assert status == 200, text
+    assert json.loads(text)["usage"]["completion_tokens"] == tokens
+
+
+async def state_of(cluster, pool):
+    return (await cluster.read_record(cluster.keys.pool_status(pool), PoolStatus)).sleep.state
+
+
+async def wait_for_state(cluster, pool, state):
+    async def has_state():
+        return await state_of(cluster, pool) == state
+
+    await until(has_state, 90, f"pool/{pool} is {state}", 0.05)
+
+
+async def test_an_idle_pool_sleeps_and_only_a_request_wakes_it(cluster):
+    assert "Bearer $INFCTL_API_KEY" in await deploy(cluster, "a", "--min", "0", "--idle", "2s", "--min-stay", "1s")
+
+    async def is_empty():
+        return not await cluster.groups()
+
+    await until(is_empty, 90, "no group is left")
+    for path in ("/ready", "/health", "/health_generate"):
+        assert (await call(cluster, path))[0] == 200
+    for path in ("/metrics", "/model_info", "/server_info"):
+        await call(cluster, path)
+    (card,) = json.loads((await call(cluster, "/v1/models"))[1])["data"]
+    assert card["id"] == "a" and card["max_model_len"]
+    assert (await ask(cluster, "a", key="wrong"))[0] == 401
+    assert (await ask(cluster, "a", key="narrow"))[0] == 404
+    await wait_until_clean(cluster, allow=["cordoned"])
+    assert "Sleeping" in (await cluster.cli("get", "pools"))[1]
+    await deploy(cluster, "a", "--idle", "1h")
+    assert await state_of(cluster, "a") == "asleep"
+    await assert_served(cluster, "a")
+
+
+async def test_steady_traffic_starves_no_other_model_even_if_the_leader_dies(cluster):
+    await deploy(cluster, "b", "--min", "0", "--min-stay", "1s")
+    assert list(await cluster.groups()) == ["b-0"]
+
+    async def keep_asking(tokens):
+        while not other.done():
+            await assert_served(cluster, "b", tokens)
+
+    async def ask_other():
+        await asyncio.sleep(2.5)  # until the gateway has reported the traffic
+        await assert_served(cluster, "a")
+
+    async with asyncio.TaskGroup() as tasks:
+        other = tasks.create_task(ask_other())
+        for tokens in (300, 410):
+            tasks.create_task(keep_asking(tokens))
+        await wait_for_state(cluster, "b", "yielding")
+        cluster.daemons[await cluster.leader()].signal(signal.SIGKILL)
+    assert list(await cluster.groups()) == ["b-0"]
+
+
+async def test_a_request_that_cannot_be_served_in_time_is_refused(cluster):
+    await deploy(cluster, "b", "--min-stay", "30m", "--idle", "1h")
+    status, text = await ask(cluster, "a", **{"x-infctl-deadline": "600"})
+    assert status == 503 and "minimum stay of pool/b" in text
+    await deploy(cluster, "b", "--replicas", "1")
+    status, text = await ask(cluster, "a")
+    assert status == 503 and "no room to wake" in text
+    await assert_served(cluster, "b")
+
+
+async def test_an_unknown_name_lists_the_callers_models(cluster):
+    for key, models in (("all", "a, b"), ("narrow", "b")):
+        status, text = await ask(cluster, "c", key=key)
+        assert status == 404 and f'the models are {models}"' in text
