@@ -27,5 +27,6 @@ MODULES = {
     "standby": "bench.engine.standby",
     "targets": "bench.targets",
     "tui": "bench.cluster.tui",
+    "wake_up": "bench.engine.wake_up",
     "workers": "bench.gateway.workers",
 }

@@ -1,4 +1,4 @@
-"""The soak's cluster: the drills' local cluster with three nodes, two gateways and four pools."""
+"""The soak's cluster: the drills' local cluster with three nodes, two gateways and eight pools."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ from tests.soak.settings import (
     PLAIN_POOL,
     POOLS,
     REPLICAS,
+    REPO,
+    SLEEPING_POOLS,
     WAIT_SECONDS,
     RequestStore,
     Settings,
@@ -46,6 +48,7 @@ from tests.soak.workload import POISON_BYTE
 from tests.support.clusters.cluster import BIN
 from tests.support.engines.engine_env import ENGINE_ENV
 from tests.support.engines.real_engine import fast_python
+from tests.support.fakes.hub import Hub, hub_serving
 from tests.support.monitoring.log_file import whole_lines
 from tests.support.processes.leftovers import sweep
 from tests.support.store.valkey import Valkey, running_valkey
@@ -79,7 +82,9 @@ class SoakCluster:
         http: aiohttp.ClientSession,
         settings: Settings,
         valkey: Valkey | None,
+        hub: Hub,
     ) -> None:
+        self.hub = hub
         self.settings = settings
         self.valkey = valkey
         self.local = local
@@ -205,6 +210,13 @@ def _make_plain_pool(simulated: Profile, layout: Layout, timers: Timers) -> dict
     return pool
 
 
+def _make_sleeping_pool(name: str, simulated: Profile) -> dict[str, Any]:
+    pool = _make_pool(name, replace(simulated, model_path=REPO), replicas=0, ranks=1)
+    autoscale = {"minReplicas": 0, "maxReplicas": 1, "scaleDownSeconds": 60, "minStaySeconds": 5}
+    pool["spec"] |= {"minReady": 0, "autoscale": autoscale, "placement": {"gpus": ["0"]}}
+    return pool
+
+
 def _make_pools(settings: Settings, layout: Layout) -> list[dict[str, Any]]:
     """Write the models and return the pools. All but the first are always simulated."""
     engine = settings.engine
@@ -234,6 +246,7 @@ def _make_pools(settings: Settings, layout: Layout) -> list[dict[str, Any]]:
         _make_plain_pool(simulated, layout, settings.timers),
         _make_pool("embed", embedder, replicas=1, ranks=1),
         _make_pool("rerank", replace(embedder, model_path=str(reranker)), replicas=1, ranks=1),
+        *(_make_sleeping_pool(name, simulated) for name in SLEEPING_POOLS),
     ]
 
 
@@ -274,6 +287,10 @@ async def start_cluster(settings: Settings, report: Report) -> AsyncIterator[Soa
             mode = "single" if settings.store is RequestStore.VALKEY else "cluster"
             valkey = await stack.enter_async_context(running_valkey(layout.root / "valkey", mode))
             os.environ.update(valkey.env)  # for the daemons and the CLI
+        hub = await stack.enter_async_context(hub_serving(REPO))
+        write_model(layout.root / "upstream")
+        hub.push(layout.root / "upstream", {"model.safetensors": b"first"})
+        os.environ.update(HF_ENDPOINT=hub.url, HF_HUB_CACHE=str(layout.root / "hub"))
         local = LocalCluster(layout, report.log, options=_write_configs(settings, layout.root, valkey))
         local.nodes = {name: name for name in NODES}
         local.gateways = {name: name for name in GATEWAYS}
@@ -282,7 +299,7 @@ async def start_cluster(settings: Settings, report: Report) -> AsyncIterator[Soa
         connector = aiohttp.TCPConnector(force_close=True, limit=0)
         http = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=WAIT_SECONDS))
         stack.push_async_callback(http.close)
-        cluster = SoakCluster(local, await local.start_etcd(), http, settings, valkey)
+        cluster = SoakCluster(local, await local.start_etcd(), http, settings, valkey, hub)
         stack.push_async_callback(cluster.store.close)
         async for applied in apply_specs(cluster.store, cluster.keys, specs_of(_make_pools(settings, layout))):
             report.log(f"{applied.address} {applied.outcome}")

@@ -128,6 +128,10 @@ class Injector:
                 return await self._operator.roll_out(fault)
             case Kind.SCALE:
                 return await self._operator.scale(fault)
+            case Kind.SLOW_DOWNLOAD:
+                return await self._operator.deploy_slowly(fault)
+            case Kind.FULL_DISK:
+                return await self._operator.fetch_too_much(fault)
 
     async def _choose_launch(self, fault: Fault, pool: str) -> GroupState:
         async def list_launches() -> list[GroupState]:

@@ -22,7 +22,7 @@ from infctl.view.describe.context import TERMINAL
 from tests.soak.cluster import SoakCluster
 from tests.soak.report import Report
 from tests.soak.schedule import DAEMON_KILLS, LONGEST_SECONDS, Kind
-from tests.soak.settings import GATEWAYS, NODES, POOLS
+from tests.soak.settings import GATEWAYS, NODES, POOLS, SLEEPING_POOLS
 from tests.soak.timeline import AFTERMATH_SECONDS, Span
 from tests.support.processes.leftovers import Footprint, footprint, left_of
 
@@ -93,7 +93,7 @@ class LeakCheck:
         """With all clients gone, check the idle cluster. Then delete its pools, and check what remains."""
         self._check_services()
         await self._expect_none(self._find_work)
-        for pool in POOLS:
+        for pool in (*POOLS, *SLEEPING_POOLS):
             code, output = await self._cluster.run_cli("delete", f"pool/{pool}", "--confirm", pool, "--force")
             if code:
                 self._report.add_problem(f"pool/{pool} was not deleted: {output}")
@@ -177,11 +177,13 @@ class LeakCheck:
         return not is_gateway_gone and not has_outage
 
     async def _find_files(self) -> list[str]:
-        """Find whatever is named after a group or a launch, except the logs."""
+        """Find whatever is named after a group or a launch, except the logs, and unfinished downloads."""
         cluster = self._cluster
         folders = [folder for node in NODES for folder in (cluster.state_dir(node), cluster.run_dir(node))]
         paths = [path for folder in folders for path in folder.rglob("*")]
-        return [f"file {path}" for path in paths if path.name.lstrip(".").startswith(POOLS) and path.suffix != ".log"]
+        paths = [path for path in paths if path.name.lstrip(".").startswith((*POOLS, *SLEEPING_POOLS))]
+        paths += (cluster.folder / "hub").rglob("*.incomplete")
+        return [f"file {path}" for path in paths if path.suffix != ".log"]
 
     def _count_open_files(self, name: str) -> int:
         """Leave out the connection pools for Valkey, which keep their peak size, as far as they are within bounds."""

@@ -10,8 +10,9 @@ from infctl.view.state.rollout import Progress, rollout_progress, scale_progress
 from tests.soak.cluster import SoakCluster, wait_for
 from tests.soak.report import Report
 from tests.soak.schedule import ETCD_OUTAGES, Fault, Kind
-from tests.soak.settings import REPLICAS
+from tests.soak.settings import NODES, REPLICAS, REPO, SLEEPING_POOLS
 from tests.soak.timeline import Span
+from tests.support.fakes.hub import CHUNK
 
 ROLLOUT_SECONDS = 1800.0  # it may wait ten minutes for evidence, besides its launches
 EXIT_STORE = 3
@@ -67,6 +68,32 @@ class Operator:
             await self._run_command("undrain", f"gateway/{gateway}")
             await self._cluster.add_gateway(gateway)
             return is_drained
+
+    def _push(self, files: dict[str, bytes]) -> str:
+        """Return a new commit, which the hub's main branch does not follow."""
+        hub = self._cluster.hub
+        main = hub.main
+        commit = hub.push(self._cluster.folder / "upstream", files)
+        hub.main = main
+        return f"{REPO}@{commit}"
+
+    async def deploy_slowly(self, fault: Fault) -> bool:
+        """Give a sleeping pool new weights, which take about ten seconds to arrive."""
+        pool = fault.choose(SLEEPING_POOLS)
+        model = self._push({"model.safetensors": str(fault).encode().ljust(6 * CHUNK)})
+        self._cluster.hub.flowing.clear()
+        self._report.log(f"{fault.kind} for pool/{pool}")
+        return await self._run_command("deploy", model, "--served-model-name", pool, "--detach")
+
+    async def fetch_too_much(self, fault: Fault) -> bool:
+        hub = self._cluster.hub
+        hub.claimed_sizes["huge.safetensors"] = 10**15
+        model = self._push({"huge.safetensors": b"huge"})
+        code, output = await self._cluster.run_cli("models", "fetch", model, "--node", fault.choose(NODES))
+        self._report.log(f"{fault.kind}: {output[-200:]!r}")
+        if not code or "huge.safetensors" in hub.sent:
+            self._report.add_problem("a model that is larger than the disk was downloaded")
+        return "the disk has room for" in output
 
     async def roll_out(self, fault: Fault) -> bool:
         async def read_result() -> Progress | None:

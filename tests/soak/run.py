@@ -28,6 +28,7 @@ from tests.soak.recovery import check_recovery, read_capacity
 from tests.soak.report import Report
 from tests.soak.schedule import ROUND_SECONDS, SHORTEST_SECONDS, Fault, Kind, list_kinds, make_schedule
 from tests.soak.settings import PLAIN_POOL, POOLS, RequestStore, Settings, Timers
+from tests.soak.sleeping_pools import WAKE_UP, ask_in_turn
 from tests.soak.timeline import Action, Timeline
 from tests.soak.verdict import compute_limit, find_excesses
 from tests.soak.workload import Case, Mode, make_cases, make_full_size_cases, make_plain_cases
@@ -124,7 +125,7 @@ async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault
     report.origin = time.monotonic()
     report.successes.clear()
     report.outcomes.clear()
-    required = {case.name for case in cases + full_size_cases} | {*Mode, "next-turn"}
+    required = {case.name for case in cases + full_size_cases} | {*Mode, "next-turn", WAKE_UP}
     if settings.engine is Engine.SIM:  # the tiny model calls no tools
         required.add(Action.TOOL_LEDGER)
 
@@ -143,6 +144,7 @@ async def _run_phases(cluster: SoakCluster, report: Report, schedule: list[Fault
         runs.append(Client(context, len(runs), retries=True).run(plain_cases, pace.pause_seconds, stop))
         if full_size_cases:
             runs.append(Client(context, len(runs)).run(full_size_cases, FULL_SIZE_PAUSE_SECONDS, stop))
+        runs.append(ask_in_turn(cluster, report, stop))
         clients = [tasks.create_task(run) for run in runs]
         await _inject_faults(Injector(context, pace.drain_seconds), report, schedule, list_kinds(settings))
         await asyncio.sleep(settings.duration - report.now())

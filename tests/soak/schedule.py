@@ -46,6 +46,8 @@ class Kind(StrEnum):
     LATE_MODEL = "late-model"
     POISON = "poison"
     OVERLOAD = "overload"
+    SLOW_DOWNLOAD = "slow-download"
+    FULL_DISK = "full-disk"
 
 
 ETCD_OUTAGES = (Kind.KILL_ETCD, Kind.FREEZE_ETCD)
@@ -56,7 +58,7 @@ GATEWAY_FAULTS = (*GATEWAY_KILLS, Kind.FREEZE_GATEWAY)
 DAEMON_KILLS = (Kind.KILL_DAEMON, Kind.KILL_NODE, Kind.KILL_NODES, Kind.KILL_IN_DRAIN)
 DAEMON_FAULTS = (*DAEMON_KILLS, Kind.FREEZE_DAEMON)
 # The share of a round within which a fault starts. Those that take long start early.
-_LATEST_START = {Kind.ROLLOUT: 0.1, Kind.LATE_MODEL: 0.5, Kind.POISON: 0.5, Kind.OVERLOAD: 0.5}
+_LATEST_START = {Kind.ROLLOUT: 0.1, Kind.LATE_MODEL: 0.5, Kind.POISON: 0.5, Kind.OVERLOAD: 0.5, Kind.SLOW_DOWNLOAD: 0.5}
 
 
 @dataclass(frozen=True)

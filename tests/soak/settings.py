@@ -12,6 +12,8 @@ NODES = ("noded", "noded-2", "noded-3")
 GATEWAYS = ("gateway", "gateway-2")
 PLAIN_POOL = "plain"  # has the default settings of a pool, and engines that crash under load
 POOLS = (POOL, PLAIN_POOL, "embed", "rerank")
+SLEEPING_POOLS = ("idle-a", "idle-b", "idle-c", "idle-d")  # each node has room for one
+REPO = "acme/idle"  # their model on the hub
 REPLICAS = 3
 WAIT_SECONDS = 600.0  # ends whatever hangs
 

@@ -26,7 +26,9 @@ def run_soak(folder, *arguments, **env):
             process.terminate()  # after a timeout, so that it stops its cluster
 
 
-@pytest.mark.parametrize("arguments", [("--without", *REPEATED_CRASHES), pytest.param((), marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "arguments", [("--without", "slow-download", *REPEATED_CRASHES), pytest.param((), marks=pytest.mark.long)]
+)
 def test_soak_passes(tmp_path, arguments):
     code, log = run_soak(tmp_path, "--seed", "111", "--duration", "100", "--timers", "short", *arguments)
     assert code == 0, log.partition("first problems:")[2]
