@@ -1,8 +1,8 @@
 """Measures what infctl adds to the engine's own start when a request wakes a pool. The target is at most 2 s.
 
 `wake_up_s` lasts from a request to a sleeping pool until its answer of one token, and the stages say where that
-time went. `cold_start_s` is the engine alone, until `/ready` answers. `added_s` is their difference, without the time of
-such a request on the running engine. All are medians of alternating runs.
+time went. `cold_start_s` is the engine alone, until `/ready` answers. `added_s` is their difference, without the time
+of such a request on the running engine. All are medians of alternating runs.
 
   --sglang   real SGLang on the CPU with SmolLM2-135M (default: the simulated engine). Download the model before.
 """

@@ -104,7 +104,8 @@ class Driver:
                 plan_seconds = time.monotonic() - began
                 self._counters.add(metrics.PLANS, plan_seconds)
                 await self._apply(snapshot, decision)
-                if not self._pools and not any(pool.roles for pool in snapshot.pools.values()):
+                has_work = self._pools or self._keys.wanted_models in snapshot.kvs
+                if not has_work and not any(pool.roles for pool in snapshot.pools.values()):
                     return
             min_rest, max_rest = REST_SECONDS
             await asyncio.sleep(min(max(min_rest, 3 * plan_seconds), max_rest))

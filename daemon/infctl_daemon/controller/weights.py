@@ -18,8 +18,9 @@ TemplateKey = tuple[str, str, str]  # pool, template hash and role
 
 def _list_templates(snapshot: Snapshot) -> Iterator[tuple[TemplateKey, GroupSpec]]:
     """Yield the templates that groups may be made from."""
-    for name, pool in snapshot.pools.items():
-        revisions = {template_hash(pool): pool.roles}
+    for name in snapshot.pools.keys() | snapshot.pool_status.keys():
+        pool = snapshot.pools.get(name)  # it may be unreadable
+        revisions = {template_hash(pool): pool.roles} if pool else {}
         if status := snapshot.pool_status.get(name):
             in_use = (status.target, status.stable, status.previous)
             revisions |= {past.template_hash: past.roles for past in status.history if past.template_hash in in_use}

@@ -14,7 +14,9 @@ def store_state(table: RoutingWatcher) -> str:
     return "away" if table.is_interrupted or table.source != "store" else "ok"
 
 
-def readiness(table: RoutingWatcher, now: float, *, can_wake: bool, leaving: str = "") -> tuple[dict[str, Any], int]:
+def readiness(
+    table: RoutingWatcher, now: float, *, can_wake: bool = False, leaving: str = ""
+) -> tuple[dict[str, Any], int]:
     """Return the body and status: 200 if the table is loaded and a group is ready, else 503 with the reason.
 
     `leaving` is why load balancers should move on anyway. `can_wake`: a pool sleeps, and only a request can wake it.

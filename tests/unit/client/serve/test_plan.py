@@ -114,7 +114,7 @@ def test_no_reserved_flag_reaches_the_engine(serve, flag):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        (f"{SIM} --nnodes 2", "run infctl apply"),
+        (f"{SIM} --nnodes 2", "use infctl deploy"),
         (f"{SIM} --disaggregation-mod=prefill", "a group of each role"),
         (f"{SIM} --skip-tokenizer", "would carry no text"),
         (f"{SIM} --config bad.yaml", "--skip-tokenizer-init breaks recovery"),
