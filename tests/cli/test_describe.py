@@ -44,7 +44,8 @@ async def text_of(store: MemoryStore, kind: Kind, names: list[str], now: datetim
 
 
 @pytest.mark.parametrize("width", [0, 80, 120], ids=["pipe", "80", "120"])
-@pytest.mark.parametrize("kind", [kind for kind in Kind if kind is not Kind.VERDICT])  # see test_verdicts.py
+# test_verdicts.py and test_weights.py have the other two
+@pytest.mark.parametrize("kind", [kind for kind in Kind if kind not in (Kind.VERDICT, Kind.MODEL)])
 async def test_pages(store: MemoryStore, kind: Kind, width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("infctl.cli.io.width", lambda default=0: width)
     text = await text_of(store, kind, [])

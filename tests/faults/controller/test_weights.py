@@ -83,6 +83,7 @@ async def test_only_unused_downloads_are_removed(cluster):
     models = [item["status"] for item in json.loads(await run(cluster, "get", "models", "-o", "json"))["items"]]
     assert {model["commit"]: model["pools"] for model in models} == {commits[0]: ["tiny"], commits[1]: []}
 
+    assert "downloaded by infctl" in await run(cluster, "describe", f"model/acme--tiny@{commits[1][:12]}")
     assert "node/n1: freed 6B" in await run(cluster, "models", "prune", "--yes")
     assert os.listdir(snapshots) == commits[:1]
     assert (snapshots / commits[0] / "shared.safetensors").read_bytes() == b"shared"

@@ -121,6 +121,8 @@ def _describe_wait(replicas: Replicas, available: Availability) -> str:
     for group in replicas.new:
         if not group.ready:
             why = replicas.trouble.get(group.name) or group.operation or group.message
+            if not why and group.is_starting:
+                why = group.phase
             details = f": {why}" if why else ""
             return f"waiting for group/{group.name}{details}"
     for group in replicas.evicted:
