@@ -9,9 +9,10 @@ import contextlib
 import json
 import os
 import shutil
-from dataclasses import replace
+from dataclasses import fields
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from infctl.domain.engine.hub import weight_files
 
@@ -95,14 +96,17 @@ class OwnFiles:
 
     def remove(self) -> int:
         """Delete them, except for content that other files link to. Return the bytes that were freed."""
-        from huggingface_hub import scan_cache_dir
+        from huggingface_hub import DeleteCacheStrategy
 
         paths = self.find()
         others = set((self._repo / "snapshots").rglob("*")) - paths
         blobs = set(map(self._find_blob, paths)) - set(map(self._find_blob, others))
         freed = sum(blob.stat().st_size for blob in blobs if blob.exists())
         # through the library, because a blob may in turn link to content that it shares between repositories
-        replace(scan_cache_dir(self._repo.parent).delete_revisions(), blobs=frozenset(blobs)).execute()
+        values: dict[str, Any] = dict.fromkeys(("refs", "repos", "snapshots"), frozenset())
+        if "cache_dir" in {field.name for field in fields(DeleteCacheStrategy)}:  # 1.0 shares nothing
+            values["cache_dir"] = self._repo.parent
+        DeleteCacheStrategy(expected_freed_size=freed, blobs=frozenset(blobs), **values).execute()
         if left := [blob for blob in blobs if blob.exists()]:
             raise PermissionError(f"cannot delete {left[0]}")
         for path in paths:

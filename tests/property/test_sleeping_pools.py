@@ -4,6 +4,7 @@ import math
 from collections import Counter, defaultdict
 from dataclasses import replace
 
+import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -141,7 +142,7 @@ def test_nothing_sleeps_for_a_pool_that_would_not_fit():
 
 
 def test_a_pool_serves_while_its_successor_downloads():
-    cluster = sharing(1, "ab", download_ticks=30).ask("a").run(100).ask("b").run(140)
+    cluster = sharing(1, "ab", download_ticks=30).ask("a").run(250).ask("b").run(140)
     assert cluster.sleep_of("a").state == "awake"
     assert cluster.run(60).awake() == {"b"}
 
@@ -176,3 +177,30 @@ def test_sleep_does_not_undo_an_operators_drain():
     cluster = sharing(1, "a").ask("a").run(60)
     cluster.set_group("a-0", drained_by=DrainedBy.OPERATOR)
     assert cluster.run(2 * IDLE).ask("a").run(60).served["a"] == 1
+
+
+def test_a_download_holds_no_gpu():
+    cluster = sharing(1, "ab", download_ticks=30).ask("a").run(2 * IDLE)
+    assert cluster.ask("b").run(20).ask("a").run(30).served["a"] == 2
+
+
+@pytest.mark.parametrize(("restarts", "seconds"), [(2, 60), (0, 1300)])
+def test_a_pool_that_crashes_or_hangs_in_its_load_gives_way(restarts, seconds):
+    cluster = sharing(1, "ab").ask("a").run(2 * IDLE)
+    cluster.load_ticks = 10_000
+    cluster.ask("a").run(30).set_group("a-0", restarts=restarts)
+    assert cluster.ask("b").run(seconds).awake() == {"b"}
+
+
+def test_a_pool_wakes_for_the_retry_of_a_client_that_could_not_wait():
+    cluster = sharing(1, "ab").ask("a").run(30).ask("b").run(TICK)
+    cluster.waiting.pop("b")
+    assert cluster.run(100).awake() == {"b"}
+
+
+def test_a_paused_rollout_wakes_nothing():
+    cluster = sharing(1, ["chat"])
+    cluster.control(paused=True)
+    cluster.add("chat", version="v2")
+    assert not cluster.run(60).groups
+    assert cluster.status.stable == "v1"

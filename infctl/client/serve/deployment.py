@@ -130,8 +130,10 @@ class Deployment:
         elif rules:
             if "autoscale" not in spec and options.minimum is None and options.maximum is None:
                 raise UsageError("--idle and --min-stay need autoscaling", hint="add --min 0")
-            limits = {"minReplicas": 1, "maxReplicas": max(1, spec["replicas"], options.minimum or 0)}
+            limits = {"minReplicas": 1, "maxReplicas": max(1, spec["replicas"])}
             autoscale = spec["autoscale"] = limits | spec.get("autoscale", {}) | rules
+            if options.maximum is None:
+                autoscale["maxReplicas"] = max(autoscale["maxReplicas"], autoscale["minReplicas"])
             spec["replicas"] = min(max(spec["replicas"], autoscale["minReplicas"]), autoscale["maxReplicas"])
         fewest = spec["autoscale"]["minReplicas"] if "autoscale" in spec else spec["replicas"]
         if fewest <= 1 and spec["launchWaitSeconds"] and spec["minReady"] == 1:

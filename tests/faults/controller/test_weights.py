@@ -78,6 +78,10 @@ async def test_only_unused_downloads_are_removed(cluster):
         await run(cluster, "models", "fetch", f"{REPO}@{commit}", "--node", "n1")
     snapshots = next((cluster.folder / "n1").rglob("snapshots"))
     shutil.copytree(cluster.folder / "n1/cache", cluster.folder / "n2/cache", symlinks=True)  # as a user might
+    (snapshots / commits[0] / "shared.safetensors").write_bytes(b"")  # as after a power loss
+    for folder in ("refs", "snapshots"):
+        (cluster.folder / "n1/cache/models--other--model" / folder).mkdir(parents=True)
+    (cluster.folder / "n1/cache/models--other--model/refs/._main").write_bytes(b"\xb0\xff")
     await cluster.apply_pool(0, cluster.template(model_path=f"{REPO}@{commits[0]}"))
     await run(cluster, "models", "fetch", "pool/tiny")
     models = [item["status"] for item in json.loads(await run(cluster, "get", "models", "-o", "json"))["items"]]

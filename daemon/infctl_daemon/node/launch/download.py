@@ -96,6 +96,7 @@ class _Download:
 
         load_format = value_of(launch.spec.engine_args, "--load-format") or ""
         launch.snapshot = await hub.snapshot_of(context, Repo(repo.id, launch.commit), load_format, progress)
+        self.show("")
 
     def _report(self, message: str) -> None:
         self.show(message)

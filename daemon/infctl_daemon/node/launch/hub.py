@@ -162,10 +162,11 @@ async def remove(context: NodeContext, repo: Repo) -> int:
 
 
 def _find_downloaded(receipt: Path) -> str:
-    """Return the folder of an earlier download if all of its files still exist, else ""."""
+    """Return the folder of an earlier download if all of its files are still whole, else ""."""
     try:
         earlier = msgspec.json.decode(receipt.read_bytes(), type=HubReport)
-        return earlier.snapshot if all(Path(earlier.snapshot, name).is_file() for name in earlier.files) else ""
+        sizes = {name: Path(earlier.snapshot, name).stat().st_size for name in earlier.files}
+        return earlier.snapshot if all(sizes[name] >= size for name, size in earlier.weight_sizes.items()) else ""
     except (OSError, msgspec.MsgspecError):
         return ""
 

@@ -58,6 +58,7 @@ class HubReport(msgspec.Struct, frozen=True, kw_only=True):
     freed: int = 0
     snapshot: str = ""
     files: list[str] = msgspec.field(default_factory=list)
+    weight_sizes: dict[str, int] = msgspec.field(default_factory=dict)
     error: str = ""
     refused: bool = False  # trying again would not help
 
@@ -135,8 +136,21 @@ def _run(job: HubJob) -> HubReport:
         names = [name for name in names if name not in weights]
     elif not weights:
         raise _Unusable("it has no weights that SGLang can load")
+    weight_sizes = {name: listing[name].size for name in weights if name in names}
+    _drop_truncated(job, snapshot, weight_sizes)
     _download(job, snapshot, {name: listing[name] for name in names})
-    return HubReport(snapshot=str(snapshot), files=names)
+    return HubReport(snapshot=str(snapshot), files=names, weight_sizes=weight_sizes)
+
+
+def _drop_truncated(job: HubJob, snapshot: Path, sizes: dict[str, int]) -> None:
+    """A power loss can leave such a file, and huggingface_hub trusts whatever is in its cache."""
+    for name, size in sizes.items():
+        path = snapshot / name
+        if path.exists() and path.stat().st_size < size:
+            if path not in hub_cache.OwnFiles(Path(job.own_files), snapshot).find():
+                raise _Unusable(f"{path.resolve()} is shorter than the hub's {name}; delete it")
+            path.resolve().unlink()
+            path.unlink(missing_ok=True)
 
 
 def _download(job: HubJob, snapshot: Path, files: dict[str, _File]) -> None:

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
-from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Node, Pool
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Node, Pool, Weights
 from infctl.domain.operations.planner.inventory import Inventory
 from infctl.domain.operations.planner.nodes import LOST_AFTER
 from infctl.domain.operations.planner.placement import Placer
@@ -24,6 +24,8 @@ from infctl.domain.operations.planner.spec import Sleep, SleepState, State, may_
 MIN_STAY_SECONDS = 60.0  # or the time of a load if that is longer, so that GPUs serve for at least half of the time
 RELEASE_SECONDS = 10.0  # for gateways to load the tokenizer and let the waiting requests through
 DELAY_STEP = 10.0  # every gateway receives each change of a status
+SLOW_LOAD_RATIO = 3.0  # a load that takes this many times as long as the last gives way to a waiting pool
+SLOW_LOAD_SECONDS = 1200.0  # but not sooner, because a first compile on another host may take that long
 _ASLEEP = "asleep until its next request"
 
 
@@ -42,11 +44,13 @@ class _Sleeper:
         self._has_failed = not self._is_serving and any(group.phase == Phase.FAILED for group in self._staying)
         self._is_untried = self._needs_trial()
         self.before = pool.status.sleep if pool.status else Sleep(SleepState.ASLEEP)
-        self.is_busy = pool.use is None or pool.use.running > 0
-        self._is_wanted = self._is_untried or bool(pool.use and pool.use.waiting)
+        self._load_seconds = max((role.load_seconds for role in self.status.roles.values()), default=0.0)
+        self._is_stuck = not self._is_untried and (self._has_failed or self._fails_to_wake())
+        self.is_busy = pool.use is None or (pool.use.running > 0 and not self._is_stuck)
+        self.is_wanted = self._is_untried or bool(pool.use and pool.use.waiting)
         # sleep would undo an operator's drain, and end a rollout without its evidence
         is_held = any(group.drained_by is DrainedBy.OPERATOR for group in self.groups)
-        is_held |= self._is_untried and self.status.state in (State.PAUSED, State.AWAITING_PROMOTION)
+        is_held |= self._is_untried and self.status.state == State.AWAITING_PROMOTION
         self.may_leave = pool.use is not None and pool.spec.disruptions > 0 and not is_held
         self.idle_seconds = self._measure_idle_time()
         self.until_asleep = max(rules.down_after for rules in self._rules) - self.idle_seconds
@@ -56,17 +60,26 @@ class _Sleeper:
     def _needs_trial(self) -> bool:
         """A new template runs once, so that its faults show now and not at some client's request."""
         status = self.status
-        if not status.stable and not any(role.replicas for role in self.pool.spec.roles.values()):
+        starts_asleep = not status.stable and not any(role.replicas for role in self.pool.spec.roles.values())
+        if starts_asleep or self.pool.control.paused:
             return False
         is_retried = self.pool.control.retries != status.retries
         has_failed = status.history[0].state == State.FAILED or (self._has_failed and not status.stable)
         return is_retried or (status.target != status.stable and not has_failed)
 
+    def _fails_to_wake(self) -> bool:
+        """Its daemon may go on trying for hours, while healthy pools wait for the GPUs."""
+        if self.before.state != SleepState.WAKING or self._is_serving:
+            return False
+        limit = max(SLOW_LOAD_SECONDS, SLOW_LOAD_RATIO * self._load_seconds)
+        is_slow = self._timers.age("waking", self.name) > limit and self._load_seconds > 0
+        return is_slow or any(group.phase == Phase.BACKOFF or group.restarts > 1 for group in self._staying)
+
     def _measure_idle_time(self) -> float:
         now = self._timers.now
         key = ("last used", self.name)
         used_at = now
-        if self.pool.use and self._is_serving and not self.is_busy and not self._is_wanted:
+        if self.pool.use and self._is_serving and not self.is_busy and not self.is_wanted:
             used_at = max(self._timers.recall(key, now), now - self.pool.use.idle_seconds)
         return now - self._timers.remember(key, used_at)
 
@@ -76,9 +89,9 @@ class _Sleeper:
         is_running = any(group.ready or group.is_starting for group in self._staying)
         has_lost_its_place = is_unplaced and not is_running and not self._has_failed and self.may_leave
         if not before.wants_groups or has_lost_its_place:
-            if self._is_wanted:
+            if self.is_wanted or before.state == SleepState.WAITING:  # a client that could not wait will try again
                 return Sleep(SleepState.WAITING, turn=before.turn, pull_on=before.pull_on)
-            return Sleep(SleepState.ASLEEP, _ASLEEP, pull_on=before.pull_on)  # a download outlasts impatient clients
+            return self.asleep
         if before.state == SleepState.WAKING and not self._has_failed and not self._has_woken():
             return before
         return Sleep(SleepState.ASLEEP, _ASLEEP) if self.until_asleep < 0 and self.may_leave else Sleep()
@@ -87,20 +100,27 @@ class _Sleeper:
         """The requests that have woken it must be running before it can yield."""
         if not self._is_serving:
             return False
-        return not self._is_wanted or self._timers.age("woken", self.name) >= RELEASE_SECONDS
+        return not self.is_wanted or self._timers.age("woken", self.name) >= RELEASE_SECONDS
 
     def _measure_stay_left(self) -> float:
-        load_seconds = max((role.load_seconds for role in self.status.roles.values()), default=0.0)
-        default = max(MIN_STAY_SECONDS, load_seconds)
+        if self._is_stuck:
+            return 0.0
+        default = max(MIN_STAY_SECONDS, self._load_seconds)
         stay = max(default if rules.min_stay is None else rules.min_stay for rules in self._rules)
         if self.sleep.state != SleepState.AWAKE:
             return stay
         stayed = self._timers.age("awake", self.name)
-        return 0.0 if self._has_failed or self.before.state == SleepState.YIELDING else max(0.0, stay - stayed)
+        return 0.0 if self.before.state == SleepState.YIELDING else max(0.0, stay - stayed)
+
+    @property
+    def asleep(self) -> Sleep:
+        """A download outlasts impatient clients."""
+        return Sleep(SleepState.ASLEEP, _ASLEEP, pull_on=self.before.pull_on)
 
     @property
     def has_had_its_turn(self) -> bool:
-        return self.sleep.state == SleepState.AWAKE and not self.stay_left and not self._is_untried
+        has_stayed = self.sleep.state == SleepState.AWAKE and not self.stay_left
+        return self._is_stuck or (has_stayed and not self._is_untried)
 
     @property
     def lacks_groups(self) -> bool:
@@ -153,7 +173,10 @@ class _Turns:
 
     def _find_room(self, sleeper: _Sleeper) -> Sleep:
         queue = [*self._ahead, sleeper]
-        if self._place(queue, self._free(self._leaving)):
+        if hosts := self._place(queue, self._free(self._leaving)):
+            lacking = [node for node in hosts if not self._has_weights(sleeper, node)]
+            if lacking and len(self._sleepers) > 1:  # the others can use the GPUs during its download
+                return _wait_for_files(sleeper, lacking)
             self._ahead.append(sleeper)
             is_running = bool(sleeper.groups) and not any(group.drained_by for group in sleeper.groups)
             may_keep_groups = is_running and len(queue) == 1 and all(group.ready for group in sleeper.groups)
@@ -163,6 +186,8 @@ class _Turns:
             return replace(sleeper.sleep, message="waits for GPUs that are being freed")
         if others := self._choose_others(sleeper):
             return self._take_turn(sleeper, others)
+        if not sleeper.is_wanted:
+            return sleeper.asleep
         emptied = self._free([other for other in self._sleepers if other.may_leave], self._expected_nodes)
         for placer in sleeper.list_placers(emptied):
             if not list(placer.place(1, ())):
@@ -172,6 +197,12 @@ class _Turns:
         awaited = f"its turn after pool/{self._ahead[-1].name}" if self._ahead else "a node whose daemon is down"
         return replace(sleeper.sleep, message=f"waits for {awaited}")
 
+    def _has_weights(self, sleeper: _Sleeper, node: str) -> bool:
+        keys = ((sleeper.name, sleeper.status.target, role) for role in sleeper.pool.spec.roles)
+        return sleeper.has_files_on(node) or all(
+            node in self._cluster.weights.get(key, Weights()).held_on for key in keys
+        )
+
     def _choose_others(self, sleeper: _Sleeper) -> list[_Sleeper]:
         """Return the pools that have to sleep for this one, or none if that would not be enough."""
 
@@ -179,7 +210,8 @@ class _Turns:
             has_files = any(sleeper.has_files_on(node) for group in other.groups for node in group.nodes)
             is_yielding = other.before.state == SleepState.YIELDING
             when = (not other.has_had_its_turn, other.stay_left, other.is_busy, not is_yielding)
-            return not has_files, *when, -other.idle_seconds, other.name
+            is_loading = other.sleep.state == SleepState.WAKING and not other.has_had_its_turn
+            return is_loading, not has_files, *when, -other.idle_seconds, other.name
 
         def is_enough(others: list[_Sleeper]) -> bool:
             return bool(self._place([*self._ahead, sleeper], self._free([*self._leaving, *others])))
@@ -201,13 +233,18 @@ class _Turns:
         hosts = self._place([*self._ahead, sleeper], self._free([*self._leaving, *others]))
         if lacking := [node for node in hosts if not sleeper.has_files_on(node)]:
             return _wait_for_files(sleeper, lacking)
+        is_due = all(other.has_had_its_turn for other in others)
+        is_busy = any(other.is_busy for other in others)
+        if is_due and is_busy and not sleeper.is_wanted:
+            return sleeper.asleep
         self._ahead.append(sleeper)
         self._leaving += others
         names = " and ".join(f"pool/{other.name}" for other in others)
-        if not all(other.has_had_its_turn for other in others):
+        if not is_due:
             delay = max(min(other.stay_left, other.until_asleep) for other in others) // DELAY_STEP * DELAY_STEP
-            return replace(sleeper.sleep, message=f"waits for the minimum stay of {names}", delay=delay)
-        is_busy = any(other.is_busy for other in others)
+            is_loading = any(other.sleep.state == SleepState.WAKING for other in others)
+            awaited = "the load and the minimum stay" if is_loading else "the minimum stay"
+            return replace(sleeper.sleep, message=f"waits for {awaited} of {names}", delay=delay)
         for other in others:
             other.sleep = Sleep(SleepState.ASLEEP, _ASLEEP)
             if is_busy:
@@ -240,6 +277,8 @@ class _Turns:
 
 def _wait_for_files(sleeper: _Sleeper, nodes: list[str]) -> Sleep:
     """One download at a time, since the pool that has been idle longest keeps changing."""
+    if not sleeper.is_wanted:
+        return sleeper.asleep
     pull_on = sleeper.sleep.pull_on
     if not (pull_on and sleeper.pool.is_pulling):
         pull_on = tuple(sorted({*pull_on, *nodes}))
