@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,6 +20,7 @@ from infctl.domain.request.poison import (
     MARKS_FOR_TRIAL,
     MAX_RUN_TOKENS,
     MAX_WAIT_SECONDS,
+    SLOT_SECONDS,
     UNMARKED,
     Engine,
     Run,
@@ -60,6 +62,7 @@ class Trials(StreamObserver):
     suspects: dict[Stream, Suspect] = field(default_factory=dict)
     running: dict[str, set[Stream]] = field(default_factory=dict)
     _reserved: dict[Stream, str] = field(default_factory=dict)  # the group whose next launch is kept for a suspect
+    _reservation_moved_at: float = -math.inf
     _crashes: dict[str, _Crash] = field(default_factory=dict)  # by launch
 
     @property
@@ -168,7 +171,26 @@ class Trials(StreamObserver):
         ]
         group = self.launches.groups.get(suspect.group)
         is_coming = self._may_wait(stream) and self._is_group_coming(stream)
-        return find_barred(suspect, engines, self.count_untried(), group.role if group else "", is_coming=is_coming)
+        role = group.role if group else ""
+        barred = find_barred(suspect, engines, self.count_untried(), role, is_coming=is_coming)
+        if stream in self._reserved and peers.gateways > 1:
+            self._move_reservation(
+                stream, [engine for engine in engines if engine.role == role and engine.launch not in barred]
+            )
+            if self.context.now() - self._reservation_moved_at < SLOT_SECONDS:
+                return [engine.launch for engine in engines]
+        return barred
+
+    def _move_reservation(self, stream: Stream, allowed: Sequence[Engine]) -> None:
+        """Reserve the idle engine that a suspect is about to take, if its own had to serve as the last ready one.
+
+        Otherwise a request of another gateway may arrive there with it, and the crash would prove nothing.
+        """
+        ready = [engine for engine in allowed if engine.is_ready]
+        if ready and not any(engine.is_reserved for engine in ready) and (record := self.table.record(ready[0].launch)):
+            self._reserved[stream] = record.group
+            self._reservation_moved_at = self.context.now()
+            self._publish()
 
     def _is_group_coming(self, stream: Stream) -> bool:
         """A suspect's own crashes may have failed the group that is reserved for it, which is then tried again."""
