@@ -214,8 +214,8 @@ def json_output(facts):
         for option in schema.get("anyOf", [schema]):
             facts[subject] |= {f"value {v}" for v in option.get("enum", ())}
         facts[subject].add(shape(schema))
-        # lists and watches hold only the kinds that were asked for, so an older program never meets this one
-        facts[subject].add(shape(schema).replace("|Verdict", ""))
+        # lists and watches hold only the kinds that were asked for, so an older program never meets these
+        facts[subject].add(shape(schema).replace("|Verdict", "").replace("|Model|", "|"))
         for name, child in schema.get("properties", {}).items():
             visit(f"{subject}.{name}", child)
         for name in schema.get("required", ()):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from infctl.adapters.free_port import free_engine_port
@@ -42,6 +44,7 @@ async def test_canary_quorum_outvotes_wrong_first_group(cluster: Cluster) -> Non
     bad = group(cluster, "a", "--sim-fault", "wrong_token")
     await cluster.apply(bad)
     first = await cluster.ready("a", seconds=START_TIMEOUT)
+    first_engine = psutil.Process(cluster.noded.pid("a", "main"))
 
     await cluster.apply(group(cluster, "b"))
     refused = await cluster.status("b", reason="canary-failed", seconds=START_TIMEOUT)
@@ -57,7 +60,8 @@ async def test_canary_quorum_outvotes_wrong_first_group(cluster: Cluster) -> Non
     known = decode(KnownAnswer, kv.value)
     assert (known.confirmed, sorted(v.group for v in known.voices)) == (True, ["b", "c"])
 
-    os.kill(cluster.noded.pid("a", "main"), signal.SIGKILL)
+    with contextlib.suppress(psutil.NoSuchProcess):  # its regular canary may have ended it already
+        first_engine.kill()
     await cluster.fault(first.launch, "a")
     outvoted = await cluster.status("a", reason="canary-failed", seconds=START_TIMEOUT)
     assert "agreed by group/b and group/c" in outvoted.message
