@@ -96,7 +96,7 @@ def plain_start(spec: dict[str, Any]) -> float:
     """Start a group's engine without infctl, and return the seconds until it is ready."""
     port = free_port()
     argv = [spec["python"], "-m", MODULES[spec["engine"]], "--model-path", spec["modelPath"], "--port", str(port)]
-    argv += ["--max-running-requests", str(spec["maxRunning"]), *spec["engineArgs"]]
+    argv += spec["engineArgs"]
     quiet = subprocess.DEVNULL
     with httpx.Client(trust_env=False) as client:
         began = time.monotonic()
