@@ -37,7 +37,7 @@ REFUSALS = ("HubRefused", "ModelTooLarge")  # reasons for which trying again soo
 STORE_RETRY = 0.5
 EXIT_DEADLINE = 3.0
 PROGRESS_SECONDS = 1.0  # each report of progress is a write to etcd
-STALL_SECONDS = 900.0  # as the default load deadline, for downloads that no launch waits for
+STALL_SECONDS = 900.0  # ends any download, since a pull has no load deadline; that deadline's default
 
 
 def state_folder(context: NodeContext) -> Path:

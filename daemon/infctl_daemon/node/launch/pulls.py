@@ -23,10 +23,10 @@ from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.prepare import check_engine
 from infctl_daemon.runtime.ticker import next_tick
 
-POLL_SECONDS = 1.0
-FIRST_RETRY_SECONDS = 2.0
-MAX_RETRY_SECONDS = 120.0
-SWEEP_SECONDS = 60.0
+POLL_SECONDS = 1.0  # each change of the progress is a write to etcd
+FIRST_RETRY_SECONDS = 2.0  # as for a group's first restart
+MAX_RETRY_SECONDS = 120.0  # ten tries fit into a rollout's default progress deadline
+SWEEP_SECONDS = 60.0  # only for what a launch's own clean-up has missed
 
 PullKey = tuple[str, str, str]  # "pool" or "group", its name, and the hash of its spec
 
