@@ -164,6 +164,32 @@ def test_a_new_template_is_tried_while_the_pool_sleeps():
     assert cluster.ask("chat").run(30).versions() == {"v1": 1}
 
 
+def test_the_retry_of_a_bad_template_is_judged_although_the_pool_sleeps():
+    cluster = sharing(1, ["chat"])
+    cluster.add("chat", version="broken")
+    assert cluster.run(2000).status.stable == "v1"
+    assert cluster.status.retry_after == 1800
+
+
+@pytest.mark.parametrize("is_awake", [False, True])
+def test_a_new_template_that_crashes_gives_way_and_disturbs_nobody_again(is_awake):
+    cluster = sharing(1, ["chat", "b"])
+    if is_awake:
+        cluster.ask("chat").run(100)
+    load_ticks = cluster.load_ticks
+    cluster.load_ticks = 10_000
+    cluster.add("chat", version="v2")
+    (group,) = cluster.run(60).groups
+    cluster.set_group(group, phase="backoff")
+    cluster.steady = {"b"}
+    assert group not in cluster.run(30).groups
+    cluster.load_ticks = load_ticks
+    assert cluster.run(2000).awake() == {"b"}
+    assert cluster.longest_wait <= 60
+    assert "another pool needs its GPUs" in cluster.status.message
+    assert cluster.ask("chat").run(60).served["chat"] == 1 + is_awake
+
+
 def test_a_pool_whose_host_is_lost_takes_another_pools_gpus():
     cluster = SharedCluster(node("n1", 1), node("n2", 1))
     for name in "ab":

@@ -19,7 +19,7 @@ QUESTION = [{"role": "user", "content": "What is the capital of France?"}]
 async def test_no_request_fails_although_the_leader_dies_in_a_swap(tmp_path):
     need_sglang()
     flags = ["--python", str(fast_python(tmp_path / "sglang", fork=True)), "--device", "cpu", "--dtype", "float32"]
-    flags += ["--max-total-tokens", "2048", "--gpus", "0", "--min", "0", "--min-stay", "5s"]
+    flags += ["--max-total-tokens", "2048", "--gpus", "0", "--min", "0"]
     async with templated(tmp_path, nodes=1) as cluster:
         cluster.env["TORCHDYNAMO_DISABLE"] = "1"
         for model in MODELS:

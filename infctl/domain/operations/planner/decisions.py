@@ -13,7 +13,7 @@ from infctl.domain.operations.planner.regression import (
     find_start_failures,
 )
 from infctl.domain.operations.planner.replicas import Replicas
-from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
+from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, SleepState, State
 from infctl.domain.routing.trial import WATCH_FOR
 
 MAX_MOVES = 16  # failed groups in one plan; each needs a look at every node
@@ -32,6 +32,9 @@ def decide(rollout: Assessment) -> PoolStatus:
     if (changed := _watch_after_rollout(rollout) or _assign_blame(rollout)) is not None:
         return changed
     if rollout.is_judged and (why := rollout.find_missing_weights()):
+        return _fail(rollout, why, failed_to_start=True)
+    if rollout.is_judged and rollout.new and status.sleep.state == SleepState.ASLEEP:
+        why = f"group/{rollout.new[0].name} failed to start, and another pool needs its GPUs"
         return _fail(rollout, why, failed_to_start=True)
     if rollout.on_trial and rollout.is_overdue():
         return _fail(rollout, f"no progress for {rollout.policy.progress_deadline:g} s: {status.message}")

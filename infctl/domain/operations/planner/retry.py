@@ -43,10 +43,11 @@ def describe(status: PoolStatus) -> str:
 
 
 def _stops_no_group(rollout: Assessment) -> bool:
-    if not any(group.ready for replicas in rollout.roles.values() for group in replicas.groups):
+    is_asleep = not rollout.status.sleep.wants_groups  # it would take another pool's GPUs
+    if not is_asleep and not any(group.ready for replicas in rollout.roles.values() for group in replicas.groups):
         return True
     pool = rollout.pool
-    return rollout.policy.max_surge > 0 and all(
+    return (is_asleep or rollout.policy.max_surge > 0) and all(
         Placer(rollout.context.inventory, pool.spec.name, role, pool.template_hash, spec).capacity()
         for role, spec in pool.spec.roles.items()
     )

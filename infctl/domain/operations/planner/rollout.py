@@ -65,9 +65,8 @@ def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
     else:
         steps.run(Stage.ALL)
     status = rollout.status
-    is_unfinished = (
-        rollout.has_old or (rollout.on_trial and halted) or rollout.in_canary or status.sleep.is_kept_waiting
-    )
+    is_unproven = rollout.on_trial and (halted or not status.sleep.wants_groups)
+    is_unfinished = rollout.has_old or is_unproven or rollout.in_canary or status.sleep.is_kept_waiting
     if not is_unfinished and _is_target_serving(rollout, steps):
         previous = status.stable if rollout.on_trial else status.previous
         status = replace(status, stable=status.target, previous=previous)

@@ -45,7 +45,7 @@ class _Sleeper:
         self._is_untried = self._needs_trial()
         self.before = pool.status.sleep if pool.status else Sleep(SleepState.ASLEEP)
         self._load_seconds = max((role.load_seconds for role in self.status.roles.values()), default=0.0)
-        self._is_stuck = not self._is_untried and (self._has_failed or self._fails_to_wake())
+        self._is_stuck = self._has_failed or self._fails_to_start()
         self.is_busy = pool.use is None or (pool.use.running > 0 and not self._is_stuck)
         self.is_wanted = self._is_untried or bool(pool.use and pool.use.waiting)
         # sleep would undo an operator's drain, and end a rollout without its evidence
@@ -67,12 +67,14 @@ class _Sleeper:
         has_failed = status.history[0].state == State.FAILED or (self._has_failed and not status.stable)
         return is_retried or (status.target != status.stable and not has_failed)
 
-    def _fails_to_wake(self) -> bool:
+    def _fails_to_start(self) -> bool:
         """Its daemon may go on trying for hours, while healthy pools wait for the GPUs."""
-        if self.before.state != SleepState.WAKING or self._is_serving:
+        is_replaced = self._is_untried and all(group.template_hash == self.status.target for group in self._staying)
+        if self._is_serving or not (self.before.state == SleepState.WAKING or is_replaced):
             return False
         limit = max(SLOW_LOAD_SECONDS, SLOW_LOAD_RATIO * self._load_seconds)
-        is_slow = self._timers.age("waking", self.name) > limit and self._load_seconds > 0
+        has_loaded_before = self._load_seconds > 0 and not self._is_untried  # or the load deadline ends a hang
+        is_slow = has_loaded_before and self._timers.age("waking", self.name) > limit
         return is_slow or any(group.phase == Phase.BACKOFF or group.restarts > 1 for group in self._staying)
 
     def _measure_idle_time(self) -> float:
