@@ -20,10 +20,6 @@ class ModelRecords(Protocol):
     commits: dict[tuple[str, str], ModelCommit]  # by pool and the last part of the key
 
 
-def needs_pull(spec: GroupSpec) -> bool:
-    return bool(spec.image or repo_of(spec.model_path))
-
-
 def pin(records: ModelRecords, pool: str, repo: Repo) -> Repo:
     """Replace a branch or tag by the pool's commit, if it has one yet."""
     resolved = records.commits.get((pool, str(repo).replace("/", "%2F")))

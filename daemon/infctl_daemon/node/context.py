@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,7 +73,8 @@ class Download:
 @dataclass(slots=True)
 class Downloads:
     by_receipt: dict[Path, Download] = field(default_factory=dict)
-    removal: asyncio.Lock = field(default_factory=asyncio.Lock)  # no download begins while it is held
+    # by repository; none of its downloads begins while its lock is held
+    removals: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     changed: asyncio.Event = field(default_factory=asyncio.Event)  # the node's report on its models is due
 
     @property

@@ -72,14 +72,20 @@ class ModelTasks:
             await asyncio.sleep(hub.STORE_RETRY)
 
     async def _fetch_with_retries(self, task: ModelTask) -> None:
-        for delay in RETRY_DELAYS:
+        """An attempt that gets further than all before it renews the retries."""
+        delays = list(RETRY_DELAYS)
+        most_bytes = 0
+        while True:
             try:
                 return await self._fetch(task)
             except (StartFailed, StoreError) as error:
-                if error.reason in hub.REFUSALS:
+                done = sum(download.done for download in self._context.downloads.by_receipt.values() if download.error)
+                if done > most_bytes:
+                    most_bytes = done
+                    delays = list(RETRY_DELAYS)
+                if error.reason in hub.REFUSALS or not delays:
                     raise
-            await asyncio.sleep(delay)
-        await self._fetch(task)
+            await asyncio.sleep(delays.pop(0))
 
     async def _fetch(self, task: ModelTask) -> None:
         context = self._context
@@ -92,7 +98,7 @@ class ModelTasks:
 
     async def _remove(self, repo: Repo) -> int:
         context = self._context
-        async with context.downloads.removal:
+        async with context.downloads.removals[repo.id]:
             kvs = await ClusterReader(context.store, context.keys).read(gateways=False)
             snapshot = await asyncio.to_thread(Snapshot.of, context.keys, kvs)
             if snapshot.unreadable:

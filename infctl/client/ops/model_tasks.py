@@ -11,11 +11,12 @@ from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.state.watch import following
 from infctl.domain.engine.hub import describe_download, repo_of
 from infctl.domain.errors import NotFound, UsageError
+from infctl.domain.operations.planner.spec import needs_pull
 from infctl.ports.store import Store
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.model_records import ModelCopy, ModelTask
-from infctl.store.model_use import find_users, needs_pull
+from infctl.store.model_use import find_users
 from infctl.store.stamp import intent_id
 from infctl.view.state.labels import carries
 from infctl.view.state.rollout import templated

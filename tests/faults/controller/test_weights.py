@@ -45,7 +45,12 @@ def push(cluster, **files):
 
 
 async def test_weights_arrive_before_the_old_group_leaves(cluster):
+    weights = os.urandom(3 * CHUNK)
+    push(cluster, model=weights)
+    cluster.hub.cuts = 2
     await run(cluster, "models", "fetch", REPO, "--node", "n2")
+    assert not cluster.hub.cuts and cluster.hub.sent_bytes < 4 * CHUNK  # it continued where the connection broke
+    assert next((cluster.folder / "n2").rglob("model.safetensors")).read_bytes() == weights
     await cluster.apply_pool(1, cluster.template(model_path=REPO), **NO_SURGE)
     assert (await cluster.settled())["tiny-0"].node == "n2"
     old = await cluster.endpoint("tiny-0")

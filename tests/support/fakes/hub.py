@@ -30,6 +30,8 @@ class Hub:
         self.flowing = asyncio.Event()
         self.flowing.set()
         self.claimed_sizes: dict[str, int] = {}  # in the listing, by file name
+        self.cuts = 0  # this many more responses break off after their first chunk
+        self.sent_bytes = 0
         self.url = ""
         app = web.Application()
         app.router.add_get("/api/models/{owner}/{name}/revision/{ref}", self._info)
@@ -72,6 +74,10 @@ class Hub:
         name = request.match_info["file"]
         data = self.commits[commit][name]
         response = web.StreamResponse(headers={"x-repo-commit": commit, "etag": _digest(data)})
+        if offset := request.http_range.start:
+            response.set_status(206)
+            response.headers["content-range"] = f"bytes {offset}-{len(data) - 1}/{len(data)}"
+            data = data[offset:]
         response.content_length = len(data)
         await response.prepare(request)
         if request.method == "GET":
@@ -80,6 +86,11 @@ class Hub:
                 if start:
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(self.flowing.wait(), 2.0)
+                if start and self.cuts:
+                    self.cuts -= 1
+                    request.transport.close()
+                    break
+                self.sent_bytes += min(CHUNK, len(data) - start)
                 await response.write(data[start : start + CHUNK])
         return response
 

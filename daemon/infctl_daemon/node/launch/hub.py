@@ -88,7 +88,7 @@ async def snapshot_of(context: NodeContext, repo: Repo, load_format: str, show: 
     """
     files = "tokenizer" if repo.tokenizer_only else load_format
     receipt = state_folder(context) / quote(f"{repo}@{files}.json", safe="@")
-    async with context.downloads.removal:
+    async with context.downloads.removals[repo.id]:
         if folder := await asyncio.to_thread(_find_downloaded, receipt):
             return folder
     download = context.downloads.by_receipt.setdefault(receipt, Download(repo))

@@ -13,9 +13,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from infctl.domain.errors import NotFound, StoreError
+from infctl.domain.operations.planner.spec import needs_pull
 from infctl.store.codec import BadRecord, decode
 from infctl.store.image_records import PullStatus
-from infctl.store.model_use import needs_pull
 from infctl.store.records import GroupSpec, PoolSpec
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.node.context import NodeContext
@@ -65,9 +65,7 @@ class Pulls:
         self._tasks: dict[PullKey, asyncio.Task[None]] = {}
         self._failures: dict[PullKey, PullStatus] = {}
         self._progress: dict[PullKey, str] = {}
-        self._requested_pools: dict[
-            str, PoolSpec
-        ] = {}  # those that the controller names, since none of theirs runs here
+        self._requested_pools: dict[str, PoolSpec] = {}  # by the controller, since none of their groups runs here
         self.statuses: dict[str, PullStatus] = {}
 
     async def run(self) -> None:

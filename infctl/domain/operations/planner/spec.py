@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Protocol, runtime_checkable
 
+from infctl.domain.engine.hub import repo_of
+
 
 @runtime_checkable
 class Template(Protocol):
@@ -33,6 +35,10 @@ class Template(Protocol):
     def image(self) -> object: ...
     @property
     def model_path(self) -> str: ...
+
+
+def needs_pull(template: Template) -> bool:
+    return bool(template.image or repo_of(template.model_path))
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,6 @@ from enum import Enum, auto
 from itertools import islice
 from math import ceil
 
-from infctl.domain.engine.hub import repo_of
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner import history
 from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
@@ -21,7 +20,7 @@ from infctl.domain.operations.planner.availability import PARTNER, Availability
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.placement import Placer
 from infctl.domain.operations.planner.replicas import Context, Replicas
-from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec, State
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec, State, needs_pull
 
 DOWN_AFTER = 15.0  # until then, a group that is not ready may only be registering again
 RELEASE_TIMEOUT = 30.0  # for a node to report that a stopped group's GPUs are free
@@ -400,8 +399,8 @@ class Steps:
     def _find_vacated_hosts(self, replicas: Replicas) -> set[str]:
         """Return the hosts that lost a group in this rollout without surge. Others may not have pulled its files."""
         status = self._status
-        needs_pull = replicas.spec and (replicas.spec.template.image or repo_of(replicas.spec.template.model_path))
-        if not needs_pull or self._spec.rollout.max_surge or status.stable == status.target:
+        has_files = replicas.spec and needs_pull(replicas.spec.template)
+        if not has_files or self._spec.rollout.max_surge or status.stable == status.target:
             return set()
         groups_by_host = Counter(node for group in replicas.new + replicas.old for node in group.nodes)
         at_start = self._context.timers.first(("hosts", status.pool, replicas.role, status.target), groups_by_host)
