@@ -4,6 +4,7 @@ MODULES = {
     "agent_sessions": "bench.recovery.agent_sessions",
     "all": "bench.all",
     "chat_layer": "bench.engine.chat_layer",
+    "chats": "bench.gateway.chats",
     "containers": "bench.node.containers",
     "embeddings": "bench.engine.embeddings",
     "frames": "bench.gateway.frames",

@@ -2,15 +2,15 @@
 
 `python -m bench.run targets [--quick] [--json] [--turns N]`
 
-It runs `gateway` with 100 and 1,000 streams, `recovery --only beside` and `frames`. It needs an idle machine, and `make
-peers` for the comparisons with other routers.
+It runs `chats`, `gateway` with 100 and 1,000 streams, `recovery --only beside` and `frames`. It needs an idle machine,
+and `make peers` for the comparisons with other routers.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from bench.gateway import frames, overhead
+from bench.gateway import chats, frames, overhead
 from bench.harness import steal_time, verdict
 from bench.recovery import vs_dynamo
 
@@ -20,6 +20,9 @@ MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "1
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     report = await overhead.run(args, quick=quick)
     results = report["results"] = {"gateway": report["results"]}
+    headline = await chats.run([], quick=quick)
+    results["chats"] = headline["results"]
+    report["verdicts"][:0] = headline["verdicts"]
     if not quick:
         many = await overhead.run(MANY, quick=False)
         results["gateway_1000"] = many["results"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import sys
 import time
 from dataclasses import asdict, dataclass, field
@@ -36,7 +37,7 @@ class Load:
     path: str
     body: dict[str, Any]
     short: dict[str, Any]
-    prompt: str  # the field that takes token ids
+    prompt: str  # the field that takes token ids, if any
     headers: dict[str, str]
     streams: int
     seconds: float
@@ -44,9 +45,11 @@ class Load:
     step: float = 0.01  # seconds per engine step
     probing: float = 3.0  # seconds of TTFT probes
     timeout: float = 60.0
+    ca: str = ""  # with it, streams use TLS and TTFT is not probed
 
 
 _buffer = bytearray(256 * 1024)  # shared by all readers; a plain Protocol allocates for every read
+_view = memoryview(_buffer)
 
 
 class Reader(asyncio.BufferedProtocol):
@@ -67,8 +70,8 @@ class Reader(asyncio.BufferedProtocol):
         self.sent = time.monotonic()
         transport.write(self.request)
 
-    def get_buffer(self, sizehint: int) -> bytearray:
-        return _buffer
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _view
 
     def buffer_updated(self, size: int) -> None:
         self.tail = bytes(_buffer[max(0, size - TAIL_BYTES) : size])
@@ -85,7 +88,9 @@ class Reader(asyncio.BufferedProtocol):
 
 def request(load: Load, number: int, **overrides: Any) -> bytes:
     """Build an HTTP request; `overrides` overrides fields of the body."""
-    body = {**load.body, **overrides, load.prompt: [300 + (number + n * 7) % 200 for n in range(32)]}
+    body = {**load.body, **overrides}
+    if load.prompt:
+        body[load.prompt] = [300 + (number + n * 7) % 200 for n in range(32)]
     raw = json.dumps(body).encode()
     head = "".join(f"{name}: {value}\r\n" for name, value in load.headers.items())
     return (
@@ -105,8 +110,9 @@ def _cpu(parts: dict[str, list[int]]) -> dict[str, float]:
 async def run(load: Load) -> dict[str, Any]:
     loop = asyncio.get_running_loop()
     readers = [Reader(request(load, number)) for number in range(load.streams)]
+    tls = ssl.create_default_context(cafile=load.ca) if load.ca else None
     for reader in readers:
-        await loop.create_connection(lambda protocol=reader: protocol, "127.0.0.1", load.port)  # type: ignore[misc]
+        await loop.create_connection(lambda protocol=reader: protocol, "127.0.0.1", load.port, ssl=tls)
     while any(not reader.frames for reader in readers):
         if refused := [
             reader.tail
@@ -162,9 +168,10 @@ async def measure(load: Load) -> dict[str, Any]:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
     assert process.stdin is not None and process.stdout is not None
+    waits = []
     try:
         async with asyncio.timeout(load.timeout + 10):
-            if await process.stdout.readline():
+            if await process.stdout.readline() and not load.ca:
                 waits = await asyncio.to_thread(
                     probe, load.port, lambda number: request(load, 1000 + number, **load.short), load.step, load.probing
                 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import subprocess
 import time
 from collections.abc import Callable
@@ -19,6 +20,7 @@ import psutil
 
 from infctl.adapters.free_port import free_ports
 from infctl.config.context import cache_home
+from infctl.ports.tls import TlsFiles
 
 READY_SECONDS = 60.0
 
@@ -57,6 +59,7 @@ class Place:
     model: Path
     more_urls: tuple[str, ...] = ()
     policy: str = "round_robin"
+    tls: TlsFiles | None = None  # for clients and engines
 
 
 def tree(pid: int) -> list[int]:
@@ -81,6 +84,8 @@ def spawn(name: str, part: str, arguments: list[str], place: Place) -> subproces
     """Start `python -m WORDS` in the peer's environment, logging to the working folder."""
     env = {**os.environ, "HOME": str(place.folder), "DYN_FILE_KV": str(place.folder / "dynamo"), "DYN_LOG": "warn"}
     env.pop("PYTHONPATH", None)
+    if place.tls:
+        env["SSL_CERT_FILE"] = str(place.tls.ca)  # its discovery of workers ignores --ca-cert-paths
     command = [str(cache_home() / "peers" / name / "bin" / "python"), "-m", *arguments]
     with (place.folder / f"{name}-{part}.log").open("wb") as log:
         return subprocess.Popen(command, env=env, stdout=log, stderr=log)
@@ -110,12 +115,14 @@ async def _wait_ready(peer: Peer, place: Place) -> None:
     body = {"model": "tiny", "max_tokens": 1, "prompt": [300, 301]}
     if path == "/generate":
         body = {"input_ids": [300, 301], "sampling_params": {"max_new_tokens": 1}}
+    url = f"{'https' if place.tls else 'http'}://127.0.0.1:{peer.port}{path}"
+    tls = ssl.create_default_context(cafile=place.tls.ca if place.tls else None)
     deadline = time.monotonic() + READY_SECONDS
     headers = {"authorization": f"Bearer {place.key}"}
     async with aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout(total=5)) as http:
         while time.monotonic() < deadline:
             try:
-                async with http.post(f"http://127.0.0.1:{peer.port}{path}", json=body) as answer:
+                async with http.post(url, json=body, ssl=tls) as answer:
                     if answer.status == 200:
                         return
             except (aiohttp.ClientError, TimeoutError):
@@ -128,6 +135,8 @@ def _router(module: str) -> Callable[[Place, int, int], dict[str, list[str]]]:
     def commands(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
         listen = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
         workers = ["--worker-urls", place.url, *place.more_urls, "--api-key", place.key, "--policy", place.policy]
+        if tls := place.tls:
+            listen += ["--tls-cert-path", str(tls.cert), "--tls-key-path", str(tls.key), "--ca-cert-paths", str(tls.ca)]
         return {"proxy": [f"{module}.launch_router", *listen, *workers, "--log-level", "warn"]}
 
     return commands

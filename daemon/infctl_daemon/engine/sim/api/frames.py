@@ -100,6 +100,9 @@ class Answer:
         ids: list[int] = msgspec.json.decode(b"[" + self._ids + b"]")
         return ids
 
+    def text(self) -> str:
+        return msgspec.json.decode(b'"' + self._text + b'"', type=str)
+
     def new_ids(self) -> list[int]:
         """Return the ids since the last call, and forget them and their text."""
         ids = self.ids()

@@ -1,11 +1,13 @@
-"""POST /v1/chat/completions, as far as the parity drill needs it: a greedy stream of plain text, in one chunk.
+"""POST /v1/chat/completions, as far as the parity drill and the benchmarks need it: a greedy stream of plain text.
 
 It parses nothing, so only an engine without parsers has this route.
 """
 
 from __future__ import annotations
 
-import json
+import contextlib
+import time
+from typing import Any
 
 from aiohttp import web
 
@@ -14,30 +16,42 @@ from infctl_daemon.engine.sim.api.batch import plan
 from infctl_daemon.engine.sim.api.engine import Engine
 from infctl_daemon.engine.sim.api.replies import json_body
 from infctl_daemon.engine.sim.api.schema import parse_json, read_body
-from infctl_daemon.engine.sim.api.stream import Whole
+from infctl_daemon.engine.sim.api.stream import EventStream
 from infctl_daemon.engine.sim.api.validation import Limits, Refused
 
 
-async def answer_chat(engine: Engine, limits: Limits, request: web.Request) -> web.Response:
+async def answer_chat(engine: Engine, limits: Limits, request: web.Request) -> web.StreamResponse:
     """Raises `Malformed` or `BadRequest`."""
     chat = parse_json(await json_body(request))
     prompt_ids = text.tokenize(chat, limits.encode, limits.context)["tokens"]
     if not chat.get("stream") or chat.get("temperature") != 0:
         raise text.BadRequest("the simulated engine serves chats only with stream: true and temperature: 0")
-    body = {"input_ids": prompt_ids, "sampling_params": {"temperature": 0, "max_new_tokens": chat.get("max_tokens")}}
-    whole = Whole(1)
+    sampling = {"temperature": 0, "max_new_tokens": chat.get("max_tokens"), "ignore_eos": bool(chat.get("ignore_eos"))}
+    body = {"input_ids": prompt_ids, "sampling_params": sampling, "stream": True}
+    head = {"object": "chat.completion.chunk", "created": int(time.time()), "model": chat.get("model")}
+    output_ids: list[int] = []
+
+    def encode_frame(answer: frames.Answer) -> bytes:
+        delta = {"reasoning_content": None, "content": answer.text()}
+        output_ids.extend(answer.new_ids())
+        finish_reason = answer.finish and answer.finish["type"]
+        choice = {"index": 0, "delta": delta, "logprobs": None, "finish_reason": finish_reason, "matched_stop": None}
+        chunk: dict[str, Any] = {"id": answer.rid, **head, "choices": [choice]}
+        if finish_reason and chat.get("return_input_ids_in_sglext"):
+            chunk["sglext"] = {"input_ids": prompt_ids, "output_ids": [output_ids]}
+        return frames.as_chunk(b"data: %b\n\n" % frames.encode(chunk))
+
+    stream = EventStream(request)
+    stream.encode_frame = encode_frame
+    stream.expect(1)
     try:
-        live = engine.submit(plan(read_body(frames.encode(body)), limits).requests[0], whole)
+        live = engine.submit(plan(read_body(frames.encode(body)), limits).requests[0], stream)
     except Refused as error:
         raise text.BadRequest(str(error)) from None
     try:
-        await whole.done.wait()
+        stream.start()
+        with contextlib.suppress(ConnectionError):
+            await stream.run()
     finally:
         engine.leave([live])
-    answer = json.loads(live.answer.body(stamp=True))
-    finish_reason = answer["meta_info"]["finish_reason"]["type"]
-    chunk = {
-        "choices": [{"index": 0, "delta": {"content": answer["text"]}, "finish_reason": finish_reason}],
-        "sglext": {"input_ids": prompt_ids, "output_ids": [answer["output_ids"]]},
-    }
-    return web.Response(body=b"data: %s\n\ndata: [DONE]\n\n" % frames.encode(chunk), content_type="text/event-stream")
+    return stream
