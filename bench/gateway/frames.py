@@ -39,7 +39,6 @@ from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
-from infctl_daemon.gateway.upstream.poller import _send
 from infctl_engine.frames import frames_of
 from infctl_engine.protocol import Options
 from tests.support.clusters.in_process import in_process
@@ -147,7 +146,7 @@ def _microseconds(attempt: Attempt, chunks: list[bytes]) -> float:
         if stream.fast_path is None:
             attempt.upstream.data_received(chunk)
         else:
-            _send([stream.fast_path.take(chunk, 0.0)])
+            stream.fast_path.send(stream.fast_path.take(chunk, 0.0))
     seconds = time.perf_counter() - began
     assert len(stream.tokens) == position + FRAMES_PER_ROUND
     return seconds / FRAMES_PER_ROUND * 1e6

@@ -10,13 +10,14 @@ committed before the client gets them. Anything else that touches the stream, at
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Sequence
 from typing import Protocol
 
 from infctl_daemon.gateway.streams.ports import FastPathStream
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.frames import IncrementalReader
-from infctl_daemon.gateway.upstream.poller import Chunk, FastPath
+from infctl_daemon.gateway.upstream.poller import FastPath
 
 
 class FastPathWriter(Protocol):
@@ -55,7 +56,8 @@ class SocketFastPath:
         self._stream = stream
         self._choice = choice
         self._transport = transport
-        self._client_fd: int = transport.get_extra_info("socket").fileno()
+        has_tls = transport.get_extra_info("ssl_object") is not None
+        self._client_fd: int | None = None if has_tls else transport.get_extra_info("socket").fileno()
         self._id_format = id_format
         self._tokens = stream.tokens
         self._deltas = stream.job.deltas
@@ -66,7 +68,7 @@ class SocketFastPath:
         self.launch = stream.placement.launch
         fast_paths[fd] = stream.fast_path = choice.fast_path = self
 
-    def take(self, data: bytes, now: float) -> Chunk | None:
+    def take(self, data: bytes, now: float) -> bytes | None:
         """Commit the tokens of whole HTTP chunks and return what to send, or None for the normal path."""
         if self._transport.is_closing():  # the descriptor may belong to another client by now
             return None
@@ -79,13 +81,20 @@ class SocketFastPath:
         self._last_token_at = now
         event_id = self._id_format % (len(self._tokens), self._crc)
         frame = self._choice.frame(ids, self._detokenizer.feed(ids), event_id)
-        return self, self._client_fd, frame and b"%x\r\n%b\r\n" % (len(frame), frame)
+        return frame and b"%x\r\n%b\r\n" % (len(frame), frame)
 
-    def overflow(self, unsent: bytes) -> None:
-        """Close, and hand the unsent bytes to the transport, which buffers them or reports the error."""
-        self.close()
-        if not self._transport.is_closing():
-            self._transport.write(unsent)
+    def send(self, data: bytes) -> None:
+        """Close if the socket does not take it all. The transport then buffers the rest, or reports the error."""
+        transport = self._transport
+        if self._client_fd is not None:
+            try:
+                data = data[os.write(self._client_fd, data) :]
+            except OSError:
+                self.close()
+        if data and not transport.is_closing():
+            transport.write(data)
+            if self._client_fd is not None or transport.get_write_buffer_size():
+                self.close()
 
     def sync(self) -> None:
         """Bring the stream and writer up to date."""

@@ -281,7 +281,7 @@ class ResponseWriter:
         self._poller.write(transport, (b"%x\r\n" % size, *pieces, b"\r\n"), size)
 
     def idle_transport(self) -> asyncio.Transport | None:
-        """Return the client's transport if it suits a fast path: one choice, no TLS and no pending output."""
+        """Return the client's transport if it suits a fast path: one choice and no pending output."""
         transport = self._transport
         if (
             not self.direct
@@ -291,7 +291,7 @@ class ResponseWriter:
             or len(self.choices) != 1
         ):
             return None
-        if transport.is_closing() or transport.get_write_buffer_size() or transport.get_extra_info("ssl_object"):
+        if transport.is_closing() or transport.get_write_buffer_size():
             return None
         return transport
 

@@ -105,7 +105,7 @@ class _Probe(asyncio.Protocol):
     def __init__(self) -> None:
         self.arrived = asyncio.Event()
 
-    def data_received(self, data: bytes) -> None:
+    def parse(self, data: bytes) -> None:
         self.arrived.set()
 
     def drained(self, fast_paths: dict[int, FastPath]) -> None:

@@ -1,6 +1,6 @@
 """One attempt's HTTP connection to an engine, parsed as bytes arrive (R12) and reported through callbacks.
 
-A frame needs no task and no timer. Plain HTTP connections come from the connection pool if it has one, and return to it
+A frame needs no task and no timer. A connection comes from the connection pool if that has one, and returns to it
 once the response has been read completely.
 """
 
@@ -77,6 +77,7 @@ class EngineConnection(asyncio.Protocol):
         self._poller: Poller | None = None
         self._pool: ConnectionPool | None = None  # receives the connection after a clean response
         self._address = ("", 0)
+        self._tls: ssl.SSLContext | None = None
         self._reusable = False  # the response ended cleanly, with no bytes after it
         self._fd: int | None = None
         self._skip_until = 0.0
@@ -92,9 +93,10 @@ class EngineConnection(asyncio.Protocol):
         poller: Poller | None = None,
         pool: ConnectionPool | None = None,
     ) -> None:
-        """Connect in the background and report the outcome to the listener. TLS uses neither `poller` nor `pool`."""
-        self._poller = None if tls else poller
-        if not tls and pool is not None:
+        """Connect in the background and report the outcome to the listener."""
+        self._poller = poller
+        self._tls = tls
+        if pool is not None:
             self._pool = pool
             self._address = (host, port)
             if (transport := pool.take(self._address)) is not None:
@@ -178,12 +180,18 @@ class EngineConnection(asyncio.Protocol):
         self._payload = b""
 
     def data_received(self, data: bytes) -> None:
+        if self._poller is None or self._fd is None or not self._poller.add(self._fd, data):
+            self.parse(data)
+
+    def parse(self, data: bytes) -> None:
         if self._listener is None and self._pool is None:
             return
         if self._parser is not None:
             self._parse(data, self._parser)
         if self._fd is None and self._poller is not None and self.frames.count and self._listener is not None:
             assert self._transport is not None
+            if self._transport.is_closing():
+                return
             self._fd = self._poller.register(self._transport, self)  # only now, so the first token is not batched
             self._poller.drained(self)
 
@@ -213,6 +221,9 @@ class EngineConnection(asyncio.Protocol):
         self._end(True, INTERNAL_ERROR, bug=True)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._pool = None
+        if self._poller is not None:
+            self._poller.handle_decrypted()  # the last frames may be among them
         self._detach()
         self._end(True, f"connection reset: {exc}" if exc else "connection closed", reset=exc is not None)
 
@@ -225,7 +236,7 @@ class EngineConnection(asyncio.Protocol):
         assert self._parser is not None
         self._status = self._parser.get_status_code()
         if self._pool is not None:
-            self._pool.renew(self._address)  # not earlier, or the new connection would delay this request
+            self._pool.renew(self._address, self._tls)  # not earlier, or the new connection would delay this request
 
     def on_chunk_header(self) -> None:
         self._chunk_complete = False

@@ -1,7 +1,8 @@
 """Batched polling of engine sockets: read all that are ready, process their frames, then write to clients.
 
 Running each stage for a whole batch keeps its code in the CPU caches, which saves about 20 % per frame (ADR 13). A
-batch never waits, each stream's frames stay in order, and the transport reports how a connection ended.
+batch never waits, each stream's frames stay in order, and the transport reports how a connection ended. With TLS,
+the transport also reads and writes, and what it has decrypted in one turn of the event loop is a batch.
 """
 
 from __future__ import annotations
@@ -27,11 +28,9 @@ CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while th
 VECTORED_WRITE_BYTES: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
 READABLE: Final[int] = select.EPOLLIN
 read: Final = os.read
-write: Final = os.write
 log = structlog.get_logger()
 
 Pieces = Sequence[bytes | memoryview]
-Chunk = tuple["FastPath", int, bytes]  # path, client socket, data
 
 
 class FastPath(Protocol):
@@ -39,11 +38,11 @@ class FastPath(Protocol):
 
     launch: str
 
-    def take(self, data: bytes, now: float) -> Chunk | None:
+    def take(self, data: bytes, now: float) -> bytes | None:
         """Commit the tokens of whole HTTP chunks and return what to send, or None if they need the full parser."""
 
-    def overflow(self, rest: bytes) -> None:
-        """Queue the bytes that the client's socket did not accept."""
+    def send(self, data: bytes) -> None:
+        """Write to the client, in the loop iteration that produced the data."""
 
     def sync(self) -> None:
         """Bring the stream and its writer up to date."""
@@ -56,7 +55,7 @@ class FastPath(Protocol):
 class FrameSource(Protocol):
     """A connection to an engine whose socket the poller reads."""
 
-    def data_received(self, data: bytes) -> None: ...
+    def parse(self, data: bytes) -> None: ...
 
     def drained(self, fast_paths: dict[int, FastPath]) -> None: ...
 
@@ -69,17 +68,6 @@ class Flushable(Protocol):
     def flush(self) -> None: ...
 
     def on_error(self, error: Exception) -> None: ...
-
-
-def _send(chunks: list[Chunk]) -> None:
-    """Write to client sockets; must run in the loop iteration that produced the chunks."""
-    for fast_path, client, data in chunks:
-        try:
-            sent = write(client, data)
-        except OSError:
-            sent = 0
-        if sent != len(data):
-            fast_path.overflow(data[sent:])
 
 
 def _write(transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
@@ -98,23 +86,42 @@ class Poller:
         self._fast_paths: dict[int, FastPath] = {}
         self._epoll: select.epoll | None = None
         self._sockets: dict[int, tuple[FrameSource, asyncio.Transport]] = {}
+        self._polled: set[int] = set()  # the sockets without TLS
+        self._decrypted: dict[int, bytes] = {}
         self._responses: list[Flushable] = []
         self._writes: list[tuple[asyncio.Transport, Pieces, int]] | None = None
 
     def register(self, transport: asyncio.Transport, source: FrameSource) -> int:
-        """Take over reading a plain socket. Pass the returned descriptor to `unregister` before the socket closes."""
-        if self._epoll is None:
-            self._epoll = select.epoll()
-            loop = asyncio.get_running_loop()
-            loop.add_reader(self._epoll.fileno(), loop.call_soon, self._poll)  # after other ready callbacks
-        transport.pause_reading()
+        """Handle a connection's frames in batches. Pass the returned descriptor to `unregister` when it ends."""
         sock = transport.get_extra_info("socket")
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)  # or each read would send an ACK
         fd: int = sock.fileno()
         self._sockets[fd] = source, transport
+        if transport.get_extra_info("ssl_object"):
+            return fd
+        if self._epoll is None:
+            self._epoll = select.epoll()
+            loop = asyncio.get_running_loop()
+            loop.add_reader(self._epoll.fileno(), loop.call_soon, self._poll)  # after other ready callbacks
+        transport.pause_reading()
+        self._polled.add(fd)
         self._epoll.register(fd, select.EPOLLIN)
         return fd
+
+    def add(self, fd: int, data: bytes) -> bool:
+        """Add what a transport has decrypted to the next batch. Return False if the socket is not registered."""
+        if fd not in self._sockets:
+            return False
+        if not self._decrypted:
+            asyncio.get_running_loop().call_soon(self.handle_decrypted)
+        self._decrypted[fd] = self._decrypted.get(fd, b"") + data
+        return True
+
+    def handle_decrypted(self) -> None:
+        if pieces := list(self._decrypted.items()):
+            self._decrypted.clear()
+            self._handle(pieces)
 
     def drained(self, source: FrameSource) -> None:
         """Let a source that was read outside a batch open a fast path."""
@@ -124,7 +131,9 @@ class Poller:
         """Stop reading the socket. Idempotent."""
         if (fast_path := self._fast_paths.get(fd)) is not None:
             fast_path.close()
-        if self._sockets.pop(fd, None) is not None:
+        self._sockets.pop(fd, None)
+        if fd in self._polled:
+            self._polled.remove(fd)
             assert self._epoll is not None
             self._epoll.unregister(fd)
 
@@ -177,7 +186,7 @@ class Poller:
         now = self._last_seen.awake()  # first, because a process pause closes all fast paths
         fast_paths = self._fast_paths
         last_frame_at = self._last_seen.frame_at
-        chunks: list[Chunk] = []
+        chunks: list[tuple[FastPath, bytes]] = []
         rest: list[tuple[int, bytes]] = []
         for fd, data in pieces:
             if (fast_path := fast_paths.get(fd)) is not None:
@@ -188,11 +197,12 @@ class Poller:
                     continue
                 if chunk is not None:
                     last_frame_at[fast_path.launch] = now
-                    chunks.append(chunk)
+                    chunks.append((fast_path, chunk))
                     continue
                 fast_path.close()
             rest.append((fd, data))
-        _send(chunks)
+        for fast_path, chunk in chunks:
+            fast_path.send(chunk)
         return rest
 
     def _run_parsers(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
@@ -216,7 +226,7 @@ class Poller:
     def _read_frames(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
         for source, data in zip(sources, pieces, strict=True):
             try:
-                source.data_received(data)
+                source.parse(data)
             except Exception as error:  # must not affect the other connections
                 log.error("attempt.failed", exc_info=error)
                 source.abort()

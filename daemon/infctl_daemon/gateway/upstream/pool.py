@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 import struct
 import time
 
@@ -73,12 +74,12 @@ class ConnectionPool:
             connections.pop(0).transport.abort()
         self._sweep_later()
 
-    def renew(self, address: Address) -> None:
+    def renew(self, address: Address, tls: ssl.SSLContext | None = None) -> None:
         """Open a connection in advance if none is idle. Skipped during a burst, where it would delay other requests."""
         previous_at = self._renewed_at
         self._renewed_at = time.monotonic()
         if self._renewed_at > previous_at + BURST_SECONDS and address not in self._opening and not self.has(address):
-            self._opening[address] = asyncio.get_running_loop().create_task(self._open(address))
+            self._opening[address] = asyncio.get_running_loop().create_task(self._open(address, tls))
 
     def close(self) -> None:
         for task in self._opening.values():
@@ -87,11 +88,12 @@ class ConnectionPool:
             self._sweep_timer.cancel()
         self._sweep(ahead=IDLE_TIMEOUT)
 
-    async def _open(self, address: Address) -> None:
+    async def _open(self, address: Address, tls: ssl.SSLContext | None) -> None:
+        loop = asyncio.get_running_loop()
         try:
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(OPEN_TIMEOUT):
-                    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *address)
+                    transport, _ = await loop.create_connection(asyncio.Protocol, *address, ssl=tls)
                 if not transport.is_closing():
                     self.put(address, transport)
         finally:

@@ -25,6 +25,8 @@ class Source(asyncio.Protocol):
             self.fd = self.poller.register(self.transport, self)
         self.on_data(self, data)
 
+    parse = data_received
+
     def drained(self, fast_paths): ...
 
     def abort(self):
