@@ -17,6 +17,7 @@ import json
 import random
 import ssl
 import statistics
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -41,6 +42,7 @@ from tests.support.network.certs import Authority
 
 PATH = "/v1/chat/completions"
 KEY = "bench-key"
+TIMEOUT = aiohttp.ClientTimeout(total=20)
 STREAMS = 100
 STEP_SECONDS = 0.02  # 5,000 frames/s, which leaves two cores enough time for the engine and the clients
 STEP_TOKENS = 870  # what an agent adds in each step
@@ -82,6 +84,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                 for number in range(options.rounds):
                     contestants.append(contestants.pop(0))
                     for contestant in contestants:
+                        print(f"{workload} {number + 1}/{options.rounds}: {contestant.name}", file=sys.stderr)
                         for unit, value in (await _measure(folder, contestant, workload, number)).items():
                             figures[contestant.name][f"{workload}_{unit}"].append(value)
     return _summarise(figures)
@@ -181,7 +184,7 @@ async def _measure_requests(contestant: Contestant, ca: str, bodies: list[bytes]
 
         async def measure_ttft(body: bytes) -> float:
             began = time.monotonic()
-            async with http.post(PATH, data=body) as response:
+            async with http.post(PATH, data=body, timeout=TIMEOUT) as response:
                 first_line = await response.content.readline()
                 seconds = time.monotonic() - began
                 assert b'"choices"' in first_line and b"[DONE]" in await response.read(), first_line

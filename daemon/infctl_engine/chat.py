@@ -61,6 +61,8 @@ def render(serving: Any, body: RenderRequest) -> Rendered:
         rendered.parser_state = msgspec.json.encode(state).decode()
         rendered.reasoning_end = getattr(serving._reasoning_detector, "think_end_token", None) or ""
     media.describe(serving.tokenizer_manager, generation, rendered)
+    if body.packed:
+        rendered.pack()
     return rendered
 
 

@@ -5,7 +5,9 @@ A launch keeps its plugin through an upgrade, so fields may be added here but ne
 
 from __future__ import annotations
 
+import struct
 import zlib
+from array import array
 from collections.abc import Sequence
 from itertools import groupby, pairwise
 from operator import itemgetter
@@ -81,12 +83,13 @@ class RenderedMedia(msgspec.Struct):
 class RenderRequest(msgspec.Struct):
     """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the streamed text.
 
-    `whole`: the client does not stream.
+    `whole`: the client does not stream. `packed`: the ids may come back as `packed_ids`.
     """
 
     chat: dict[str, Any]
     parse_calls: bool = True
     whole: bool = False
+    packed: bool = False
 
 
 class Rendered(msgspec.Struct):
@@ -97,7 +100,7 @@ class Rendered(msgspec.Struct):
     and its media. `ignored` names what SGLang does not know of the chat; None: the plugin is too old to say.
     """
 
-    input_ids: list[int]
+    input_ids: Sequence[int]
     sampling_params: dict[str, Any]
     require_reasoning: bool = False
     parser_state: str = ""
@@ -105,6 +108,11 @@ class Rendered(msgspec.Struct):
     media: RenderedMedia | None = None
     fields: dict[str, Any] = {}
     ignored: list[str] | None = None
+    packed_ids: bytes = b""
+
+    def pack(self) -> None:
+        self.packed_ids = pack_ids(self.input_ids).tobytes()
+        self.input_ids = []
 
 
 class CompletionChanges(msgspec.Struct):
@@ -131,6 +139,7 @@ class Options(msgspec.Struct, omit_defaults=True):
     always_meta: bool = False
     rendered: bool = False
     media: MediaPrompt | None = None
+    packed_ids: bytes = b""  # in place of the request's `input_ids`
 
 
 class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):
@@ -145,6 +154,16 @@ class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):
     deltas: list[TokenDeltas] | None = None
     meta: dict[str, Any] | None = None
     error: dict[str, Any] | None = None
+
+
+def pack_ids(ids: Sequence[int] | bytes) -> array[int]:
+    """Return ids at four bytes each, little endian like all of SGLang's platforms. Raises struct.error.
+
+    As JSON, each id costs the reader an object, and a long prompt many milliseconds.
+    """
+    if isinstance(ids, array):
+        return ids
+    return array("I", ids if isinstance(ids, bytes) else struct.pack(f"{len(ids)}I", *ids))
 
 
 def streamed_deltas(deltas: Sequence[TokenDeltas]) -> list[Delta]:

@@ -92,6 +92,8 @@ async def completion(request: Request) -> Response:
 async def generate(generation: GenerateReqInput, request: Request) -> Response:
     body = await request.json()
     options = msgspec.convert(body.pop(protocol.OPTIONS_FIELD), Options)
+    if options.packed_ids:
+        generation.input_ids = protocol.pack_ids(options.packed_ids).tolist()
     if not options.rendered and (problem := generate_contract_error(body)) is not None:
         return _refusal(problem)
     note_features(body)

@@ -43,6 +43,7 @@ CONTINUED = frozenset({Contract.EXACT, Contract.CONTINUABLE})  # the contracts u
 FRAMES = "frames"  # incremental frames
 CHAT = "chat"  # SGLang's own chat layer; only together with FRAMES
 ROUTE_CAPABILITIES = frozenset({FRAMES, CHAT})
+PACKED_IDS = "packed_ids"  # a prompt may travel as bytes; no request needs that
 
 
 @dataclass(frozen=True, slots=True)

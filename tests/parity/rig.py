@@ -28,7 +28,7 @@ from tests.parity.model import CONTEXT, Model
 from tests.support.engines.real_engine import SGLANG_PYTHON, fast_start
 from tests.support.fakes.scripted_engines import Stage, staged
 
-CAPABILITIES = ("frames", "chat", "grammar")
+CAPABILITIES = ("frames", "chat", "grammar", "packed_ids")
 REPLY_TIMEOUT = aiohttp.ClientTimeout(total=90)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import NotReady, Rejected
-from infctl.domain.model import CHAT, FRAMES, Role
+from infctl.domain.model import CHAT, FRAMES, PACKED_IDS, Role
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.client import SHED, EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
@@ -87,8 +87,11 @@ class _Probes:
         """The prompt is given as ids, because a model need not have a chat template."""
         tool = {"type": "function", "function": {"name": "probe", "parameters": {"type": "object", "properties": {}}}}
         chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": _ROUTE_PROMPT}
-        parser_state = (await self._engine.render(chat, DEADLINE)).parser_state
-        return await self.frames(parser_state) if parser_state else FRAMES in self.proved
+        rendered = await self._engine.render(chat, DEADLINE)
+        has_passed = await self.frames(rendered.parser_state) if rendered.parser_state else FRAMES in self.proved
+        if has_passed and rendered.packed_ids:  # a launch of 0.3.0 has none, and needs none
+            self.proved.append(PACKED_IDS)
+        return has_passed
 
     async def stop_regex(self) -> bool:
         """A prefill worker leaves all stop conditions to its decode worker, so its receipt is enough."""

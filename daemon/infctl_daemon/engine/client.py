@@ -225,7 +225,7 @@ class EngineClient:
 
     async def render(self, chat: dict[str, Any], timeout: float) -> Rendered:
         """Have the plugin render a chat. Raises NotReady or Rejected."""
-        status, raw = await self._exchange("POST", RENDER_PATH, timeout, {"chat": chat})
+        status, raw = await self._exchange("POST", RENDER_PATH, timeout, {"chat": chat, "packed": True})
         try:
             return msgspec.json.decode(raw, type=Rendered)
         except ValueError:

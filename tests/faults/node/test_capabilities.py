@@ -11,14 +11,14 @@ from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
-USUAL = ["chat", "frames", "grammar", "penalties", "seed", "stop_regex"]
+USUAL = ["chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex"]
 GROUPS = {  # engine arguments, capabilities, problem
     "usual": ((), USUAL, ""),
     "thinking": (("--enable-strict-thinking",), [*USUAL, "thinking_budget"], ""),
     "missing": (("--sim-plugin", "missing"), [], "the plugin did not load"),
     "forgetful": (
         ("--sim-plugin", "forgetful"),
-        ["chat", "frames", "seed"],
+        ["chat", "frames", "packed_ids", "seed"],
         "penalties: not restored; grammar: not restored",
     ),
     "crashing": (("--sim-poison-token", str(PROMPT[0])), [], "the previous launch failed"),

@@ -16,7 +16,7 @@ from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1200)]
 
-ALL = {"chat", "frames", "grammar", "penalties", "seed", "stop_regex"}
+ALL = {"chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex"}
 MODULES = (replay, penalties, seeds, startup, media, kv_running, prefill_rate, publish_times)
 TARGETS = [target for module in MODULES for target in module.HOOKS]
 TARGETS.append("managers.tokenizer_manager.TokenizerManager.__init__")
@@ -27,7 +27,7 @@ LOST_WITHOUT = {
     "reset_history": {"penalties"},
     "init_new": {"seed"},
     "_sample_from_probs": {"seed"},
-    "TokenizerManager": {"chat", "frames", "seed"},
+    "TokenizerManager": {"chat", "frames", "packed_ids", "seed"},
 }
 
 
@@ -71,7 +71,7 @@ async def assert_serves_without(overlay, lost, lost_later=""):
     ):
         endpoint = await cluster.endpoint("a")
         assert ALL - set(endpoint.capabilities) == lost, endpoint.plugin_problem
-        assert all(capability in endpoint.plugin_problem for capability in lost)
+        assert all(capability in endpoint.plugin_problem for capability in lost - {"packed_ids"})
         assert endpoint.max_running > 256
         keys = yaml.safe_load((folder / f"run/keys/{endpoint.launch}.yaml").read_text())
         key = {"authorization": f"Bearer {keys['api-key']}"}

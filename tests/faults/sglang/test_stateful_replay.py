@@ -12,7 +12,7 @@ from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 
 START_S = 900.0
-ALL = ["chat", "frames", "grammar", "penalties", "seed", "stop_regex", "thinking_budget"]
+ALL = ["chat", "frames", "grammar", "packed_ids", "penalties", "seed", "stop_regex", "thinking_budget"]
 
 
 def everywhere(tokens):

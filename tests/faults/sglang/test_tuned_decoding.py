@@ -39,7 +39,15 @@ async def test_replay_from_ngram_to_ngram_and_to_plain_decoding(tmp_path):
     spec |= {"tp": 1, "own": {"a": ngram(6), "b": ngram(4)}, "restart": {"attempts": 0}}
     async with running(tmp_path, patience=START_S, **spec, **lenient_timers(tmp_path)) as cluster:
         for endpoint in await cluster.ready("a", "b"):
-            assert endpoint.capabilities == ["chat", "frames", "grammar", "penalties", "stop_regex", "thinking_budget"]
+            assert endpoint.capabilities == [
+                "chat",
+                "frames",
+                "grammar",
+                "packed_ids",
+                "penalties",
+                "stop_regex",
+                "thinking_budget",
+            ]
         # an engine drafts from what it has seen
         await asyncio.gather(*(ask(cluster.url, kind, "b") for kind in GREEDY_KINDS))
         async with interrupted(cluster, "a", GREEDY_KINDS, cuts):

@@ -161,7 +161,7 @@ def _content(stream: Stream) -> dict[str, Any]:
     """Return all that is needed to reproduce the output. `limits` are the parameters that a replay adjusts."""
     job = stream.job
     return {
-        "prompt_ids": job.prompt_ids,
+        "prompt_ids": list(job.prompt_ids),
         "token_ids": [] if job.sampling.task else stream.tokens,
         "text": stream.full_text,
         "sampling": job.request.sampling,

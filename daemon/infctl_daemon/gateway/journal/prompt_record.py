@@ -69,7 +69,7 @@ def prompt_record_of(request_id: str, created: int, prepared: PreparedRequest, *
     batch = prepared.batch
     jobs = prepared.jobs
     first, *further = [
-        Prompt(ids=job.prompt_ids, text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
+        Prompt(ids=list(job.prompt_ids), text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
         for job in jobs[:: batch.per_prompt]
     ]
     surface = prepared.api

@@ -86,7 +86,7 @@ class OpenAiResponseEncoder(ResponseEncoder):
             "routed_experts": metas[0].get("routed_experts"),
             "cached_tokens_details": first_job.cached_details,
             "spec_tokens_details": speculation[0] if speculation and self._batch.keep == 1 else speculation,
-            "input_ids": first_job.prompt_ids,
+            "input_ids": list(first_job.prompt_ids) if "input_ids" in self._batch.returns else None,
             "output_ids": [choice.ids for choice in self._extended],
         }
         sglext = {name: value for name, value in available.items() if value and name in self._batch.returns}
@@ -134,7 +134,7 @@ class ExtendedChoiceEncoder:
         job = self.job
         finish = finish_reason(job, ids, reason, matched)
         available = {
-            "prompt_token_ids": job.prompt_ids,
+            "prompt_token_ids": list(job.prompt_ids),
             "response_token_ids": self.ids,
             "meta_info": meta_info(job, job.meta or {}, self._name, self._revision, len(ids), finish),
         }

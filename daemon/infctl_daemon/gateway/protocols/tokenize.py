@@ -75,7 +75,7 @@ async def tokenize(
         if isinstance(parsed.prompt, list):
             return {"tokens": id_lists, "count": [len(ids) for ids in id_lists], "max_model_len": context_length}
         ids = id_lists[0]
-    return {"tokens": ids, "count": len(ids), "max_model_len": context_length}
+    return {"tokens": list(ids), "count": len(ids), "max_model_len": context_length}
 
 
 async def detokenize(parsed: DetokenizeBody, served: ServedVariant) -> dict[str, Any]:

@@ -21,8 +21,8 @@ def tokenize_limit(record: EndpointRecord, max_new: int | None) -> int:
 
 
 def truncate(
-    choices: Sequence[GenerationRequest], ids: list[int], context_length: int
-) -> tuple[list[GenerationRequest], list[int]]:
+    choices: Sequence[GenerationRequest], ids: Sequence[int], context_length: int
+) -> tuple[list[GenerationRequest], Sequence[int]]:
     """As SGLang does, keep the start of a prompt that has no media, and lower the token limit to what is left."""
     if not any(choices[0].extra.get(name) for name in ("image_data", "video_data", "audio_data")):
         ids = ids[: context_length - CONTEXT_RESERVE - 1]

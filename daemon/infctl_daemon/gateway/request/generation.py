@@ -21,7 +21,7 @@ from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.logprobs import PROMPT_LOGPROBS_FIELD, Logprobs
 from infctl_daemon.gateway.request.relayed import RELAY, RELAYED_FIELD, RelayedRequest, RelayedResponse
 from infctl_daemon.gateway.request.response_options import ResponseOptions
-from infctl_engine.protocol import Delta, MediaPrompt, TokenDeltas, streamed_deltas
+from infctl_engine.protocol import Delta, MediaPrompt, TokenDeltas, pack_ids, streamed_deltas
 
 MAX_N = 128  # as in OpenAI's API
 MAX_STREAMS = 16_384  # the highest `maxChoices`; it bounds the work of parsing a body
@@ -44,7 +44,7 @@ class GenerationRequest(Struct):
     """
 
     model: str
-    prompt: str | list[int]
+    prompt: str | Sequence[int]
     sampling: dict[str, Any]
     max_new: int | None
     extra: dict[str, Any] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class GenerationJob:
     """A validated choice, with prompt ids and resolved limits. `text` is the prompt's text if it is echoed."""
 
     request: GenerationRequest
-    prompt_ids: list[int]
+    prompt_ids: Sequence[int]  # packed
     sampling: Sampling
     stops: tuple[str, ...]
     logprobs: Logprobs | None = None
@@ -101,6 +101,9 @@ class GenerationJob:
     blocks: list[int] | None = None  # the prompt's block hashes, once they are known
     parsed_differently: bool = False  # by a replay, so later ones repeat the original steps exactly
     response: RelayedResponse | None = None
+
+    def context_ids(self, output_ids: Sequence[int]) -> Sequence[int]:
+        return pack_ids(self.prompt_ids) + pack_ids(output_ids)
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:
         """Return what the engine parsed from these output tokens."""

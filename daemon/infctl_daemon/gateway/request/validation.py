@@ -6,6 +6,8 @@ than the vocabulary has). Parameters that a replay must adjust are separated fro
 
 from __future__ import annotations
 
+import contextlib
+import struct
 from collections.abc import Sequence
 from math import isfinite
 from typing import Any
@@ -18,6 +20,8 @@ from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, multiply
 from infctl_daemon.gateway.request.logprobs import Logprobs
+from infctl_daemon.gateway.request.prompt_scan import scan
+from infctl_engine.protocol import pack_ids
 
 _AFFECT_REPLAY_TOP = frozenset({"input_embeds", "image_data", "video_data", "audio_data", "session_params",
                                 "return_hidden_states", "lora_path", "max_thinking_tokens",
@@ -31,16 +35,14 @@ MAX_STOP_PATTERNS = 32  # SGLang's own limit
 
 
 def validate(
-    request: GenerationRequest, prompt_ids: list[int], *, context_length: int, vocab_size: int, deterministic: bool
+    request: GenerationRequest, prompt_ids: Sequence[int], *, context_length: int, vocab_size: int, deterministic: bool
 ) -> GenerationJob:
     """Check a request against the model that will serve it. Raises ClientError."""
     if not prompt_ids:
         raise invalid("the prompt is empty", "prompt")
     tokens = len(prompt_ids) + request.image_tokens
     check_length(tokens, context_length)
-    for token in (min(prompt_ids), max(prompt_ids)):
-        if not 0 <= token < vocab_size:
-            raise invalid(f"token id {token} is outside the vocabulary of {vocab_size}", "prompt")
+    prompt_ids, blocks = _check_ids(prompt_ids, vocab_size)
     room = context_length - ANSWER_RESERVE - tokens
     max_new = room if request.max_new is None else request.max_new
     if not request.limit_given:
@@ -62,7 +64,18 @@ def validate(
     patterns = strings_of(request.sampling.get("stop_regex"))[:MAX_STOP_PATTERNS]
     stops = strings_of(request.sampling.get("stop")) + patterns
     logprobs = Logprobs() if request.extra.get("return_logprob") else None
-    return GenerationJob(request, prompt_ids, sampling, stops, logprobs)
+    return GenerationJob(request, prompt_ids, sampling, stops, logprobs, blocks=None if request.images else blocks)
+
+
+def _check_ids(ids: Sequence[int], vocab_size: int) -> tuple[Sequence[int], list[int]]:
+    """Return the packed ids and their block hashes. Raises ClientError."""
+    with contextlib.suppress(struct.error):
+        packed_ids = pack_ids(ids)
+        highest_id, blocks = scan(packed_ids)
+        if highest_id < vocab_size:
+            return packed_ids, blocks
+    token = min(ids) if min(ids) < 0 else max(ids)
+    raise invalid(f"token id {token} is outside the vocabulary of {vocab_size}", "prompt")
 
 
 def strings_of(field: Any) -> tuple[str, ...]:
@@ -71,7 +84,7 @@ def strings_of(field: Any) -> tuple[str, ...]:
 
 def validate_all(
     answers: Sequence[GenerationRequest],
-    prompt_ids: list[int],
+    prompt_ids: Sequence[int],
     record: EndpointRecord,
     base_seed: int,
     *,
@@ -101,9 +114,8 @@ def validate_all(
     jobs = [first]
     for request in answers[1:]:
         sampling = value.replace(first.sampling, seed=request.sampling.get("sampling_seed"))
-        jobs.append(
-            GenerationJob(request, prompt_ids, sampling, first.stops, None if first.logprobs is None else Logprobs())
-        )
+        logprobs = None if first.logprobs is None else Logprobs()
+        jobs.append(GenerationJob(request, first.prompt_ids, sampling, first.stops, logprobs))
     for job in jobs:
         job.eos_ids = record.eos_ids
         job.image_tokens = job.request.image_tokens

@@ -88,6 +88,6 @@ class CrashHistory:
         if stream not in self._digests:
             request = stream.job.request
             sampling = {name: value for name, value in request.sampling.items() if name != "sampling_seed"}
-            content = request.model, sampling, request.max_new, request.extra, stream.job.prompt_ids
+            content = request.model, sampling, request.max_new, request.extra, list(stream.job.prompt_ids)
             self._digests[stream] = hashlib.sha256(msgspec.json.encode(content)).hexdigest()[:32]
         return self._digests[stream]

@@ -226,7 +226,7 @@ class Dispatcher(StreamObserver):
         elif choice.replica is not None:
             extra = {**extra, "routed_dp_rank": choice.replica}
         job.tokenizer_path = record.tokenizer
-        ids = job.prompt_ids + stream.tokens if stream.tokens else job.prompt_ids  # a long prompt is slow to copy
+        ids = job.context_ids(stream.tokens)
         trace = self.trace_of(stream, epoch)
 
         def build_request(target: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:

@@ -31,9 +31,11 @@ _NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not me
 RecentPrompts = deque[list[int]]
 
 
-def _expand_prompt(job: GenerationJob) -> list[int]:
+def _expand_prompt(job: GenerationJob) -> Sequence[int]:
     """Return the prompt as an engine caches it: each image is a run of ids that derive from its content."""
-    ids = list(job.prompt_ids) if job.request.images else job.prompt_ids
+    if not job.request.images:
+        return job.prompt_ids
+    ids = list(job.prompt_ids)
     for image in reversed(job.request.images):
         ids[image.position : image.position] = [image.key] * max(1, image.tokens)
     return ids
@@ -71,7 +73,7 @@ class Booking:
         elif has_output and blocks:
             prompt = _expand_prompt(stream.job)
             start = len(blocks) * BLOCK
-            rest = prompt[start:] + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
+            rest = list(prompt[start:]) + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
             if output_blocks := block_hashes(rest, blocks[-1]):
                 cache.add(blocks + output_blocks, space, now)
 
@@ -111,7 +113,7 @@ class PrefixLookup:
             return []
         job = self._stream.job
         blocks = hash_prompt(job)
-        rest = _expand_prompt(job)[len(blocks) * BLOCK :] + self._stream.tokens
+        rest = list(_expand_prompt(job)[len(blocks) * BLOCK :]) + self._stream.tokens
         return blocks + block_hashes(rest, blocks[-1] if blocks else 0)
 
     def _make_namespace(self, salt: str) -> int:

@@ -99,7 +99,7 @@ class SliceSender:
         stream = preparation.stream
         request = stream.job.request
         id_count, image_count = find_cut(end, request.images)
-        ids = (stream.job.prompt_ids + stream.tokens)[:id_count]
+        ids = stream.job.context_ids(stream.tokens)[:id_count]
         end = len(ids) + sum(image.tokens for image in request.images[:image_count])
         extra = {name: request.extra[name] for name in _CACHE_KEY_FIELDS if name in request.extra}
         extra |= request.select_media(image_count)
@@ -127,7 +127,7 @@ class SliceSender:
         self,
         preparation: Preparation,
         request: Slice,
-        ids: list[int],
+        ids: Sequence[int],
         sampling: dict[str, Any],
         extra: dict[str, Any],
         *,

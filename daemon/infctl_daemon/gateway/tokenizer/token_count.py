@@ -22,9 +22,7 @@ LONGEST_PIECE = 8192
 LEAD_IN = 128  # characters before a piece that are encoded with it, so that a token cut in two counts once
 SLACK_TOKENS = 4  # tokens that a cut may still add
 BATCH_PIECES = 8
-ORDINARY_TOKEN_LENGTH = (
-    6  # characters per token of the limit; up to this, encoding it all costs no more than a full context
-)
+ORDINARY_TOKEN_LENGTH = 6  # characters; up to this, encoding all of a text costs no more than a full context
 
 
 async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -10,12 +11,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from infctl.config.host_address import in_url
-from infctl.domain.model import FRAMES
+from infctl.domain.model import FRAMES, PACKED_IDS
 from infctl.domain.request.replay import Continue
 from infctl.domain.request.trace_context import TraceParent
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.upstream.frames import CumulativeReader, FrameReader, IncrementalReader
-from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options
+from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options, pack_ids
 
 NO_TRANSFER = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}  # SGLang's marker, not an address that it contacts
 _encode = msgspec.json.Encoder().encode
@@ -25,7 +26,7 @@ class EngineRequest(NamedTuple):
     """A request to generate, with the arguments of `request_body`."""
 
     rid: str
-    ids: list[int]
+    ids: Sequence[int]
     sampling: dict[str, Any]
     plan: Continue
     extra: dict[str, Any]
@@ -34,7 +35,11 @@ class EngineRequest(NamedTuple):
     def encode(self, worker: EndpointRecord, api_key: str, options: Options) -> tuple[bytes, FrameReader]:
         """Return the HTTP request for one worker, and the reader of its response."""
         frames: FrameReader
+        ids = self.ids
         if FRAMES in worker.capabilities:
+            if PACKED_IDS in worker.capabilities:
+                options = msgspec.structs.replace(options, packed_ids=pack_ids(ids).tobytes())
+                ids = ()
             path = GENERATE_PATH
             fields = {**self.extra, OPTIONS_FIELD: options}
             frames = IncrementalReader(worker.vocab_size, self.rid, parsed=bool(options.parser_state))
@@ -42,7 +47,7 @@ class EngineRequest(NamedTuple):
             path = "/generate"
             fields = self.extra
             frames = CumulativeReader(worker.vocab_size, keep_meta=options.always_meta)
-        body = request_body(self.rid, self.ids, self.sampling, self.plan, fields, worker.cache_salt)
+        body = request_body(self.rid, ids, self.sampling, self.plan, fields, worker.cache_salt)
         return http_request(worker.url, api_key, body, self.trace, path), frames
 
 
@@ -68,7 +73,7 @@ def http_request(
 
 
 def request_body(
-    rid: str, ids: list[int], sampling: dict[str, Any], plan: Continue, extra: dict[str, Any], endpoint_salt: str
+    rid: str, ids: Sequence[int], sampling: dict[str, Any], plan: Continue, extra: dict[str, Any], endpoint_salt: str
 ) -> bytes:
     """Return the JSON body. `sampling` and `extra` come from the client; `plan` depends on the tokens so far."""
     sampling = {**sampling, "max_new_tokens": plan.max_new, "min_new_tokens": plan.min_new}
@@ -76,7 +81,7 @@ def request_body(
         sampling["logit_bias"] = {str(token): bias for token, bias in plan.logit_bias}
     if plan.carried:
         sampling["custom_params"] = {**(sampling.get("custom_params") or {}), "infctl_k": plan.carried}
-    body = {**extra, "rid": rid, "input_ids": ids, "sampling_params": sampling, "stream": True}
+    body = {**extra, "rid": rid, "input_ids": list(ids), "sampling_params": sampling, "stream": True}
     body.pop("cache_salt", None)
     if salt := cache_salt(endpoint_salt, extra):
         body["cache_salt"] = salt

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from typing import Any
 
+import msgspec
 from aiohttp import web
 
 from infctl_daemon.engine.sim.api import frames
@@ -27,6 +28,7 @@ from infctl_daemon.engine.sim.api.wire_faults import WireFaults
 from infctl_daemon.engine.sim.ipc import PeerGone
 from infctl_engine.features import note_features
 from infctl_engine.frames import error_event
+from infctl_engine.protocol import OPTIONS_FIELD, Options, pack_ids
 from infctl_engine.token_feed import ParsedDifferently
 
 _LATE_ABORT_SECONDS = 2.0
@@ -47,7 +49,10 @@ class Generation:
 
     async def handle(self, request: web.Request, plugin: PluginRoutes | None = None) -> web.StreamResponse:
         """`plugin` is given on the plugin's route."""
-        body = self._wire_faults.received(read_body(await json_body(request)))
+        body = read_body(await json_body(request))
+        if plugin is not None and (packed_ids := msgspec.convert(body[OPTIONS_FIELD], Options).packed_ids):
+            body["input_ids"] = pack_ids(packed_ids).tolist()
+        body = self._wire_faults.received(body)
         if (refusal := self._wire_faults.refuses(body)) is not None:
             return refusal
         return await (self._stream(request, body, plugin) if body["stream"] else self.answer(body))

@@ -60,6 +60,8 @@ class PluginRoutes:
         )
         if self._reasoning or options.tools:
             rendered.parser_state = msgspec.json.encode(options).decode()
+        if body.packed:
+            rendered.pack()
         return json_reply(msgspec.json.encode(rendered))
 
     def _encode(self, text: str) -> list[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -89,7 +90,7 @@ class ChatRequest:
     def model(self) -> str:
         return self.generation.model
 
-    def generation_for(self, prompt_ids: list[int], record: EndpointRecord) -> GenerationRequest:
+    def generation_for(self, prompt_ids: Sequence[int], record: EndpointRecord) -> GenerationRequest:
         """Return a copy of `generation` for the rendered prompt, with the model's defaults for unset parameters."""
         sampling = {**record.sampling_defaults, **self.generation.sampling}
         return replace(self.generation, prompt=prompt_ids, sampling=sampling)

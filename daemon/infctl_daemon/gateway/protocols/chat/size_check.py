@@ -9,7 +9,7 @@ from tokenizers import Tokenizer
 
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.request.validation import context_exceeded, too_long
-from infctl_daemon.gateway.tokenizer.token_count import LONG, exceeds
+from infctl_daemon.gateway.tokenizer.token_count import LONG, ORDINARY_TOKEN_LENGTH, exceeds
 
 # Text that a template may omit from the prompt (earlier reasoning, tool calls, schema keys) has its own limit.
 OPTIONAL_CONTEXTS = 3
@@ -17,8 +17,16 @@ OPTIONAL_TOKENS = 32_768  # at least
 _ALL_TOOLS = (None, "required")  # the values of `tool_choice` for which a template shows every tool
 
 
-async def check_chat(chat: ChatRequest, body_size: int, tokenizer: Tokenizer, context_length: int) -> None:
-    """Raise ClientError if the chat's text alone exceeds the context. `body_size` is in bytes."""
+async def check_chat(
+    chat: ChatRequest, body_size: int, tokenizer: Tokenizer, context_length: int, *, blocks_worker: bool
+) -> None:
+    """Raise ClientError if the chat's text alone exceeds the context. `body_size` is in bytes.
+
+    The plugin renders in a thread. So a chat of ordinary size is left to it: near the limit, where agents work, the
+    check would tokenise half of the conversation in every step.
+    """
+    if not blocks_worker and body_size <= ORDINARY_TOKEN_LENGTH * context_length:
+        return
     rendering = chat.rendering
     generation = chat.generation
     # A short chat gets an error with exact counts.

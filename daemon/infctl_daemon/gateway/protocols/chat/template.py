@@ -28,7 +28,7 @@ from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import SLICE_BYTES
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
-from infctl_engine.protocol import RENDER_PATH, Rendered
+from infctl_engine.protocol import RENDER_PATH, Rendered, pack_ids
 
 
 class _TokenizeReply(msgspec.Struct):
@@ -43,7 +43,8 @@ _PROBE_WORD = "xylophone"
 async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str) -> RequestBatch:
     """Check that a chat of `size` bytes can fit the variant, then render it. Raises ClientError."""
     if chat.input_ids is None:
-        await check_chat(chat, size, served.tokenizer, tokenize_limit(served.record, chat.generation.max_new))
+        limit = tokenize_limit(served.record, chat.generation.max_new)
+        await check_chat(chat, size, served.tokenizer, limit, blocks_worker=not _uses_chat_layer(served, chat))
     render_chat = partial(_render_chat, served, rpc, pin)
     build = partial(_build_batch, served)
     if media_in(chat.rendering["messages"]):
@@ -59,11 +60,14 @@ async def _render_chat(served: ServedVariant, rpc: WorkerRpc, pin: str, chat: Ch
     """Without the chat layer, the result has only ids. Raises ClientError."""
     record = served.record
     rendered = Rendered([], {})
+    has_media = bool(media_in(chat.rendering["messages"]))
     if _uses_chat_layer(served, chat):
-        body = msgspec.structs.asdict(render_request(chat, record))
+        body = msgspec.structs.asdict(render_request(chat, record)) | {"packed": not has_media}
         rendered = await _post(rpc, record, RENDER_PATH, body, pin, Rendered)
+        if rendered.packed_ids:
+            rendered.input_ids = pack_ids(rendered.packed_ids)
     # The plugin of 0.3.0 repeats the first special token of a prompt with media.
-    lacks_media = rendered.media is None and media_in(chat.rendering["messages"])
+    lacks_media = rendered.media is None and has_media
     if chat.input_ids is not None:
         rendered.input_ids = chat.input_ids
     elif lacks_media or not rendered.input_ids:
@@ -75,10 +79,10 @@ def _build_batch(served: ServedVariant, chat: ChatRequest, rendered: Rendered) -
     """Raises ClientError."""
     record = served.record
     if not _uses_chat_layer(served, chat):
-        return fallback_batch(chat, rendered.input_ids, served)
+        return fallback_batch(chat, list(rendered.input_ids), served)
     # SGLang has no grammar to force some formats. A JSON list does it, except inside the channels of `muse`.
     if chat.parsing.forced and not has_grammar(rendered.sampling_params) and record.tool_call_parser != "muse":
-        return fallback_batch(chat, rendered.input_ids, served)
+        return fallback_batch(chat, list(rendered.input_ids), served)
     return engine_batch(chat, rendered, record)
 
 

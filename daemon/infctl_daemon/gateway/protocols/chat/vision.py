@@ -98,7 +98,7 @@ class MediaRenderer:
         async def shows_all(rendered: Rendered) -> bool:
             if rendered.media and len(rendered.media.urls) != len(items):
                 return False
-            text = await self._decode(rendered.input_ids)
+            text = await self._decode(list(rendered.input_ids))
             # One marker is enough, because a template may put the others around a whole run of items.
             matches = [text.count(marker) == count for marker, count in expected.items() if count]
             return not matches or any(matches)
@@ -160,7 +160,7 @@ class MediaRenderer:
         if rendered.media is None:
             return
         try:
-            total = await self.counter.count_added(rendered.input_ids, data, rendered.media.prompt)
+            total = await self.counter.count_added(list(rendered.input_ids), data, rendered.media.prompt)
         except MediaRefused as error:
             raise invalid_media("the media", f"were rejected by the model: {error}") from None
         estimate = max(1, sum(item.tokens for item in placed))
@@ -174,7 +174,7 @@ class MediaRenderer:
         shown = await self._try_render(_make_probe(record.model, parts.MediaPart("", kind)))
         if not plain or not shown:
             return None
-        ids = shown.input_ids
+        ids = list(shown.input_ids)
         media = shown.media
         ordinary_ids = {*plain.input_ids, *record.eos_ids}
         new_ids = [token for token in ids if token not in ordinary_ids]

@@ -24,7 +24,7 @@ class CompletionResponseEncoder(OpenAiResponseEncoder):
         return CompletionChoiceEncoder(
             self._chunk,
             number,
-            prompt_ids=job.prompt_ids if batch.token_ids else None,
+            prompt_ids=list(job.prompt_ids) if batch.token_ids else None,
             echo_text=job.text if batch.echo else "",
             logprobs=_Logprobs(self._tokenizer, job, batch) if batch.top_logprobs is not None else None,
         )

@@ -32,7 +32,7 @@ class GenerateResponseEncoder(ResponseEncoder):
         name = batch.rids[number // batch.per_prompt] if batch.rids else stream
         outer: dict[str, Any] = {"index": number} if batch.listed else {}
         if "prompt_token_ids" in batch.returns:
-            outer["prompt_token_ids"] = job.prompt_ids
+            outer["prompt_token_ids"] = list(job.prompt_ids)
         encoder_type = IncrementalChoiceEncoder if batch.incremental else GenerateChoiceEncoder
         return encoder_type(name, job, self._revision, outer)
 
