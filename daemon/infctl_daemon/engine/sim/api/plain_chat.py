@@ -26,7 +26,8 @@ async def answer_chat(engine: Engine, limits: Limits, request: web.Request) -> w
     prompt_ids = text.tokenize(chat, limits.encode, limits.context)["tokens"]
     if not chat.get("stream") or chat.get("temperature") != 0:
         raise text.BadRequest("the simulated engine serves chats only with stream: true and temperature: 0")
-    sampling = {"temperature": 0, "max_new_tokens": chat.get("max_tokens"), "ignore_eos": bool(chat.get("ignore_eos"))}
+    max_tokens = chat.get("max_completion_tokens") or chat.get("max_tokens")
+    sampling = {"temperature": 0, "max_new_tokens": max_tokens, "ignore_eos": bool(chat.get("ignore_eos"))}
     body = {"input_ids": prompt_ids, "sampling_params": sampling, "stream": True}
     head = {"object": "chat.completion.chunk", "created": int(time.time()), "model": chat.get("model")}
     output_ids: list[int] = []
