@@ -33,6 +33,7 @@ from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.runtime.backoff import backoff
 
 log = structlog.get_logger()
 MAX_CONCURRENT = 64
@@ -127,7 +128,7 @@ class StreamIntentRunner:
 
     async def _run_with_retries(self, name: str, intent: Intent) -> None:
         async with self._slots[intent.kind]:
-            delay = FIRST_RETRY_SECONDS
+            delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
             begun = False
             outcome: IntentOutcome | None = None
             for _ in range(MAX_TRIES):
@@ -147,8 +148,7 @@ class StreamIntentRunner:
                     return
                 except StoreError as error:
                     log.debug("intent.unanswered", intent=name, begun=begun, why=error.message)
-                    await asyncio.sleep(delay)
-                    delay = min(MAX_RETRY_SECONDS, 2 * delay)
+                    await asyncio.sleep(next(delays))
                 except Exception as error:
                     log.exception("intent.failed", intent=name)
                     outcome = (State.FAILED, "failed", f"internal error: {error!r}", 0)

@@ -20,6 +20,7 @@ from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.upstream.connect_error import OwnTrouble
+from infctl_daemon.runtime.backoff import backoff
 
 log = structlog.get_logger()
 FIRST_POLL_SECONDS = 0.05  # after a mere reset of all connections, every stream waits for this poll
@@ -101,12 +102,11 @@ class Quarantine:
             self._context.spawn(self._poll_until_reachable(launch))
 
     async def _poll_until_reachable(self, launch: str) -> None:
-        delay = FIRST_POLL_SECONDS
+        delays = backoff(FIRST_POLL_SECONDS, MAX_POLL_SECONDS)
         while self._table.health_of(launch).is_unreachable:
-            await asyncio.sleep(delay)
+            await asyncio.sleep(next(delays))
             if await self._poll(launch) is not None:
                 self._table.set_unreachable(launch, False)
-            delay = min(MAX_POLL_SECONDS, delay * 2)
 
     async def _poll(self, launch: str) -> float | None:
         try:
@@ -123,9 +123,9 @@ class Quarantine:
 
     async def _release_when_alive(self, launch: str, why: str) -> None:
         """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
-        delay = 0.5
+        delays = backoff(0.5, MAX_POLL_SECONDS)
         while self._table.health_of(launch).quarantine == why:
-            await asyncio.sleep(delay)
+            await asyncio.sleep(next(delays))
             first_heartbeat = await self._poll(launch)
             if first_heartbeat is not None:
                 await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
@@ -133,4 +133,3 @@ class Quarantine:
                 if second_heartbeat is not None and second_heartbeat != first_heartbeat:
                     self._table.release(launch, why)
                     return
-            delay = min(MAX_POLL_SECONDS, delay * 2)

@@ -10,6 +10,7 @@ import structlog
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
+from infctl_daemon.runtime.backoff import backoff
 
 FIRST_RETRY_SECONDS = 0.2
 MAX_RETRY_SECONDS = 5.0
@@ -23,11 +24,11 @@ async def follow(
     on_events: Callable[[tuple[WatchEvent, ...]], None],
 ) -> None:
     """Pass the whole prefix to `replace` and later events to `on_events`, until cancelled."""
-    delay = FIRST_RETRY_SECONDS
+    delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
     while True:
         try:
             listing = await store.range(prefix)
-            delay = FIRST_RETRY_SECONDS
+            delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
             replace(listing.kvs)
             watch = store.watch(prefix, start_revision=listing.revision + 1)
             async with aclosing(watch) as updates:  # type: ignore[type-var]
@@ -38,5 +39,4 @@ async def follow(
                         on_events(update.events)
         except StoreError as error:
             log.debug("store.unavailable", prefix=prefix, why=error.message)
-        await asyncio.sleep(delay)
-        delay = min(MAX_RETRY_SECONDS, 2 * delay)
+        await asyncio.sleep(next(delays))

@@ -28,6 +28,7 @@ from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.log import error_fields, record_fields
 
 log = structlog.get_logger()
@@ -115,7 +116,7 @@ class RoutingWatcher(RoutingTable):
 
     async def _keep_watching(self) -> None:
         """List, then watch, and start over after an error or a gap."""
-        delay = FIRST_RETRY_SECONDS
+        delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         logged_reason = ""
         while True:
             try:
@@ -125,12 +126,11 @@ class RoutingWatcher(RoutingTable):
                     log.warning("store.unavailable", **error_fields(error))
                     logged_reason = error.reason
                 self._mark_interrupted("")
-                await asyncio.sleep(delay)
-                delay = min(MAX_RETRY_SECONDS, delay * 2)
+                await asyncio.sleep(next(delays))
                 continue
             if logged_reason:
                 log.info("store.available", revision=revision)
-            delay = FIRST_RETRY_SECONDS
+            delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
             logged_reason = ""
             self.source = "store"
             self.ready.set()
@@ -376,7 +376,7 @@ class RoutingWatcher(RoutingTable):
 
     async def _fetch_tokenizer(self, digest: str, local_error: ConfigError) -> None:
         """Try the path and the node of each endpoint with this digest in turn, until one works or none is left."""
-        delay = FIRST_RETRY_SECONDS
+        delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         tries = 0
         logged = False
         try:
@@ -393,8 +393,7 @@ class RoutingWatcher(RoutingTable):
                             **{**record_fields(record), **error_fields(local_error)},
                             fetch=error.message,
                         )
-                    await asyncio.sleep(delay)
-                    delay = min(MAX_RETRY_SECONDS, delay * 2)
+                    await asyncio.sleep(next(delays))
                     continue
                 log.info("tokenizer.loaded", **record_fields(record), digest=digest)
                 notify(self.on_capacity)

@@ -27,6 +27,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
+from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 MIN_PROGRESS_INTERVAL = 0.5  # minimum seconds between progress writes
@@ -216,15 +217,14 @@ class IntentHandlers:
             launch=launch,
             deadline_at=text_of(began + deadline_of(entry.intent) * 1000.0),
         )
-        delay = RETRY_FIRST
+        delays = backoff(RETRY_FIRST, RETRY_MAX)
         while True:
             try:
                 if await entry.write(status, effects, compares):
                     return status
                 raise IntentRefused("conflict with a concurrent change; try again")
             except StoreError:
-                await asyncio.sleep(delay)
-                delay = min(RETRY_MAX, 2 * delay)
+                await asyncio.sleep(next(delays))
 
     async def _run_drains(
         self, entry: IntentEntry, status: IntentStatus, groups: list[str], *, restart: bool = False, resumed: bool
@@ -387,13 +387,12 @@ class IntentHandlers:
 
     async def _read_node_spec(self) -> Stored[NodeSpec]:
         """Read this node's specification, retrying through store outages."""
-        delay = RETRY_FIRST
+        delays = backoff(RETRY_FIRST, RETRY_MAX)
         while True:
             try:
                 kv = await self._context.store.get(self._context.keys.node_spec(self._context.node))
             except StoreError:
-                await asyncio.sleep(delay)
-                delay = min(RETRY_MAX, 2 * delay)
+                await asyncio.sleep(next(delays))
                 continue
             return decode_stored(NodeSpec, kv.value if kv else encode(NodeSpec()), kv.mod_revision if kv else 0)
 

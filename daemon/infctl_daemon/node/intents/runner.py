@@ -38,6 +38,7 @@ from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
 from infctl_daemon.node.intents.drill_faults import DrillFaults
 from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
 from infctl_daemon.node.intents.status import RETENTION_SECONDS, RETRY_FIRST, RETRY_MAX, IntentEntry
+from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.tasks import cancel_and_wait
 
 _KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
@@ -46,13 +47,12 @@ T = TypeVar("T")
 
 async def _retry(call: Callable[[], Awaitable[T]]) -> T:
     """Call until etcd responds; the daemon's shutdown cancels it."""
-    delay = RETRY_FIRST
+    delays = backoff(RETRY_FIRST, RETRY_MAX)
     while True:
         try:
             return await call()
         except StoreError:
-            await asyncio.sleep(delay)
-            delay = min(RETRY_MAX, 2 * delay)
+            await asyncio.sleep(next(delays))
 
 
 class IntentRunner:

@@ -21,6 +21,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import Generation
 from infctl.store.stamp import now_text
 from infctl_daemon.node.cluster.leases import RotatingLease
+from infctl_daemon.runtime.backoff import backoff
 
 RETENTION_SECONDS = 6 * 3600.0  # as long as events
 RETRY_FIRST = 0.2
@@ -101,7 +102,7 @@ class IntentEntry:
 
     async def close(self, status: IntentStatus, effects: Sequence[Op] = ()) -> None:
         """Write the final status, retrying through store outages, unless it is closed or the intent was deleted."""
-        delay = RETRY_FIRST
+        delays = backoff(RETRY_FIRST, RETRY_MAX)
         tries = 0
         while not self.closed:
             try:
@@ -111,8 +112,7 @@ class IntentEntry:
                 if tries > 3 + len(self.intent.executors):
                     return  # the intent was deleted
             except StoreError:
-                await asyncio.sleep(delay)
-                delay = min(RETRY_MAX, 2 * delay)
+                await asyncio.sleep(next(delays))
 
     async def refresh(self, generation_key: str) -> bool:
         """Read the intent, its status and the generation. Return False if it is gone or invalid. Raises StoreError."""

@@ -21,6 +21,7 @@ from infctl.store.spec_hash import launch_hash, template_hash
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hub
 from infctl_daemon.node.launch.prepare import check_engine
+from infctl_daemon.runtime.backoff import backoff
 from infctl_daemon.runtime.ticker import next_tick
 
 POLL_SECONDS = 1.0  # each change of the progress is a write to etcd
@@ -116,7 +117,7 @@ class Pulls:
         """Return once this node can run all of `specs`."""
         context = self._context
         kind, name, revision = key
-        delay = FIRST_RETRY_SECONDS
+        delays = backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         while True:
             try:
                 for spec in specs:
@@ -133,8 +134,7 @@ class Pulls:
                     has_failed=True,
                     is_refused=getattr(error, "reason", "") in hub.REFUSALS,
                 )
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_SECONDS)
+            await asyncio.sleep(next(delays))
 
     def _note_download(self, key: PullKey, message: str) -> None:
         if key in self._progress:  # it has advanced since its last failure, and may take hours
