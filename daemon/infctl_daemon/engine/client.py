@@ -12,7 +12,6 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
@@ -21,11 +20,11 @@ from infctl.domain.engine.embedding import TASK_PATHS, read_task
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.tls_failure import explain
 from infctl_daemon.engine.answer_check import TopLogprobs, read_top_logprobs
-from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import unverified_context
 from infctl_engine.protocol import GENERATE_PATH, HOOKS_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
 from infctl_engine.relay_protocol import ROUTES_PATH
 
+BODY_LIMIT = 4 * 2**20  # far above any poll's answer, so that a broken engine cannot fill the daemon's memory
 SHED = "Shed"
 # SGLang's marker for "no peer", as in its own health checks: no KV is transferred (0.5.23)
 ALONE = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}
@@ -76,7 +75,7 @@ class EngineClient:
     def __init__(
         self,
         session: aiohttp.ClientSession,
-        http_pool: HttpPool | None,
+        http_pool: aiohttp.ClientSession | None,
         url: str,
         api_key: str,
         tls: ssl.SSLContext | None = None,
@@ -87,16 +86,13 @@ class EngineClient:
         """`tls` verifies an https `url`; without it, any certificate is accepted."""
         self._no_peer_fields = ALONE if half else {}
         self._session = session
-        self._http_pool = http_pool
+        self._http_pool = http_pool or session
         self.url = url
         self.cache_salt = ""  # sent with every generation
         self.task = ""  # of an embedding or rerank engine, which must get no generation
         self._headers = {"authorization": f"Bearer {api_key}"}
         self._admin_headers = {"authorization": f"Bearer {admin_key or api_key}"}
-        url_parts = urlsplit(url)
-        self._tls = (tls or unverified_context()) if url_parts.scheme == "https" else None
-        self._address = url_parts.hostname or "", url_parts.port or (443 if self._tls else 80), self._tls
-        self._head = f" HTTP/1.1\r\nhost: {url_parts.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
+        self._tls = (tls or unverified_context()) if url.startswith("https:") else None
 
     async def _request(
         self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
@@ -111,25 +107,26 @@ class EngineClient:
     async def _exchange(
         self, method: str, path: str, timeout: float, body: Any, *, fresh: bool = False, admin: bool = False
     ) -> tuple[int, bytes]:
+        is_poll = method == "GET" and not fresh
+        session = self._http_pool if is_poll else self._session
+        limit = aiohttp.ClientTimeout(total=timeout)
+        headers = self._admin_headers if admin else self._headers
+        raw = bytearray()
         try:
-            if method == "GET" and self._http_pool is not None and not fresh:
-                head = f"GET {path}".encode() + self._head
-                status, raw = await self._http_pool.get(self._address, head, timeout)
-            else:
-                limit = aiohttp.ClientTimeout(total=timeout)
-                headers = self._admin_headers if admin else self._headers
-                async with self._session.request(
-                    method, self.url + path, json=body, headers=headers, timeout=limit, ssl=self._tls or True
-                ) as response:
-                    status = response.status
-                    raw = await response.read()
+            async with session.request(
+                method, self.url + path, json=body, headers=headers, timeout=limit, ssl=self._tls or True
+            ) as response:
+                async for chunk in response.content.iter_any():
+                    raw += chunk
+                    if is_poll and len(raw) > BODY_LIMIT:
+                        raise NotReady(f"{path}: response larger than {BODY_LIMIT} bytes")
         except TimeoutError:
             raise NotReady(f"{path}: no response within {timeout:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             if self._tls is not None and (tls_error := explain(str(error), "the engine")) is not None:
                 raise NotReady(f"{path}: {tls_error.message}", reason=tls_error.reason, hint=tls_error.hint) from None
             raise NotReady(f"{path}: {type(error).__name__}: {error}") from None
-        return status, raw
+        return response.status, bytes(raw)
 
     async def ready_status(self, timeout: float = 1.0) -> int:
         """Return the status of `/ready`; `/health` would wait for a generation on rank 0. Raises NotReady."""

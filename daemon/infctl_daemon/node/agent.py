@@ -40,7 +40,6 @@ from infctl.store.records import (
 from infctl.store.stamp import now_text
 from infctl_daemon.controller.election import first_of
 from infctl_daemon.controller.service import Controller
-from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.api.metrics_collector import node_metrics
 from infctl_daemon.node.api.node_status import NodeReporter
@@ -165,7 +164,10 @@ class Agent:
             if settings.engine_tls
             else None
         )
-        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http:
+        async with (
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http,
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http_pool,
+        ):
             self._context = NodeContext(
                 node=settings.node,
                 address=settings.address,
@@ -183,7 +185,7 @@ class Agent:
                 state_dir=settings.state_dir,
                 run_dir=settings.run_dir,
                 http=http,
-                http_pool=HttpPool(),
+                http_pool=http_pool,
                 engine_tls=engine_tls,
                 recorder=Recorder(f"noded-{settings.node}"),
                 log=self._log,
@@ -226,7 +228,6 @@ class Agent:
                 for loop in self._loops.values():
                     await loop.close()
                 await self._members.close()
-                self._context.http_pool.close()
                 self._context.recorder.close()
                 self._context.port_reservations.close()
                 await self._context.valkey.close()

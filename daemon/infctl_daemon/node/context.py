@@ -21,7 +21,6 @@ from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.cluster.events import EventWriter
 from infctl_daemon.node.cluster.rank_keys import RankKeys
@@ -100,7 +99,7 @@ class NodeContext:
     state_dir: Path
     run_dir: Path
     http: aiohttp.ClientSession  # opens a new connection for each request
-    http_pool: HttpPool
+    http_pool: aiohttp.ClientSession  # unlike `http`, it reuses connections
     engine_tls: EngineTls | None  # for new launches
     images: Images
     recorder: Recorder

@@ -19,7 +19,6 @@ from infctl.domain.tls_failure import explain
 from infctl.store.records import EndpointRecord
 from infctl_daemon.engine import tls as module
 from infctl_daemon.engine.client import EngineClient
-from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
@@ -137,8 +136,7 @@ async def test_engine_certificate_is_verified(
         assert end.connected is not bool(gateway) and gateway in end.why
 
         tls = EngineTls(authority.files("good"), HOST, tmp_path, log.get("test"))
-        http_pool = HttpPool()
-        async with aiohttp.ClientSession() as http:
+        async with aiohttp.ClientSession() as http, aiohttp.ClientSession() as http_pool:
             for pool in (http_pool, None):
                 engine = EngineClient(http, pool, f"https://{HOST}:{port}", "key", tls.context)
                 if daemon:
@@ -150,7 +148,6 @@ async def test_engine_certificate_is_verified(
                 assert await EngineClient(http, pool, f"https://{HOST}:{port}", "").ready_status(20) == 200, (
                     "who tells no secret"
                 )
-        http_pool.close()
 
 
 def test_tls_engine_needs_a_ca() -> None:

@@ -11,8 +11,7 @@ import aiohttp
 import pytest
 
 from infctl.domain.errors import NotReady
-from infctl_daemon.engine.client import EngineClient
-from infctl_daemon.engine.http_pool import BODY_LIMIT, HttpPool
+from infctl_daemon.engine.client import BODY_LIMIT, EngineClient
 
 LOADS = {"loads": [{"timestamp": 1.5, "num_running_reqs": 0, "num_waiting_reqs": 0}]}
 ANSWER = {"output_ids": [7], "text": "x", "meta_info": {"finish_reason": {"type": "length"}}}
@@ -50,10 +49,8 @@ async def engine_of(server: Server) -> AsyncIterator[tuple[EngineClient, asyncio
     listening = await asyncio.start_server(server, "127.0.0.1", 0)
     port = listening.sockets[0].getsockname()[1]
     session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
-    pool = HttpPool()
-    async with session:
+    async with session, aiohttp.ClientSession() as pool:
         yield EngineClient(session, pool, f"http://127.0.0.1:{port}", "key"), listening
-    pool.close()
     listening.close()
     server.close_all()
 
@@ -112,48 +109,13 @@ async def test_frozen_engine_times_out() -> None:
     ],
     ids=["cut off in the head", "cut off", "cut off in a chunk", "not HTTP", "too long", "nothing"],
 )
-async def test_bad_response_fails_without_retry(response: bytes) -> None:
-    requests = 0
+async def test_bad_response_fails(response: bytes) -> None:
+    class BadServer(Server):
+        async def __call__(self, reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response)
+            writer.close()
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal requests
-        await reader.readuntil(b"\r\n\r\n")
-        requests += 1
-        writer.write(response)
-        writer.close()
-
-    listening = await asyncio.start_server(serve, "127.0.0.1", 0)
-    pool = HttpPool()
-    head = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"
-    with pytest.raises(OSError, match=r"connection|HTTP|larger than"):
-        await pool.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0)
-    assert requests == 1
-    pool.close()
-    listening.close()
-
-
-@pytest.mark.parametrize(
-    "response",
-    [
-        b"HTTP/1.1 200 OK\r\n\r\nwhole",
-        b"HTTP/1.0 200 OK\r\ncontent-length: 5\r\n\r\nwhole",
-        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\ncontent-length: 5\r\nconnection: close\r\n\r\nwhole",
-        b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nwho\r\n2\r\nle\r\n0\r\n\r\n",
-    ],
-    ids=["until the end", "old", "after a 100", "in chunks"],
-)
-async def test_every_body_framing_is_read(response: bytes) -> None:
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        for at in range(0, len(response), 7):
-            writer.write(response[at : at + 7])
-            await asyncio.sleep(0)
-        writer.close()
-
-    listening = await asyncio.start_server(serve, "127.0.0.1", 0)
-    pool = HttpPool()
-    head = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"
-    for _ in range(2):
-        assert await pool.get(("127.0.0.1", listening.sockets[0].getsockname()[1], None), head, 5.0) == (200, b"whole")
-    pool.close()
-    listening.close()
+    async with engine_of(BadServer()) as (engine, _):
+        with pytest.raises(NotReady, match=r"Error|larger than"):
+            await engine.ready_status(20)
