@@ -10,7 +10,7 @@ import yaml
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.store.keys import Keys
-from infctl.view.schema import FOLDER
+from tests.cli.schemas import FOLDER
 from tests.cli.test_apply import stored_kv
 from tests.cli.test_get import golden
 from tests.support.processes.command import Run

@@ -17,8 +17,8 @@ import pytest
 from infctl.client.diagnose.host_doctor import DoctorOptions, examine, read
 from infctl.domain.errors import InfctlError
 from infctl.view.doctor.host_report import HostCheckView, hints, host_report, rows
-from infctl.view.schema import FOLDER
 from infctl_daemon.proc import procfs
+from tests.cli.schemas import FOLDER
 
 GPU = {"index": 0, "pci": "00000000:1b:00", "uuid": "GPU-a", "name": "H200", "owners": [], "recovery_action": 0}
 

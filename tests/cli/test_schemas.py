@@ -10,7 +10,7 @@ from typing import Any
 import jsonschema
 import pytest
 
-from infctl.view.schema import FOLDER, schemas, text_of
+from tests.cli.schemas import FOLDER, schemas, text_of
 from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.cli.io import printable
-from infctl.view.schema import FOLDER
+from tests.cli.schemas import FOLDER
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import BIN, Cluster, running
 from tests.support.clusters.lenient_timers import lenient_timers

@@ -21,8 +21,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import GroupStatus, StreamRecord
 from infctl.store.stamp import now_text
-from infctl.view.schema import FOLDER
 from tests.cli.conftest import K, cluster
+from tests.cli.schemas import FOLDER
 from tests.support.processes.command import DEFAULT_SIGINT, Run
 from tests.support.store.etcd import store_on
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from infctl.view.schema import FOLDER
+from tests.cli.schemas import FOLDER
 from tests.support.gpu.kernel_lines import samples
 
 RunXid = Callable[..., "subprocess.CompletedProcess[str]"]

@@ -35,7 +35,7 @@ from infctl.view.streams.outcomes import StreamOutcomeView
 from infctl.view.streams.report import StreamReportView
 from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, KeyLoad, NodeLoad
 
-FOLDER = Path(__file__).parent / "schemas"
+FOLDER = Path(__file__).parents[2] / "infctl/view/schemas"
 _REF = "#/$defs/"
 _DRAFT = "https://json-schema.org/draft/2020-12/schema"
 
